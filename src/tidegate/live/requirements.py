@@ -6,7 +6,7 @@ from tidegate.extras import is_installed, require_modules
 
 
 def _choose_extra() -> str:
-    frameworks = ("fastapi", "flask")
+    frameworks = ("fastapi", "flask", "litestar")
     imported = [name for name in frameworks if sys.modules.get(name)]
     return next(iter(imported or filter(is_installed, frameworks)), "live")
 

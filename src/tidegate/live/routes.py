@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from itertools import combinations, product
 from typing import TYPE_CHECKING, Any, Final
@@ -29,6 +29,8 @@ from tidegate.web import build_blocks_route
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 
+    from starlette.types import Scope
+
     from tidegate.live.service import LiveService
 
 
@@ -48,24 +50,29 @@ def find_router(app: object, path: object) -> Router:
     router = app if isinstance(app, Router) else getattr(app, "router", None)
     if not isinstance(router, Router) or not isinstance(path, str) or path[:1] not in ("", "/"):
         raise ConfigError(
-            "live.channels needs a FastAPI or Starlette application or router, and a path that "
-            f'starts with a slash, as in @live.channels(app, "/live"). Got {app!r:.60}, {path!r}.'
+            "live.channels needs a FastAPI or Starlette application or router, or one of Litestar "
+            'or Flask, and a path that starts with a slash, as in @live.channels(app, "/live"). '
+            f"Got {app!r:.60}, {path!r}."
         )
     return router
+
+
+async def respond_to_choice(
+    get_service: Callable[[], LiveService], request: Request, chosen: Grant | Response | None
+) -> Response:
+    """Return the stream or the refusal for a result of `read_choice`."""
+    if chosen is None:
+        return deny(request.scope, 403, "access_denied", "no permission to read live updates")
+    if isinstance(chosen, Response):
+        return chosen
+    return await get_service().stream(request, chosen)
 
 
 def add_routes(
     router: Any, path: str, choose: Callable[..., Any], get_service: Callable[[], LiveService]
 ) -> None:
     """Stream the channels that ``choose`` returns at ``path``."""
-
-    async def respond(request: Request, chosen: Any) -> Response:
-        if chosen is None:
-            return deny(request.scope, 403, "access_denied", "no permission to read live updates")
-        if isinstance(chosen, Response):
-            return chosen
-        return await get_service().stream(request, chosen)
-
+    respond = partial(respond_to_choice, get_service)
     serve_blocks = build_blocks_route().endpoint
     # Routers can be nested and mounted later, so a block finds its URL through this name.
     blocks_name = f"tidegate_blocks_{id(serve_blocks)}"
@@ -83,7 +90,7 @@ def add_routes(
         async def stream(request: Request) -> Response:
             chosen = await run_in_threadpool(choose, request)
             chosen = await chosen if inspect.isawaitable(chosen) else chosen
-            return await respond(request, await _read_choice(chosen))
+            return await respond(request, await read_choice(chosen))
 
         router.add_route(path, stream, methods=["GET"])
         for script, serve, name in scripts:
@@ -142,7 +149,7 @@ def _add_fastapi_route(
     from fastapi import Depends  # noqa: PLC0415 - not a dependency of Tidegate
 
     async def stream(request: Request, response: Response, chosen: Any = Depends(choose)) -> Any:  # noqa: B008
-        chosen = await _read_choice(chosen)
+        chosen = await read_choice(chosen)
         await release_dependencies(request.scope)
         result = await respond(request, chosen)
         result.raw_headers += response.headers.raw  # such as a renewed session cookie
@@ -194,20 +201,25 @@ def _add_fastapi_script(
 async def _limit_logins(
     handle: Callable[[Request], Awaitable[Response]], request: Request
 ) -> Response:
+    with ExitStack() as turn:
+        return await wait_for_login_turn(request.scope, turn, _MAX_LOGINS) or await handle(request)
+
+
+async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Response | None:
+    """Take one of the event loop's ``limit`` turns until ``turn`` closes, or return a refusal."""
     if (logins := _logins.get(None)) is None:
-        _logins.set(logins := asyncio.Semaphore(_MAX_LOGINS))
+        _logins.set(logins := asyncio.Semaphore(limit))
     try:
         async with asyncio.timeout(_LOGIN_WAIT_SECONDS):
             await logins.acquire()
     except TimeoutError:
-        return refuse(request.scope, "rate_limited", "too many streams are opening; retry later")
-    try:
-        return await handle(request)
-    finally:
-        logins.release()
+        return refuse(scope, "rate_limited", "too many streams are opening; retry later")
+    turn.callback(logins.release)
+    return None
 
 
-async def _read_choice(chosen: object) -> Grant | Response | None:
+async def read_choice(chosen: object) -> Grant | Response | None:
+    """Evaluate what a channels function has returned, while its dependencies are still open."""
     if chosen is None or isinstance(chosen, Response):
         return chosen
     if isinstance(chosen.subscribe if isinstance(chosen, Grant) else chosen, list | tuple):
