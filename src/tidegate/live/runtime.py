@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextvars
+import logging
 import os
 import threading
 import time
+from contextlib import suppress
+from functools import cache
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from tidegate.live.breaker import PollBreaker
@@ -23,7 +27,14 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 _Service = TypeVar("_Service", bound="LiveService")
 
+_LOG: Final = logging.getLogger("tidegate.live")
 _STOP_SECONDS: Final = 10.0
+_TICK_SECONDS: Final = 1.0
+_FROZEN_SECONDS: Final = 5.0
+
+_threaded: Final[set[Runtime[Any]]] = set()
+"""The runtimes to stop at exit. In a forked process, this keeps the parent's connections from being
+finalized."""
 
 
 class Runtime(Generic[_Service]):
@@ -40,8 +51,8 @@ class Runtime(Generic[_Service]):
             self._stopping = asyncio.Event()
             self._thread = threading.Thread(target=self._run, name="tidegate", daemon=True)
             self._thread.start()
-            # This also keeps a forked process from finalizing its parent's connections.
-            atexit.register(self.stop)
+            _threaded.add(self)
+            _register_exit_hooks()
 
     @property
     def usable(self) -> bool:
@@ -55,12 +66,41 @@ class Runtime(Generic[_Service]):
     def stop(self) -> None:
         """Stop the service and its thread, if it has one."""
         if self._thread is not None and self.usable:
-            atexit.unregister(self.stop)
+            _threaded.discard(self)
             self.breaker.close()
             self.loop.call_soon_threadsafe(self._stopping.set)
             self._thread.join(_STOP_SECONDS)
 
     def _run(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
+            self._watch_for_freeze(time.monotonic())
             runner.run(self._stopping.wait())
             runner.run(self.service.stop())
+
+    def _watch_for_freeze(self, due: float) -> None:
+        """Warn once, because the timeouts that follow a freeze look like the database's fault."""
+        now = time.monotonic()
+        if now - due < _FROZEN_SECONDS:
+            self.loop.call_later(_TICK_SECONDS, self._watch_for_freeze, now + _TICK_SECONDS)
+            return
+        _LOG.warning(
+            "This process did not run for %.0f s, which delays live updates and can cause database "
+            "timeouts. If your host freezes processes between requests, send the requests for live "
+            "updates to a process that keeps running.",
+            now - due,
+        )
+
+
+@cache
+def _register_exit_hooks() -> None:
+    # Stopping may open a connection, whose name lookup needs a thread pool. Those refuse work
+    # before `atexit` runs, through this private hook. The last registration runs first.
+    import_module("concurrent.futures.thread")
+    with suppress(AttributeError, RuntimeError):  # it is gone, or the main thread has ended
+        threading._register_atexit(_stop_all)  # type: ignore[attr-defined]  # noqa: SLF001
+    atexit.register(_stop_all)
+
+
+def _stop_all() -> None:
+    for runtime in _threaded.copy():
+        runtime.stop()
