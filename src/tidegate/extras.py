@@ -9,16 +9,17 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.errors import MissingExtra
+from tidegate.errors import ConfigError, MissingExtra
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
 _SQL: Final = ("sqlalchemy", "greenlet")
+_UVLOOP: Final = () if sys.platform == "win32" else ("uvloop",)
 # The modules that show whether an extra is installed.
 _MODULES: Final = {
     "cli": ("typer", "rich", "httpx"),
-    "server": ("starlette", "uvicorn", "uvloop", "httptools"),
+    "server": ("starlette", "uvicorn", "httptools", *_UVLOOP),
     "events": ("uuid_utils",),
     "sql": _SQL,
     "sqlite": (*_SQL, "aiosqlite"),
@@ -64,6 +65,14 @@ def require_modules(extra: str, *modules: str) -> None:
     if missing := [module for module in modules if not is_installed(module)]:
         # The Django app needs more than the part that it happens to import first.
         raise MissingExtra(missing[0], "django" if "tidegate.django" in sys.modules else extra)
+
+
+def require_posix(feature: str) -> None:
+    """Raise `ConfigError` on Windows."""
+    if sys.platform == "win32":
+        raise ConfigError(
+            f"{feature} needs a POSIX system, and does not run on Windows. Use WSL or a container."
+        )
 
 
 def is_installed(module: str) -> bool:

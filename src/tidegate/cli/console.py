@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 import stat
 import sys
 from typing import TYPE_CHECKING, Final, TextIO
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-BROKEN_PIPE: Final = 128 + signal.SIGPIPE
+BROKEN_PIPE: Final = 141
 """Exit status when stdout's reader has gone, matching a shell's status for SIGPIPE."""
 
 
@@ -138,7 +137,7 @@ def when_stdout_is_gone() -> Iterator[asyncio.Event]:
     task = asyncio.current_task()
     loop = asyncio.get_running_loop()
     descriptor = _pipe_of(sys.stdout)
-    if descriptor is None or task is None:
+    if sys.platform == "win32" or descriptor is None or task is None:  # Windows polls no pipes
         yield gone
         return
 

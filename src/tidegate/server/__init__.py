@@ -8,10 +8,14 @@ with needs_extra("server"):
     import starlette as _starlette
     import uvicorn as _uvicorn
 
+    # isort: split
+    import httptools as _httptools
+    import prometheus_client as _prometheus_client
+
 from tidegate.server.app import create_app
 from tidegate.server.run import serve
 from tidegate.server.settings import ServerSettings
 
 __all__ = ["ServerSettings", "create_app", "serve"]
 
-del _starlette, _uvicorn
+del _starlette, _uvicorn, _httptools, _prometheus_client

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import uvicorn
 
 from tidegate.errors import ServeError, TidegateError
-from tidegate.extras import needs_extra
+from tidegate.extras import needs_extra, require_posix
 from tidegate.gateway.addresses import LOOPBACK
 from tidegate.pid_file import held_pid_file
 from tidegate.server.app import create_app
@@ -71,6 +71,7 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
         ServeError: the address cannot be bound, or the PID file cannot be written.
         MissingExtra: uvloop or an HTTP/2 dependency is not installed.
     """
+    require_posix("The standalone server")
     with needs_extra("server"):
         import uvloop  # noqa: F401, PLC0415 - fail with a clear error if it is missing
     raise_limit()

@@ -3,6 +3,8 @@
 When a response is overdue, a thread asks the server about that session on a new connection. If the
 session is not working on anything, the thread shuts the socket down, which fails the waiting call,
 and ends the session, which releases its locks.
+
+On Windows, where a socket is no file descriptor, nothing is watched and only timeouts apply.
 """
 
 from __future__ import annotations
@@ -73,9 +75,10 @@ class Watch:
         self._only_if: Callable[[], bool] | None = None
         self._opened_at = self._used_at = time.monotonic()
         self._socket: tuple[int, int] | None = None
-        with suppress(AttributeError, OSError):
-            fd = _find_socket(driver).fileno()
-            self._socket = fd, os.fstat(fd).st_ino
+        if sys.platform != "win32":
+            with suppress(AttributeError, OSError):
+                fd = _find_socket(driver).fileno()
+                self._socket = fd, os.fstat(fd).st_ino
 
     def __enter__(self) -> None:
         self.begin()
@@ -112,7 +115,8 @@ class Watch:
         """Expect a response; with ``only_if``, whenever that returns true."""
         self._only_if = only_if
         self._restart()
-        self.watchdog.add(self)
+        if self._socket is not None:
+            self.watchdog.add(self)
 
     def end(self, error: BaseException | None = None) -> None:
         """Expect nothing more. If the watchdog caused ``error``, add `SILENT` to its notes."""

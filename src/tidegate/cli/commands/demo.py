@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import typer
 
 from tidegate.cli.console import CommandFailed, complain, write_line
-from tidegate.extras import require_modules
+from tidegate.extras import require_modules, require_posix
 
 _DEFAULT_PORT: Final = 8700
 _PACKAGES: Final = (
@@ -41,6 +41,7 @@ def demo(
 
     It uses SQLite by default, and deletes its data on exit.
     """
+    require_posix("`tidegate demo`")
     require_modules("all", *_PACKAGES)
     if database is not None and not database.startswith("postgres"):
         raise CommandFailed(

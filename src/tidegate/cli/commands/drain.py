@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from tidegate.cli.console import CommandFailed, write_line
+from tidegate.extras import require_posix
 from tidegate.pid_file import RunningServer, running_servers
 
 _POLL_SECONDS: Final = 0.05
@@ -42,6 +43,7 @@ def drain(
     The server rejects new streams and closes the open ones over its drain period. A second call,
     like a second SIGTERM, stops it immediately.
     """
+    require_posix("`tidegate drain`")
     server = _find_server(port) if pid_file is None else _read(pid_file, port)
     try:
         os.kill(server.pid, signal.SIGTERM)

@@ -32,6 +32,7 @@ from tidegate.cli.publishing.lines import Line, LineSplitter
 from tidegate.cli.publishing.output import OutputQueue, OutputSender
 from tidegate.cli.publishing.publisher import RejectedError, RetryableError, build_publisher
 from tidegate.cli.publishing.waits import print_retry
+from tidegate.extras import require_posix
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Coroutine, Iterator, Sequence
@@ -41,7 +42,6 @@ if TYPE_CHECKING:
 
 
 _STREAMS = {1: "stdout", 2: "stderr"}
-_FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 # Idle and total time limits for descendants that keep the output open after the command exits.
 _SILENT_SECONDS = 2.0
@@ -112,6 +112,7 @@ def pipe(
     cannot be executed. Status 0 becomes 1 if lines could not be published or echoed, except for a
     broken pipe.
     """
+    require_posix("`tidegate pipe`")
     settings = PipeSettings(
         base_url(url), parse_target_argument(target), command, token, patience, quiet, encoding
     )
@@ -244,12 +245,13 @@ class _Run:
     @contextlib.contextmanager
     def _forwarded_signals(self) -> Iterator[None]:
         loop = asyncio.get_running_loop()
-        for number in _FORWARDED:
+        numbers = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
+        for number in numbers:
             loop.add_signal_handler(number, self._signalled, number)
         try:
             yield
         finally:
-            for number in _FORWARDED:
+            for number in numbers:
                 loop.remove_signal_handler(number)
 
     def _signalled(self, number: int) -> None:

@@ -32,6 +32,7 @@ from tidegate.cli.publishing.records import (
     unsendable,
 )
 from tidegate.cli.render import compact
+from tidegate.extras import require_posix
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -144,6 +145,7 @@ def publish(
             raise CommandFailed(
                 "with --stdin or --ndjson, set tags, version and idempotencyKey in each line", 2
             )
+        require_posix("Publishing from stdin")
         fields = CHANNEL_FIELDS if to_channel else SESSION_FIELDS
         reader = RecordReader(ndjson=ndjson, fields=fields, encoding=encoding)
         last = run_command(publish_input(publisher, Readable(_stdin()), reader))

@@ -12,6 +12,7 @@ from tidegate.cli.service import (
     run_service,
 )
 from tidegate.errors import ConfigError, TransportNotFound
+from tidegate.extras import require_posix
 
 
 def relay(
@@ -25,6 +26,7 @@ def relay(
 
     Several relays can run at once and share the work.
     """
+    require_posix("`tidegate relay`")
     from tidegate.events import EventBus, transports  # noqa: PLC0415 - needs extras
     from tidegate.events.standalone import mark_standalone  # noqa: PLC0415
 

@@ -11,10 +11,10 @@ from tidegate.cli.console import CommandFailed, as_usage_error, write_line
 from tidegate.cli.service import WaitOption  # noqa: TC001 - typer reads the hints
 from tidegate.config import load_config
 from tidegate.config.secrets import strip_file_artifacts
-from tidegate.errors import BrokerUnavailable, ConfigError, MissingExtra, ServeError
+from tidegate.errors import BrokerUnavailable, ConfigError, ServeError
+from tidegate.extras import require_posix
 
 _NOT_STARTED = 3
-_EXTRA_PACKAGES = {"uvicorn", "uvloop", "httptools", "starlette", "prometheus_client"}
 
 
 def serve(
@@ -144,14 +144,10 @@ def serve(
     channels unless --data or --broker is set. Without authentication, the server listens on
     loopback only and channels require --dev.
     """
-    try:
-        from tidegate import server  # noqa: PLC0415 - optional extra
-        from tidegate.server.logs import RateLimitedHandler, log_to  # noqa: PLC0415
-    except ModuleNotFoundError as error:
-        name = (error.name or "").partition(".")[0]
-        if name not in _EXTRA_PACKAGES:
-            raise
-        raise MissingExtra(name, "server") from None
+    require_posix("`tidegate serve`")
+    from tidegate import server  # noqa: PLC0415 - optional extra
+    from tidegate.server.logs import RateLimitedHandler, log_to  # noqa: PLC0415
+
     # Set up logging first, because loading the settings can log warnings.
     log_to(RateLimitedHandler(), log_format, log_level)
     flags = {

@@ -18,6 +18,7 @@ from tidegate.cli.service import (
     run_service,
 )
 from tidegate.config.field_types import duration
+from tidegate.extras import require_posix
 
 if TYPE_CHECKING:
     from tidegate.events import EventBus
@@ -40,6 +41,7 @@ def worker(
 
     Several workers can run at once and share the events of each consumer group.
     """
+    require_posix("`tidegate worker`")
     seconds = duration(zero=True).check(shutdown_timeout + "s" * shutdown_timeout[-1:].isdigit())
     if seconds is None:
         raise CommandFailed(f"--shutdown-timeout {shutdown_timeout!a} is not a duration (30s).", 2)

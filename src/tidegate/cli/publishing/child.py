@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import queue
 import select
 import signal
 import struct
 import subprocess
-import termios
+import sys
 import threading
 from typing import TYPE_CHECKING, Self, cast
+
+if sys.platform != "win32":
+    import fcntl
+    import termios
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
