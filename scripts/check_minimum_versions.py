@@ -19,7 +19,7 @@ VENV = ROOT / ".venv" / "minimum"
 TOOLS = {"blockbuster", "cloudevents", "hypothesis", "pytest", "pytest-randomly", "pytest-timeout"}
 # Libraries that the tests integrate with. pip picks versions that accept the minimums.
 INTEGRATIONS = [
-    "alembic",
+    "alembic==1.12.0",  # the oldest that the manual promises; it has no plugins
     "django",
     "fastapi",
     "flask-login",
@@ -29,6 +29,7 @@ INTEGRATIONS = [
     "psycopg[binary]",
     "psycopg2-binary",
     "pymysql",
+    "sniffio",  # the oldest Litestar imports it without declaring it
     "sqlmodel",
 ]
 SERVER_TESTS = [
@@ -50,11 +51,18 @@ LIVE_TESTS = [
     "tests/live/test_connection_settings.py",
     "tests/live/test_flask.py",
     "tests/live/test_installation.py",
+    "tests/live/test_litestar.py",
     "tests/live/test_migrations.py",
+    # Only an Alembic with plugins can do that.
+    "--deselect=tests/live/test_migrations.py::test_tables_are_kept_even_if_env_py_never",
     "tests/live/test_routes.py",
+    "tests/live/test_statements.py",
+    # The oldest SQLAlchemy itself miscompiles the update of an alias.
+    "--deselect=tests/live/test_statements.py::test_aliases_joins_and_from_statement",
+    "tests/live/test_unusual_writes.py",
     "tests/live/test_watch.py",
 ]
-LIVE_EXTRAS = {"live", "fastapi", "flask"}
+LIVE_EXTRAS = {"live", "fastapi", "flask", "litestar"}
 
 
 def pin_minimums(*, live: bool) -> list[str]:

@@ -116,7 +116,7 @@ def test_completing_the_tables_is_reversed_without_dropping_the_outbox(live, eng
     [
         ("sqlite", "c6c925ed26ae3b3f"),
         ("postgresql", "522ff6437dd9c416"),
-        ("mysql", "0a08f2dfca7d0fb2"),
+        ("mysql", "d9e2118b3f848160"),
     ],
 )
 def test_the_tables_of_version_1_never_change(dialect, digest):
@@ -129,7 +129,7 @@ def test_the_tables_of_version_1_never_change(dialect, digest):
         r"^CREATE (?:TABLE|INDEX).*?(?:;|\\073)", output.getvalue(), re.DOTALL | re.MULTILINE
     )
     # Sorted, because SQLAlchemy's releases order a table's options differently.
-    words = sorted(" ".join(lines).split())
+    words = sorted(re.sub(r"\)(?=[A-Z])", ") ", " ".join(lines)).split())
     assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:16] == digest
 
 

@@ -75,6 +75,8 @@ def _predates_plugins() -> bool:
 def _add_comparator() -> None:
     comparators = import_module("alembic.autogenerate").comparators
     comparators.dispatch_for("schema", **_get_last_priority())(_compare)
+    if not _get_last_priority():  # these releases have no public way to run first
+        comparators._registry["schema", "default"].insert(0, _hide_broker)  # noqa: SLF001
 
 
 def _get_last_priority() -> dict[str, Any]:

@@ -40,7 +40,7 @@ _TURN: Final = "tidegate.login_turn"  # in a request's scope
 _IS_STREAM: Final = "tidegate_stream"  # in a handler's `opt`
 
 # Newer versions warn about a dependency without this annotation.
-_Choice: Any = di.NamedDependency[Any] if hasattr(di, "NamedDependency") else Any
+_Choice: Any = cast("Any", di).NamedDependency[Any] if hasattr(di, "NamedDependency") else Any
 
 
 def check_path(path: object) -> None:
@@ -137,7 +137,7 @@ def _build_script_handler(
     path: str, serve: Callable[[StarletteRequest], StarletteResponse]
 ) -> HTTPRouteHandler:
     async def script() -> Response[Any]:
-        return _DeferredResponse(partial(run_in_threadpool, serve))
+        return _DeferredResponse(lambda request: run_in_threadpool(serve, request))
 
     return _ScriptHandler(
         path,

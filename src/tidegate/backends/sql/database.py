@@ -35,6 +35,7 @@ from tidegate.backends.sql.drivers import (
     MySqlConnector,
     PostgresConnector,
     parse_url,
+    read_query,
 )
 from tidegate.backends.sql.pool import is_read_only, watch_connection, watch_engine
 from tidegate.backends.sql.watchdog import PROBE_TIMEOUT, SILENT, Watchdog
@@ -144,7 +145,7 @@ class Database:
     def __str__(self) -> str:
         if self.dialect == "sqlite":
             return self.name
-        hosts = ",".join(self.url.normalized_query.get("host", ()))
+        hosts = ",".join(read_query(self.url).get("host", ()))
         return self.url.set(query={}).render_as_string() + (hosts and f"?host={hosts}")
 
     @property
@@ -320,6 +321,7 @@ class Database:
         options: dict[str, Any] = {"hide_parameters": True}
         if self.dialect == "sqlite":
             options["connect_args"] = {"timeout": CONNECT_TIMEOUT}
+            options["poolclass"] = sa.AsyncAdaptedQueuePool  # not the default before 2.0.38
             return create_async_engine(url, **options | self._options)
         if self.max_connections is not None:
             options |= {"pool_size": self.max_connections, "max_overflow": 0}
@@ -337,7 +339,14 @@ class Database:
         watch_engine(engine.sync_engine, self._watchdog)
         if self.dialect == "postgresql":  # asyncpg would wait for the server, with no timeout
             sa.event.listen(engine.pool, "close", lambda connection, _: self._abort(connection))
+            sa.event.listen(engine.pool, "connect", _use_default_isolation, insert=True)
         return engine
+
+
+def _use_default_isolation(connection: Any, _record: object) -> None:
+    """Older SQLAlchemy releases override the database's level, even if the engine has none."""
+    if connection.isolation_level is not None:
+        connection.set_isolation_level(None)
 
 
 @asynccontextmanager
@@ -383,11 +392,25 @@ def as_utc(time: datetime) -> datetime:
     return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
 
 
+def detect_autocommit(connection: sa.Connection) -> bool:
+    """Return whether the driver is set to autocommit. Raises `NotImplementedError` if unknown."""
+    pooled: Any = connection.connection
+    if hasattr(connection.dialect, "detect_autocommit_setting"):  # since SQLAlchemy 2.0.43
+        return connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
+    if connection.dialect.name == "sqlite":
+        return pooled.dbapi_connection.isolation_level is None
+    if hasattr(pooled.driver_connection, "get_autocommit"):  # most MySQL drivers
+        return bool(pooled.driver_connection.get_autocommit())
+    if isinstance(setting := getattr(pooled.dbapi_connection, "autocommit", None), int):
+        return bool(setting)
+    raise NotImplementedError(f"{connection.dialect.driver} does not report whether it autocommits")
+
+
 def describe_connection(connection: sa.Connection) -> tuple[str, str | None, bool]:
     """Return the dialect, the database name or SQLite path, and whether statements autocommit."""
     pooled: Any = connection.connection
     dialect = DIALECTS.get(connection.dialect.name, connection.dialect.name)
-    autocommit = connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
+    autocommit = detect_autocommit(connection)
     name = connection.engine.url.database
     if dialect == "sqlite":
         autocommit = autocommit and not pooled.driver_connection.in_transaction

@@ -74,6 +74,11 @@ _MYSQL_TLS_OPTIONS: Final = (
 _MYSQL_MAY_NEED_TLS: Final = ((1045,), (2061,), (3159,))
 
 
+def read_query(url: sa.URL) -> dict[str, tuple[str, ...]]:
+    """Return ``url.normalized_query``, which raises in early releases of SQLAlchemy 2.0."""
+    return {name: (one,) if isinstance(one, str) else one for name, one in url.query.items()}
+
+
 def parse_url(text: str | sa.URL) -> sa.URL:
     """Like `sqlalchemy.make_url`, but also accept libpq's host lists and socket directories."""
     if isinstance(text, str) and (listed := _HOST_LIST.fullmatch(text)):
@@ -88,7 +93,7 @@ class PostgresConnector:
     """
 
     def __init__(self, url: sa.URL) -> None:
-        query = {name: ",".join(values) for name, values in url.normalized_query.items()}
+        query = {name: ",".join(values) for name, values in read_query(url).items()}
         self._engine_key = query.pop(ENGINE_OPTION, None)
         self._driver = url.drivername.partition("+")[2]
         if mode := query.pop("ssl", None) or query.get("sslmode"):
