@@ -13,7 +13,7 @@
 # Other programs:
 #
 #   compiler    gcc and Python's headers; makes the optional C extension required
-#   browser     Chromium
+#   browser     Chromium, or an installed Chrome
 #   firefox     Firefox ESR
 #   curl        curl
 #   databases   PostgreSQL and Redis
@@ -92,14 +92,14 @@ need_browser() {
     fi
     command -v chromium-headless-shell >/dev/null 2>&1 && return 0
     # The headless shell needs half the CPU, but that is no reason to ask for a password.
-    [ "$(id -u)" != 0 ] && command -v chromium >/dev/null 2>&1 && return 0
+    [ "$(id -u)" != 0 ] && scripts/find_browser.sh >/dev/null && return 0
     # Ubuntu's Chromium is a snap, which a container cannot run.
     if can_apt && ! grep -qi '^ID=ubuntu' /etc/os-release 2>/dev/null; then
         (apt_install chromium-headless-shell) && return 0
     fi
-    command -v chromium >/dev/null 2>&1 ||
-        die "missing: Chromium, for the browser tests. Install it so that \`chromium\` is on the PATH," \
-            "or set TIDEGATE_CHROMIUM to the program of any Chromium or Chrome"
+    scripts/find_browser.sh >/dev/null ||
+        die "missing: Chromium or Chrome, for the browser tests. Install one," \
+            "or set TIDEGATE_CHROMIUM to its program"
 }
 
 need_firefox() {

@@ -4,12 +4,12 @@ from tests import tiers
 
 
 def test_listed_paths_exist():
-    paths = {entry.split("::")[0] for entry in tiers.SLOW | tiers.QUICK}
+    paths = {entry.split("::")[0] for entry in tiers.SLOW | tiers.QUICK | tiers.LINUX}
     assert {path for path in paths if not (tiers.TESTS / path).exists()} == set()
 
 
 def test_quick_tests_exist(pytestconfig):
-    assert pytestconfig.stash[tiers.STALE] == set(), "update QUICK in tests/tiers.py"
+    assert pytestconfig.stash[tiers.STALE] == set(), "update QUICK or LINUX in tests/tiers.py"
 
 
 def test_quick_entries_are_exceptions_to_slow():

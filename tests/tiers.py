@@ -1,9 +1,10 @@
 """A pytest plugin that marks whole directories and files as `slow`, with a few exceptions.
 
-Elsewhere, a slow test has its own ``@pytest.mark.slow``.
+Elsewhere, a slow test has its own ``@pytest.mark.slow``. It marks tests as `linux` in the same way.
 """
 
 import importlib
+import sys
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
@@ -27,6 +28,7 @@ SLOW = {
     "live/test_adoption.py",
     "live/test_cost.py",
     "live/test_examples.py",
+    "live/test_litestar.py",
     "live/test_migrations.py",
     "live/test_routes.py",
     "live/test_sleep.py",
@@ -77,7 +79,47 @@ QUICK = {
     "test_readme.py::test_the_app_of_the_quickstart_streams_resumes_and_drains",
 }
 
-# The entries of QUICK whose file was collected, but has no such test.
+# These need epoll, the C extension, /proc or /dev/full. Other systems do not import a listed file,
+# and skip a listed test.
+LINUX = {
+    "browser/test_wsgi.py",
+    "cli/test_child.py",
+    "cli/test_console.py::test_unwritable_help_exit_status",
+    "cli/test_console.py::test_unwritable_stderr_keeps_the_exit_status",
+    "cli/test_echo.py::test_write_error_is_reported_and_isolated",
+    "cli/test_pipe.py",
+    "cli/test_publish.py::test_a_closed_stdout_or_a_full_stderr_changes_nothing",
+    "cli/test_publish.py::test_unwritable_stdout_error_is_one_line",
+    "cli/test_serve.py::test_unwritable_stdout_error_is_one_line",
+    "cli/test_tail.py::test_unwritable_stdout_error_is_one_line",
+    "integration/test_descriptor_reuse.py",
+    "integration/test_engine_channels.py",
+    "integration/test_proxies.py",
+    "integration/test_stream_limits.py",
+    "integration/test_workers.py",
+    "live/test_adoption.py::test_the_page_ends_equal_to_the_database",
+    "multinode/test_nodes.py::test_frozen_broker_rejects_publishes_and_recovers",
+    "server/test_acceptor.py",
+    "server/test_authorize_once.py",
+    "server/test_fast_path.py",
+    "server/test_fast_protocol.py",
+    "server/test_stream_requests.py::test_only_a_detached_stream_replaces_the_connection_header",
+    "server/test_taskless_publish.py",
+    "stream/engine",
+    "stream/test_descriptors.py::test_serve_raises_its_descriptor_limit",
+    "stream/test_detach.py",
+    "stream/test_event_stream.py::test_a_blocked_write_times_out[detached]",
+    "stream/test_event_stream.py::test_drain_during_detach_ends_the_stream",
+    "stream/test_event_stream.py::test_only_stalled_client_is_warned_and_evicted[detached]",
+    "stream/test_handover.py",
+    "stream/test_peer.py",
+    "stream/test_protocol.py::test_detach_works_with_eager_tasks",
+    "stream/test_protocol.py::test_every_request_offers_detach",
+    "stream/test_self_check.py",
+}
+ON_LINUX = sys.platform == "linux"
+
+# The entries of QUICK and LINUX whose file was collected, but has no such test.
 STALE = pytest.StashKey[set[str]]()
 
 
@@ -104,9 +146,12 @@ def pytest_collection(session):
 
 
 def pytest_ignore_collect(collection_path, config):
-    if config.getoption("--ignore-slow-files") and collection_path.is_relative_to(TESTS):
+    if collection_path.is_relative_to(TESTS):
         name = collection_path.relative_to(TESTS).as_posix()
-        if SLOW & expand(name) and not any(name in expand(entry) for entry in QUICK):
+        if not ON_LINUX and LINUX & expand(name):
+            return True
+        is_slow = SLOW & expand(name) and not any(name in expand(entry) for entry in QUICK)
+        if is_slow and config.getoption("--ignore-slow-files"):
             return True
     return None  # False would override --ignore
 
@@ -120,7 +165,12 @@ def pytest_collection_modifyitems(config, items):
             collected |= entries
             if SLOW & entries and not QUICK & entries:
                 item.add_marker("slow")
-    config.stash[STALE] = {one for one in QUICK - collected if one.split("::")[0] in collected}
+            if LINUX & entries:
+                item.add_marker("linux")
+            if not ON_LINUX and item.get_closest_marker("linux"):
+                item.add_marker(pytest.mark.skip(reason="needs Linux"))
+    missing = (QUICK | LINUX) - collected
+    config.stash[STALE] = {one for one in missing if one.split("::")[0] in collected}
 
 
 def expand(name):
