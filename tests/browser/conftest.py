@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-import shutil
+import subprocess
+from pathlib import Path
 
 import pytest
 from playwright.async_api import async_playwright
@@ -48,7 +49,8 @@ ARGUMENTS = [
 
 
 def find_chromium() -> str:
-    found = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+    script = Path(__file__).parents[2] / "scripts" / "find_browser.sh"
+    found = subprocess.run([script], capture_output=True, text=True, check=False).stdout.strip()
     found = os.environ.get("TIDEGATE_CHROMIUM") or found
     assert found, "Chromium is not installed. Run scripts/bootstrap.sh browser."
     return found

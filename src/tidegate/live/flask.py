@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from tidegate.gateway import Grant
     from tidegate.live.binding import Binding
+    from tidegate.live.outbox import Outbox
 
 
 _STANDBY_ADVICE: Final = (
@@ -39,8 +40,7 @@ _STANDBY_ADVICE: Final = (
 class AppBindings:
     """Binds `Live` to the engine of each application that uses a Flask-SQLAlchemy object.
 
-    It also stands in for the current application's `Outbox`, because models are watched before an
-    application factory has created any engine.
+    Models are watched before an application factory has created any engine.
     """
 
     def __init__(self, db: Any, bind: Callable[[sa.Engine], Binding]) -> None:
@@ -53,9 +53,9 @@ class AppBindings:
         self._latest: tuple[Any, sa.Engine] | None = None
         flask.appcontext_tearing_down.connect(self._note_app)
 
-    def __getattr__(self, name: str) -> Any:
-        """Return an attribute of the current application's outbox."""
-        return getattr((self._find() or self._unbound).outbox, name)
+    def get_outbox(self) -> Outbox:
+        """Return the current application's outbox, or else one that no connection reaches."""
+        return (self._find() or self._unbound).outbox
 
     def get_current(self) -> Binding:
         """Return the current application's binding, or raise `ConfigError`."""

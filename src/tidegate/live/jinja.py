@@ -1,4 +1,4 @@
-"""``{% live %}…{% endlive %}`` for Jinja, under Flask and Starlette.
+"""``{% live %}…{% endlive %}`` for Jinja, under Flask, Starlette and Litestar.
 
 A block names a route of `Live.channels`. That route authorizes its own requests, so unlike Django's
 blocks, these have no signatures.
@@ -85,7 +85,7 @@ def _render(context: Context, content: str, tag: int, url: Any = None, every: An
     html = render_block(framework.describe_request(request), marker, str(content))
     # An included template is a render of its own, and repeats the script. Browsers run it once.
     # The set belongs to the request, because Jinja caches the context of an imported macro.
-    state = request.scope if framework is routes else request.environ
+    state = request.scope if hasattr(request, "scope") else request.environ
     renders = state.setdefault("tidegate.renders_with_script", WeakSet())
     if context.eval_ctx not in renders:
         renders.add(context.eval_ctx)
@@ -99,6 +99,10 @@ def _find_request(context: Context) -> tuple[Any, Any] | None:
     """Return the current request, after the module that handles its framework."""
     if isinstance(request := context.get("request"), Request):
         return routes, request
+    if (package := sys.modules.get("litestar")) and isinstance(request, package.Request):
+        from tidegate.live import litestar  # noqa: PLC0415 - not a dependency of Tidegate
+
+        return litestar, request
     if (package := sys.modules.get("flask")) and package.has_request_context():
         from tidegate.live import flask  # noqa: PLC0415 - not a dependency of Tidegate
 

@@ -19,7 +19,7 @@ from starlette.requests import Request as StarletteRequest
 from tidegate.errors import ConfigError
 from tidegate.live import routes
 from tidegate.live.service import serve_client
-from tidegate.web import build_blocks_route
+from tidegate.web import build_blocks_route, build_patch_route
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -79,7 +79,12 @@ def add_routes(
         return_dto=None,
     )
     router.register(handler(stream))
-    for name, serve in ("client.js", serve_client), ("live.js", build_blocks_route().endpoint):
+    scripts = {
+        "client.js": serve_client,
+        "live.js": build_blocks_route().endpoint,
+        "patch.js": build_patch_route().endpoint,
+    }
+    for name, serve in scripts.items():
         router.register(_build_script_handler(f"{path.rstrip('/')}/{name}", serve))
 
 

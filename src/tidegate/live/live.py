@@ -1,4 +1,4 @@
-"""`Live`: live updates for a SQLAlchemy application on FastAPI, Starlette or Flask."""
+"""`Live`: live updates for a SQLAlchemy application on FastAPI, Starlette, Litestar or Flask."""
 
 from __future__ import annotations
 
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from flask import Blueprint, Flask
     from flask_sqlalchemy import SQLAlchemy
     from jinja2 import Environment
+    from litestar import Router as LitestarRouter
     from starlette.applications import Starlette
     from starlette.routing import Router
 
@@ -92,16 +93,17 @@ class Live:
         options["broker"] = broker
         bind = partial(Binding, url=url, watches=self._watches, options=options)
         self._find_binding: Callable[[], Binding]
+        self._get_outbox: Callable[[], Outbox]
         if isinstance(given, sa.Engine):
             binding = bind(given, schema=schema)
-            self._find_binding, self._outbox = lambda: binding, binding.outbox
+            self._find_binding, self._get_outbox = lambda: binding, lambda: binding.outbox
         elif _is_instance(given, "flask_sqlalchemy", "SQLAlchemy"):
             from tidegate.live.flask import AppBindings  # noqa: PLC0415 - needs Flask
 
             metadata = given.metadata if metadata is None else metadata
             schema = metadata.schema if schema is None else schema
             apps = AppBindings(given, partial(bind, schema=schema))
-            self._find_binding, self._outbox = apps.get_current, cast("Outbox", apps)
+            self._find_binding, self._get_outbox = apps.get_current, apps.get_outbox
         else:
             raise ConfigError(
                 f"Live needs a SQLAlchemy engine, not a {type(given).__name__}. Pass the result "
@@ -110,7 +112,7 @@ class Live:
         self._schema = schema
         listen_to_statements()
         if metadata is None:
-            create_with_any_metadata(self._outbox, schema)
+            create_with_any_metadata(self._get_outbox(), schema)
         else:
             self._add_tables(metadata)
 
@@ -189,7 +191,7 @@ class Live:
             sessions.listen_to_assignments(one)
         watch = declare(Declaration(mapper, events, bulk))
         if watch not in self._watches:
-            watch.outboxes.append(self._outbox)
+            watch.outbox_getters.append(self._get_outbox)
             self._watches.append(watch)
             warn_about_collisions(self._watches)
 
@@ -254,15 +256,15 @@ class Live:
                 f"live.publish needs a Session, AsyncSession or Connection first, not {tx!r:.60}. "
                 "With an AsyncConnection, use await connection.run_sync(live.publish, ...).",
             )
-        sessions.publish_event(tx, self._outbox, event, reauthorize=reauthorize)
+        sessions.publish_event(tx, self._get_outbox(), event, reauthorize=reauthorize)
 
     def channels(
-        self, app: Starlette | Router | Flask | Blueprint, path: str = "/live"
+        self, app: Starlette | Router | LitestarRouter | Flask | Blueprint, path: str = "/live"
     ) -> Callable[[_Function], _Function]:
         """Decorate a function that returns the channels that a request may read.
 
-        This adds ``GET path``, ``path/client.js``, ``path/live.js`` and Tidegate's lifespan. Under
-        FastAPI the function is a dependency, and all dependencies are released before streaming.
+        This adds ``GET path``, the browser's scripts below that path, and Tidegate's lifespan. Under
+        FastAPI and Litestar the function is a dependency, and all are released before streaming.
         Under Starlette it receives the request. Under Flask it runs as a view, and clients poll. It
         may be async. Return a `Grant` to name the user too, or ``None`` to deny access.
 
@@ -274,6 +276,12 @@ class Live:
 
             flask.check_path(path)
             add = partial(flask.add_routes, cast("Flask", app), get_binding=self._get_binding)
+        elif _is_instance(app, "litestar", "Router"):
+            from tidegate.live import litestar  # noqa: PLC0415 - not a dependency of Tidegate
+
+            litestar.check_path(path)
+            router = cast("LitestarRouter", app)
+            add = partial(litestar.add_routes, router, get_service=self._get_service)
         else:
             add = partial(add_routes, find_router(app, path), get_service=self._get_service)
 
@@ -326,7 +334,7 @@ class Live:
                 )
             self._schema = metadata.schema
             self._find_binding().use_schema(self._schema)
-        add_tables(metadata, self._outbox, self._schema)
+        add_tables(metadata, self._get_outbox(), self._schema)
         allow_unwatched(metadata, self._unwatched)
         self._has_tables = True
 

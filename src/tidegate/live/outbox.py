@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 MIGRATION_ADVICE: Final = (
     "Create them with your own migrations (`alembic revision --autogenerate`, then `alembic "
-    "upgrade head`) or `create_all`. Without either, run `tidegate db upgrade --url URL`."
+    "upgrade head`) or `create_all`. Both must come after the import of the module that calls "
+    "`live.watch`, also in tests. Without either, run `tidegate db upgrade --url URL`."
 )
 
 _FLUSH_COMMAND: Final = "tidegate outbox flush MODULE:LIVE"

@@ -15,6 +15,7 @@ from urllib.parse import parse_qsl
 from tidegate.channel.frames import stream_error
 from tidegate.errors import TidegateError
 from tidegate.live.grants import select_channels
+from tidegate.live.logs import enable_loggers
 from tidegate.live.poll_meter import MIN_INTERVAL
 from tidegate.live.responder import (
     NO_STORE,
@@ -161,5 +162,6 @@ def find_thread_problem() -> str | None:
 
 @cache
 def _log_once(problem: str) -> str:
+    enable_loggers()
     _LOG.error("%s", problem)
     return problem

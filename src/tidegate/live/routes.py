@@ -218,6 +218,7 @@ async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Resp
     except TimeoutError:
         return refuse(scope, "rate_limited", "too many streams are opening; retry later")
     turn.callback(logins.release)
+    note_request_start(scope)
     return None
 
 

@@ -33,6 +33,7 @@ from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.limits import StreamLimits
 from tidegate.live.grants import IDLE_CHANNEL, IDLE_NAMESPACE
+from tidegate.live.logs import enable_loggers
 from tidegate.live.outbox import MIGRATION_ADVICE
 from tidegate.live.responder import Responder
 from tidegate.live.shares import StreamShares
@@ -176,6 +177,7 @@ class LiveService:
         Raises:
             TidegateError: the database or the broker is unusable. The call can be repeated.
         """
+        enable_loggers()
         loop = asyncio.get_running_loop()
         await self._leave_spare_thread()
         if (task := self._find_task()) is None:

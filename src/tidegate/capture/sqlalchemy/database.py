@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
-from tidegate.backends.sql.database import DIALECTS
+from tidegate.backends.sql.database import DIALECTS, detect_autocommit
 from tidegate.capture.catalog import Catalog
 from tidegate.capture.cursors import accept_any_text
 from tidegate.capture.database import Database
@@ -112,7 +112,7 @@ def is_autocommit(connection: sa.Connection) -> bool:
         connection.begin()  # an application may send its own BEGIN from SQLAlchemy's event
     pooled: Any = connection.connection
     with suppress(NotImplementedError):
-        if connection.dialect.detect_autocommit_setting(pooled.dbapi_connection):
+        if detect_autocommit(connection):
             is_sqlite = connection.dialect.name == "sqlite"
             return not (is_sqlite and pooled.driver_connection.in_transaction)
     return False

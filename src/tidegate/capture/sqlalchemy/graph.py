@@ -18,7 +18,7 @@ from tidegate.capture.sqlalchemy.paths import Paths, list_columns, list_identiti
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from sqlalchemy.orm import Session
 
@@ -62,7 +62,7 @@ class Declaration:
     events: ModelEvents
     bulk: bool
     # Several if an application factory repeats the call. The connection decides between them.
-    outboxes: list[Outbox] = field(default_factory=list)
+    outbox_getters: list[Callable[[], Outbox]] = field(default_factory=list)
     warned: bool = False  # about raw SQL
 
     def __post_init__(self) -> None:
@@ -73,10 +73,15 @@ class Declaration:
                     "knows. A Live has one database, so write its name out, or use {@schema}."
                 )
 
+    @property
+    def outboxes(self) -> list[Outbox]:
+        """Where its events can go. Under Flask, that depends on the current application."""
+        return [get() for get in self.outbox_getters]
+
     def find_outbox(self, connection: sa.Connection) -> Outbox:
         """Return the outbox in the connection's database, or else the first."""
-        reached = (one for one in self.outboxes if one.is_reached_by(connection))
-        return next(reached, self.outboxes[0])
+        outboxes = self.outboxes
+        return next((one for one in outboxes if one.is_reached_by(connection)), outboxes[0])
 
 
 class Graph:
