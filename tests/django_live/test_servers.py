@@ -116,8 +116,9 @@ def test_every_worker_streams_on_postgresql(create_project):
 
 
 @pytest.mark.long
-def test_a_second_worker_on_sqlite_names_the_setting(create_project):
+def test_a_second_worker_with_the_memory_broker_names_the_setting(create_project):
     project = create_project("sqlite")
+    project.configure('TIDEGATE = {"BROKER": "memory:"}')
     project.set_up()
     with project.serve("tidegate") as first, project.serve("asgi") as second:
         with log_in(first, "ada") as ada:

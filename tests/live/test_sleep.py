@@ -217,14 +217,14 @@ async def test_wake_during_an_outage_refuses_and_recovers(start, database_url, p
 @on_sqlite
 async def test_sqlite_sleeper_writes_nothing_and_keeps_ownership(start, database_url):
     path = sa.make_url(database_url).database
-    owner = await start(min_lease=2, relay_interval=0.5)
+    owner = await start(broker="memory:", min_lease=2, relay_interval=0.5)
     _, cursor = await read(owner, None, 0)
     await until_asleep(owner)
     with closing(sqlite3.connect(path)) as database:
         version = database.execute("PRAGMA data_version").fetchone()
         await asyncio.sleep(2.5)  # longer than its lease
         assert database.execute("PRAGMA data_version").fetchone() == version
-    second = await start()
+    second = await start(broker="memory:")
     assert second.gateway.node.standby is not None
     await write_elsewhere(database_url, "a")
     assert (await read(owner, cursor, 1))[0] == ["a"]
@@ -236,7 +236,7 @@ async def test_sqlite_sleeper_writes_nothing_and_keeps_ownership(start, database
 
 @on_sqlite
 async def test_copy_of_a_sleepers_database_has_no_owner(start, database_url, tmp_path):
-    await until_asleep(await start())
+    await until_asleep(await start(broker="memory:"))
     shutil.copy(sa.make_url(database_url).database, tmp_path / "copy.db")
     restored = await start(f"sqlite:///{tmp_path / 'copy.db'}")
     assert restored.gateway.node.standby is None

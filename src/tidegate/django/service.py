@@ -13,7 +13,7 @@ from django.db import connections
 
 from tidegate.capture.django.warnings import list_collisions, list_unseen_cascades
 from tidegate.django.conf import read_settings
-from tidegate.django.databases import build_url, list_aliases
+from tidegate.django.databases import build_url, is_test_database, list_aliases
 from tidegate.errors import TidegateError
 from tidegate.events.bus import EventBus
 from tidegate.events.transports.live import LiveTransport
@@ -39,7 +39,10 @@ class ProjectService(LiveService):
         urls = {build_url(connections[alias]): alias for alias in list_aliases()}
         first = next(iter(urls))
         options: dict[str, Any] = {"runs": given.runs} | given.options
-        super().__init__(first, broker=given.broker, max_age=given.max_age, **options)
+        broker, connection = given.broker, connections[urls[first]]
+        if not broker and connection.vendor == "sqlite" and is_test_database(connection):
+            broker = "memory:"  # the test runner would not delete a history file
+        super().__init__(first, broker=broker, max_age=given.max_age, **options)
         self._secondary = {url: alias for url, alias in urls.items() if url != first}
         self._supervisor: asyncio.Task[None] | None = None
 
@@ -48,7 +51,7 @@ class ProjectService(LiveService):
         await super().start()
         if self._supervisor is None:
             self._supervisor = asyncio.create_task(self._supervise(), context=contextvars.Context())
-            if self.gateway.node.standby is not None:
+            if self.gateway.node.standby and not self.gateway.node.broker.capabilities.shared:
                 _LOG.error('To serve streams from several processes, set TIDEGATE["BROKER"].')
 
     async def get_runs(self) -> Runs:

@@ -11,9 +11,10 @@ import inspect
 import logging
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.backends.sql.database import DIALECTS
+from tidegate.backends.sql.database import DIALECTS, IN_MEMORY, Database
 from tidegate.backends.sql.drivers import parse_url
 from tidegate.backends.sql.missing_tables import TablesMissing
 from tidegate.capture import misses
@@ -84,7 +85,8 @@ class LiveService:
 
     Args:
         url: the database URL, with any driver or none.
-        broker: by default the database itself on PostgreSQL, and otherwise ``memory:``.
+        broker: by default the database itself on PostgreSQL, a file beside it on SQLite, and
+            otherwise ``memory:``.
         schema: the PostgreSQL schema of Tidegate's tables.
         max_age: seconds until a stream reconnects.
         max_connections: per database server; at least 3. By default 4, one more for each further
@@ -126,9 +128,9 @@ class LiveService:
             "authorize": None if "access" in options else _deny,
         }
         options = defaults | options
-        broker = broker or _choose_broker(url, schema)
-        self.gateway = HostedGateway(
-            broker, start_host=self.start, host_readings=misses.read_metrics, **options
+        chosen = broker or _choose_broker(url, schema)
+        self.gateway = _create_gateway(
+            chosen, start_host=self.start, host_readings=misses.read_metrics, **options
         )
         self.gateway.namespaces.reserve(_IDLE_NAMESPACE, Namespace())
         self._shares = StreamShares()
@@ -410,8 +412,20 @@ def _hash_login(request: Request, user: str | None) -> str:
     return hashlib.sha256(repr(login).encode()).hexdigest()[:16]
 
 
-def _choose_broker(url: str, schema: str | None) -> str:
+def _create_gateway(broker: str | Broker | Path, **options: Any) -> HostedGateway:
+    if not isinstance(broker, Path):
+        return HostedGateway(broker, **options)
+    from tidegate.live.history_file import HistoryFileGateway  # noqa: PLC0415 - needs sqlite3
+
+    return HistoryFileGateway(broker, **options)
+
+
+def _choose_broker(url: str, schema: str | None) -> str | Path:
+    """Return a broker's URL, or the SQLite database beside which the history is kept."""
     parsed = parse_url(url)
+    if parsed.get_backend_name() == "sqlite":
+        name = Database(url, allow_memory=True).name
+        return "memory:" if name == IN_MEMORY else Path(name)
     if DIALECTS.get(parsed.get_backend_name()) != "postgresql":
         return "memory:"
     if schema is not None:

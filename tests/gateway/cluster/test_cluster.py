@@ -5,7 +5,9 @@ import itertools
 import math
 import secrets
 import signal
-from contextlib import ExitStack, nullcontext
+import tempfile
+from contextlib import ExitStack, contextmanager, nullcontext
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -33,6 +35,12 @@ slow = pytest.mark.backends
 async def authorize(request, channels):
     user = request.headers.get("user")
     return Grant.everything() if user is None else Grant(user=user, subscribe=("**",))
+
+
+@contextmanager
+def sqlite_file():
+    with tempfile.TemporaryDirectory() as folder:
+        yield SimpleNamespace(url=f"sqlite:///{folder}/history.db?shared=true&synchronous=normal")
 
 
 class RunningNode(ExitStack):
@@ -101,6 +109,7 @@ def start(calls):
     params=[
         redis_server,
         postgres_broker,
+        pytest.param(sqlite_file, marks=pytest.mark.slow),
         pytest.param(pooled_postgres_broker, marks=slow),
         pytest.param(redis_sentinel, marks=slow),
         pytest.param(redis_cluster, marks=slow),
@@ -117,16 +126,16 @@ def deployment(request):
 def url(deployment):
     if isinstance(deployment, BrokerDatabase):
         return deployment.create_schema(f"s{secrets.token_hex(4)}")
+    if deployment.url.startswith("sqlite"):
+        return deployment.url.replace("history.db", secrets.token_hex(4))
     separator = "&" if "?" in deployment.url else "?"
     return f"{deployment.url}{separator}prefix={secrets.token_hex(4)}"
 
 
-@pytest.fixture(
-    params=[
-        redis_server,
-        *(pytest.param(one, marks=slow) for one in (nats_server, postgres_broker)),
-    ]
-)
+SERVERS = [redis_server, *(pytest.param(one, marks=slow) for one in (nats_server, postgres_broker))]
+
+
+@pytest.fixture(params=SERVERS)
 def broker(request):
     with request.param() as running:
         yield running
@@ -339,6 +348,7 @@ def process(broker):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("broker", [*SERVERS, sqlite_file], indirect=True)
 def test_a_killed_node_leaves_presence(broker, process, start, calls):
     node = start(broker.url, presence_ttl=3)
     node.wait_for_members("ada")

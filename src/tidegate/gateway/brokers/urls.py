@@ -20,7 +20,7 @@ def broker_from_url(url: str) -> Broker:
 
     - ``memory:``
     - ``sqlite:///PATH``, or ``sqlite:////PATH`` for an absolute path, optionally with
-      ``?synchronous=normal``
+      ``?synchronous=normal``, and ``shared=true`` for several processes on one host
     - ``postgresql://USER:PASSWORD@HOST/NAME``, with any SQLAlchemy driver name or none
     - ``redis://HOST:PORT`` and the other forms of `tidegate.backends.redis.client.RedisUrl.parse`
     - ``nats://HOST:PORT`` and the other forms of `tidegate.backends.nats.connection.NatsUrl.parse`
@@ -69,12 +69,17 @@ def _sqlite(url: str) -> Broker:
         raise ConfigError(f"{path[:80]!a} is not a file path")
     if parts.fragment:
         raise ConfigError("write a # in a SQLite broker's path as %23")
-    synchronous = "full"
+    settings = {"synchronous": "full", "shared": "false"}
     for name, value in options:
-        if name != "synchronous":
-            raise ConfigError(f"a SQLite broker has no option {name[:80]!a}, only synchronous")
-        synchronous = value
+        if name not in settings:
+            raise ConfigError(
+                f"a SQLite broker has no option {name[:80]!a}, only synchronous and shared"
+            )
+        settings[name] = value
+    if (shared := settings["shared"]) not in {"true", "false"}:
+        raise ConfigError(f"shared is true or false, not {shared[:80]!a}")
     # Lazy, so that the memory broker works on a Python built without SQLite.
-    from tidegate.gateway.brokers.sqlite import SqliteBroker  # noqa: PLC0415
+    from tidegate.gateway.brokers.sqlite import SharedSqliteBroker, SqliteBroker  # noqa: PLC0415
 
-    return SqliteBroker(path, synchronous=cast("Any", synchronous))
+    broker_type = SharedSqliteBroker if shared == "true" else SqliteBroker
+    return broker_type(path, synchronous=cast("Any", settings["synchronous"]))

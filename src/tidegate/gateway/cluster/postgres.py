@@ -12,6 +12,7 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRequest
 from tidegate.gateway.brokers.postgres.tail import CHANNEL, NODE_JOINED
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, PresencePage, Revocation
+from tidegate.gateway.cluster.inbox import INBOX_PREFIX, Inbox
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,8 +22,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.postgres.tail import Tail
 
 
-_INBOX: Final = "node/"  # Channel names cannot contain a slash.
-_INBOX_BYTES: Final = 32 * 1024 * 1024
 _NO_HISTORY: Final = HistoryPolicy(size=0)
 
 _SIZES: Final = """
@@ -37,25 +36,6 @@ SELECT ARRAY(
 FROM @member WHERE sha256(grp) = sha256($1)"""
 
 
-class _Inbox:
-    def __init__(self) -> None:
-        self._messages: list[bytes] = []
-        self._size = 0
-        self._ready = asyncio.Event()
-
-    def put(self, message: bytes) -> None:
-        if self._size < _INBOX_BYTES:
-            self._messages.append(message)
-            self._size += len(message) + 64
-            self._ready.set()
-
-    async def take(self) -> list[bytes]:
-        await self._ready.wait()
-        self._ready.clear()
-        messages, self._messages, self._size = self._messages, [], 0
-        return messages
-
-
 class PostgresController:
     """A `Controller` whose messages are events in a channel per node, so they need no polling."""
 
@@ -63,7 +43,7 @@ class PostgresController:
         self._pool = pool
         self._publisher = publisher
         self._tail = tail
-        self._inboxes: dict[str, _Inbox] = {}
+        self._inboxes: dict[str, Inbox] = {}
         self._registered_until = 0.0
 
     async def heartbeat(self, node: NodeInfo, ttl: float) -> list[NodeInfo]:
@@ -84,13 +64,15 @@ class PostgresController:
     async def leave(self, node_id: str) -> None:
         """See `Controller.leave`."""
         self._inboxes.pop(node_id, None)
-        self._tail.unsubscribe([_INBOX + node_id])
+        self._tail.unsubscribe([INBOX_PREFIX + node_id])
         await self._pool.fetch("DELETE FROM @node WHERE id = $1", node_id)
 
     async def send(self, node_ids: Sequence[str], message: bytes) -> None:
         """See `Controller.send`."""
         requests = [
-            PublishRequest(channel=_INBOX + node_id, type="", payload=message, policy=_NO_HISTORY)
+            PublishRequest(
+                channel=INBOX_PREFIX + node_id, type="", payload=message, policy=_NO_HISTORY
+            )
             for node_id in node_ids
         ]
         for result in await self._publisher.publish(requests):
@@ -109,10 +91,10 @@ class PostgresController:
         """See `Controller.share_secret`."""
         return bytes((await self._pool.call("secret", proposal, check=True))[0][0])
 
-    def _open_inbox(self, node_id: str) -> _Inbox:
+    def _open_inbox(self, node_id: str) -> Inbox:
         if node_id not in self._inboxes:
-            self._inboxes[node_id] = _Inbox()
-            self._tail.subscribe([_INBOX + node_id], self._inboxes[node_id].put)
+            self._inboxes[node_id] = Inbox()
+            self._tail.subscribe([INBOX_PREFIX + node_id], self._inboxes[node_id].put)
         return self._inboxes[node_id]
 
 

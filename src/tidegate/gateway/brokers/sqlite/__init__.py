@@ -1,5 +1,6 @@
-"""A durable single-node broker that stores history in a SQLite file."""
+"""Durable brokers that store history in a SQLite file, for one process or for those of one host."""
 
 from tidegate.gateway.brokers.sqlite.broker import SqliteBroker
+from tidegate.gateway.brokers.sqlite.shared import SharedSqliteBroker
 
-__all__ = ["SqliteBroker"]
+__all__ = ["SharedSqliteBroker", "SqliteBroker"]

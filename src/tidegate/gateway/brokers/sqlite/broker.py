@@ -35,7 +35,7 @@ from tidegate.gateway.brokers.sqlite.rows import (
     read_page,
     read_snapshot,
 )
-from tidegate.gateway.brokers.sqlite.schema import checked_synchronous
+from tidegate.gateway.brokers.sqlite.schema import checked_synchronous, require_posix
 from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
 from tidegate.gateway.brokers.sqlite.workers import Reader, Writer
 from tidegate.gateway.cluster.base import Revocation
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
 
 _T = TypeVar("_T")
-_Outcome = tuple[PublishResult | PublishError, Publication | None]
+Outcome = tuple[PublishResult | PublishError, Publication | None]
 
 _CHANNEL_ROW_BYTES: Final = 256
 _MIGRATION_BYTES_PER_SECOND: Final = 1_000_000
@@ -74,10 +74,11 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         random_bytes: returns the given number of random bytes. Called from the writer thread.
 
     Raises:
-        ConfigError: ``synchronous`` is invalid.
+        ConfigError: ``synchronous`` is invalid, or the platform is Windows.
     """
 
-    capabilities: Final = BrokerCapabilities(durable=True, shared=False)
+    capabilities = BrokerCapabilities(durable=True, shared=False)
+    _writer_type = Writer
 
     def __init__(
         self,
@@ -90,6 +91,7 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         clock: Callable[[], float] = time.time,
         random_bytes: Callable[[int], bytes] = os.urandom,
     ) -> None:
+        require_posix()
         # Resolve symlinks, so every path to the file uses the same lock.
         self.path = Path(path).resolve()
         self._subscribed: set[str] = set()
@@ -99,7 +101,7 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         self._max_waiting = max_waiting
         self._max_waiting_bytes = max_waiting_bytes
         self._create_writer = partial(
-            Writer,
+            self._writer_type,
             self.path,
             checked_synchronous(synchronous),
             clock=clock,
@@ -120,8 +122,11 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
             max_bytes=self._max_waiting_bytes,
         )
         self._reader = JobThread(
-            Reader(self.path, self._clock), name="tidegate-sqlite-reader", timeout=self._timeout
+            self._create_reader(), name="tidegate-sqlite-reader", timeout=self._timeout
         )
+
+    def _create_reader(self) -> Reader:
+        return Reader(self.path, self._clock)
 
     @property
     def writable(self) -> bool:
@@ -183,7 +188,7 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         return [await self._publish(one.items, partial(_append, source, one)) for one in appends]
 
     async def _publish(
-        self, batch: Sequence[PublishRequest], work: Callable[[SqliteStore, float], list[_Outcome]]
+        self, batch: Sequence[PublishRequest], work: Callable[[SqliteStore, float], list[Outcome]]
     ) -> list[PublishResult | PublishError]:
         def fail(problem: str, certain: bool) -> list[PublishResult | PublishError]:
             return [build_error(request, problem, certain=certain) for request in batch]
@@ -191,13 +196,13 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         if self._state != "runs":
             return fail(f"the broker {self._state}", True)
 
-        def deliver(outcomes: list[_Outcome], number: int) -> None:
+        def deliver(outcomes: list[Outcome], number: int) -> None:
             publication = outcomes[number][1]
             channel = batch[number].channel
             if publication is not None and channel in self._subscribed and self._sink is not None:
                 self._sink.on_publication(channel, publication)
 
-        def finish(outcomes: list[_Outcome]) -> list[PublishResult | PublishError]:
+        def finish(outcomes: list[Outcome]) -> list[PublishResult | PublishError]:
             return [result for result, _ in outcomes]
 
         sizes = [len(request.payload) for request in batch]
@@ -381,10 +386,10 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
 
 def _append(
     source: str, append: Append[PublishRequest], store: SqliteStore, now: float
-) -> list[_Outcome]:
+) -> list[Outcome]:
     if append.expected is not None and store.read_checkpoint(source) != append.expected:
         return [(build_error(one, "the checkpoint has changed"), None) for one in append.items]
-    outcomes: list[_Outcome] = []
+    outcomes: list[Outcome] = []
     failed: set[str] = set()
     for request in append.items:
         if request.channel in failed:

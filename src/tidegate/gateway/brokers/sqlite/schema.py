@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import shutil
 import sqlite3
+import sys
 import threading
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final, Literal, get_args
@@ -17,6 +17,9 @@ from tidegate.gateway.brokers.base import SNAPSHOT_TTL
 if TYPE_CHECKING:
     from pathlib import Path
     from typing import Self
+
+with suppress(ImportError):  # see `require_posix`
+    import fcntl
 
 
 _logger = logging.getLogger(__name__)
@@ -142,22 +145,32 @@ def checked_synchronous(value: str) -> Synchronous:
     raise ConfigError(f"synchronous is full or normal, not {value[:80]!a}")
 
 
+def require_posix() -> None:
+    """Raise `ConfigError` on a platform without POSIX file locks."""
+    has_calls = all(hasattr(os, name) for name in ("O_CLOEXEC", "geteuid", "statvfs"))
+    if not has_calls or "fcntl" not in globals() or sys.platform == "win32":
+        raise ConfigError(
+            "the SQLite broker needs POSIX file locks, which Windows lacks; "
+            "use memory:, PostgreSQL, Redis or NATS as the broker"
+        )
+
+
 class FileLock:
-    """An exclusive lock on `<path>.lock`, held until released or the process exits.
+    """A lock on `<path>.lock`, held until released or the process exits.
 
     Raises:
-        BrokerUnavailable: another broker, in any process, holds the lock.
+        BrokerUnavailable: another broker, in any process, holds the lock, unless both share it.
         ConfigError: the lock file cannot be created.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, shared: bool = False) -> None:
         lock = path.with_name(path.name + ".lock")
         try:
             descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise ConfigError(f"the file {lock} cannot be opened: {error.strerror}") from error
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
             with suppress(OSError):  # the pid is only a diagnostic, and the disk may be full
                 os.ftruncate(descriptor, 0)
                 os.write(descriptor, f"{os.getpid()}\n".encode())
@@ -167,7 +180,7 @@ class FileLock:
             raise BrokerUnavailable(
                 f"the history file {path} is in use by another broker"
                 + (f" (process {owner})" if owner.isdigit() else "")
-                + "; stop it, or use a shared broker to run several nodes"
+                + "; stop it, or add ?shared=true to the broker URL of every process"
             ) from None
         except OSError as error:
             os.close(descriptor)
@@ -217,6 +230,7 @@ def connect(path: Path) -> sqlite3.Connection:
         timeout=_BUSY_SECONDS,
         isolation_level=None,
         cached_statements=256,
+        check_same_thread=False,  # a forked child closes it; see `ForkGuard`
     )
 
 

@@ -491,6 +491,8 @@ class SqliteStore:
                 budget -= self._delete_stale(channel, budget)
                 if channel.stale:
                     return False
+            if name in keep:  # the sweeps of other processes see only this time
+                self._record_use(channel, now)
             # The stored last-use time can lag by up to TOUCH_SECONDS.
             unused = now - channel.used - TOUCH_SECONDS
             if unused >= channel.keep and not channel.count and name not in keep:

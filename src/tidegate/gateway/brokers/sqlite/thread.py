@@ -169,6 +169,11 @@ class JobThread:
         self._ended: asyncio.Future[None] | None = None
         self._accepting = False
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether all accepted jobs have finished."""
+        return not self._waiting
+
     @staticmethod
     def failure(problem: str, *, certain: bool) -> object:
         """Build the outcome of a failed job. `certain` means that it had no effect."""

@@ -44,6 +44,8 @@ class Writer:
         on_availability: called with `False` when the file fails and `True` when it is reopened.
     """
 
+    _payload_copies = 1
+
     def __init__(
         self,
         path: Path,
@@ -129,7 +131,7 @@ class Writer:
     def _fits(self, jobs: Sequence[Job]) -> bool:
         """Check for disk space. Jobs without a size, such as deletes, are always attempted."""
         assert self._store is not None  # noqa: S101 - opened by do()
-        size = sum(job.size for job in jobs)
+        size = self._payload_copies * sum(job.size for job in jobs)
         return not size or self._space.admit(self._store, sum(job.items for job in jobs), size)
 
     def _report_full(self) -> None:
@@ -234,10 +236,13 @@ class Writer:
         self._space.release_reserve_if_needed()
         connection = open_writer(self._path, self._synchronous)
         self._identity = _identity(self._path)
-        self._store = SqliteStore(connection, random_bytes=self._random_bytes)
+        self._store = self._create_store(connection)
         with contextlib.suppress(sqlite3.DatabaseError):  # a full or damaged file may be readable
             self._store.read_checkpoint("")
         return self._store
+
+    def _create_store(self, connection: sqlite3.Connection) -> SqliteStore:
+        return SqliteStore(connection, random_bytes=self._random_bytes)
 
 
 class Reader:
@@ -246,16 +251,23 @@ class Reader:
     def __init__(self, path: Path, clock: Callable[[], float]) -> None:
         self._path = path
         self._clock = clock
+        self._next_log = 0.0
         self._connection: sqlite3.Connection | None = None
         self._identity: tuple[int, int] | None = None
 
     def open(self) -> None:
         """Open the file, which the writer has created."""
-        self._connection = open_reader(self._path)
-        self._identity = _identity(self._path)
+        self._connect()
 
     def close(self) -> None:
         """Close the file."""
+        self._disconnect()
+
+    def _connect(self) -> None:
+        self._connection = open_reader(self._path)
+        self._identity = _identity(self._path)
+
+    def _disconnect(self) -> None:
         if self._connection is not None:
             with contextlib.suppress(sqlite3.Error):
                 self._connection.close()
@@ -273,9 +285,9 @@ class Reader:
         try:
             if self._connection is not None and _is_lost(self._path, self._identity):
                 # Follow the writer to the file that is now at this path.
-                self.close()
+                self._disconnect()
             if self._connection is None:
-                self.open()
+                self._connect()
             connection = self._connection
             assert connection is not None  # noqa: S101 - just opened
             connection.execute("BEGIN")
@@ -288,8 +300,10 @@ class Reader:
             return error
         except sqlite3.Error as error:
             problem = f"the history file {self._path} cannot be read: {error}"
-            _logger.error("%s", problem)  # noqa: TRY400 - a traceback adds nothing
-            self.close()
+            if time.monotonic() >= self._next_log:  # periodic jobs repeat the error
+                self._next_log = time.monotonic() + _LOG_SECONDS
+                _logger.error("%s", problem)  # noqa: TRY400 - a traceback adds nothing
+            self._disconnect()
             return JobThread.failure(problem, certain=True)
 
 

@@ -36,6 +36,7 @@ class Claim:
         destinations: the recent ids of this process's broker, the current one last.
         rival: the id of another broker that gets the events instead; empty if there is none.
         contested: a relay with another broker waits for this work, and would take it if released.
+        shared: other processes can use this process's broker.
         resigned_until: until this monotonic time, another relay is preferred.
         leaving: no more work will start, so only the busy slots are kept.
     """
@@ -54,6 +55,7 @@ class Claim:
         self.destinations: deque[str] = deque(maxlen=16)
         self.rival = ""
         self.contested = False
+        self.shared = False
         self.resigned_until = 0.0
         self.leaving = False
 
@@ -94,8 +96,18 @@ class Claim:
             slots = frozenset()
         else:
             slots = allowed
-        role = "spare" if self.spare else "standby" if self.rival else "member"
+        stands_by = self.rival and not self._is_successor(others)
+        role = "spare" if self.spare else "standby" if stands_by else "member"
         return Holder(slots, role, self.destination)
+
+    def _is_successor(self, others: Sequence[Holder]) -> bool:
+        """Return whether to wait as a member, which the others on standby then let go first.
+
+        Otherwise a rolling change from memory brokers to a shared one would pass the work through
+        each old process, and clients would resync every time.
+        """
+        rivals = [one for one in others if self.is_foreign(one.destination) and not one.slots]
+        return self.shared and {one.role for one in rivals} - {"spare"} == {"standby"}
 
     def _defers_to(self, members: Sequence[Holder]) -> bool:
         willing = self.spare or time.monotonic() < self.resigned_until

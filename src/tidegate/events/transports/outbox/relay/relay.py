@@ -173,7 +173,8 @@ class Relay(activity.Sleeper):
 
     async def register(self) -> None:
         """Take the first claims, so that a gateway which has to stand by never appears ready."""
-        for claim in self._gateways:
+        for claim, transport in self._gateways.items():
+            claim.shared = transport.has_shared_broker
             await self._identify(claim)
         with contextlib.suppress(DatabaseUnavailable):  # the periodic job repeats and reports it
             await self._yield_to_sleepers()
@@ -185,7 +186,7 @@ class Relay(activity.Sleeper):
         self._renewal.repeat(
             "The outbox lease renewal",
             lease.renew,
-            min(lease.seconds / 5, 5.0),
+            self._renewal_interval,
             wait_first=True,
             periodic=lease.can_combine,
         )
@@ -200,7 +201,7 @@ class Relay(activity.Sleeper):
             self._tasks.append(asyncio.create_task(lane.run(), name=f"tidegate relay to {name}"))
             repeat(f"The check of {name}", lane.check_target, _TARGET_INTERVAL, periodic=True)
         scan = partial(self._delayed.scan, wakeups.wake_lanes)
-        self._delayed.claim.changed = repeat(
+        wakeups.on_delayed = self._delayed.claim.changed = repeat(
             "The outbox scan for delayed rows", scan, self._poll_interval, periodic=True
         )
         repeat("The outbox poll", wakeups.poll, self._poll_interval, wait_first=True, periodic=True)
@@ -214,6 +215,8 @@ class Relay(activity.Sleeper):
                 wakeups.on_write = transport.gateway_activity.touch
         wakeups.may_sleep = lambda: any(not one.is_used() for one in self._activities)
         self._database.set_awake(awake=True)  # its predecessor may have stopped in its sleep
+        if self._has_sqlite_peers:
+            wakeups.watch_file()
         wakeups.start(notify=self._config.notify == "on")
 
     @property
@@ -265,6 +268,7 @@ class Relay(activity.Sleeper):
         resume if another gateway received events meanwhile.
         """
         self._asleep = self._wakeups.asleep = True
+        self._wakeups.update()
         for jobs in self._upkeep, self._lane_jobs, self._lease_jobs:
             await jobs.pause()
         for claim in self._claims:
@@ -349,7 +353,20 @@ class Relay(activity.Sleeper):
         if self.lease.has_exited_neighbor():
             self.lease.changed()
 
+    @property
+    def _has_sqlite_peers(self) -> bool:
+        """Whether this may be one of an application's several workers on SQLite."""
+        shared = any(claim.shared for claim in self._gateways)
+        return shared and self.hosts_gateway and self._database.dialect == "sqlite"
+
+    def _renewal_interval(self) -> float:
+        if self._has_sqlite_peers and not any(claim.slots for claim in self._claims):
+            return self.lease.seconds / 2  # each renewal takes the application's only write lock
+        return min(self.lease.seconds / 5, 5.0)
+
     def _poll_interval(self) -> float:
+        if self._has_sqlite_peers:  # the watcher polls more often than `relay_interval`
+            return self._wakeups.interval()
         return min(self._wakeups.interval(), self._config.relay_interval)
 
     async def _update_standby(self) -> None:

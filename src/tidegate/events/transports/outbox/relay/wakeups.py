@@ -3,6 +3,8 @@
 Three things do: a notification from the database, a write in this process while notifications do
 not arrive, and a slow safety poll. The last finds rows that were inserted without a notification,
 as by a trigger. The lane then polls by itself for a while.
+
+On SQLite, ``sqlite_watcher.py`` stands in for notifications between processes that share a broker.
 """
 
 from __future__ import annotations
@@ -25,10 +27,14 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.outbox.database import OutboxDatabase
     from tidegate.events.transports.outbox.relay.lane import Lane
+    from tidegate.events.transports.outbox.relay.sqlite_watcher import SqliteWatcher, Summary
 
 
 _LISTENING_POLL: Final = 1.0
 _ONLY_POLL: Final = 0.5
+_WATCHED_POLL: Final = 5.0
+_WATCH_ROWS: Final = 0.07
+_WATCH_CLAIMS: Final = 0.5
 _SPARE_TURN: Final = 15
 """Polls between the reads of spare lanes, if nothing else would show a row of theirs."""
 
@@ -43,6 +49,7 @@ class Wakeups:
     Attributes:
         on_write: called when rows may have been added.
         on_claims: called when another relay has changed its claims or stopped.
+        on_delayed: called when the watcher has seen a new delayed row.
         may_sleep: returns whether the process is unused, and so has to hear of rows in any case.
         asleep: report every local write, because the connection may have been lost unnoticed.
     """
@@ -50,6 +57,7 @@ class Wakeups:
     def __init__(self, database: OutboxDatabase, lanes: Collection[Lane]) -> None:
         self.on_write: Callable[[], None] = lambda: None
         self.on_claims: Callable[[], None] = lambda: None
+        self.on_delayed: Callable[[], None] = lambda: None
         self.may_sleep: Callable[[], bool] = lambda: False
         self.asleep = False
         self._database = database
@@ -59,6 +67,7 @@ class Wakeups:
         self._rows = Subscription(NOTIFY_CHANNEL, self._on_rows, lambda: None)
         self._claims = Subscription(CLAIMS_CHANNEL, self._on_claims, self._on_lost)
         self._write_reported = False  # `_on_local_write` is scheduled
+        self._watcher: SqliteWatcher | None = None
         self._polls = 0
         self._last_poll: tuple[int | None, int] = None, 0  # the first pending id, and the floor
         self._repeats = 0  # how many polls in a row have found the same
@@ -72,11 +81,21 @@ class Wakeups:
             self._listener.subscribe(self._claims)
         self.update()
 
+    def watch_file(self) -> None:
+        """Before `start`, on SQLite: also notice the commits of other processes promptly."""
+        from tidegate.events.transports.outbox.relay import sqlite_watcher  # noqa: PLC0415
+
+        self._watcher = sqlite_watcher.SqliteWatcher(self._database.name, self._on_commit)
+
     def update(self) -> None:
         """Listen for rows only if they matter here: each notification costs every listener CPU."""
+        relaying = any(lane.has_slots and not lane.spare for lane in self._lanes)
+        if self._watcher is not None:
+            seconds = _WATCH_ROWS if relaying else _WATCH_CLAIMS
+            self._watcher.set_interval(None if self.asleep else seconds)
         if self._listener is None:
             return
-        if self.may_sleep() or any(lane.has_slots and not lane.spare for lane in self._lanes):
+        if self.may_sleep() or relaying:
             self._listener.subscribe(self._rows)
         else:
             self._listener.unsubscribe(self._rows)
@@ -84,6 +103,9 @@ class Wakeups:
     def stop(self) -> None:
         """Undo `start`. Idempotent."""
         local_relays.pop(self._report_write, None)
+        watcher, self._watcher = self._watcher, None
+        if watcher is not None:
+            watcher.stop()
         listener, self._listener = self._listener, None
         if listener is not None:
             listener.unsubscribe(self._rows)
@@ -103,6 +125,8 @@ class Wakeups:
 
     def interval(self) -> float:
         """Return the seconds between safety polls."""
+        if self._watcher is not None:  # a delayed row becomes due without a commit
+            return _LISTENING_POLL if self._watcher.summary.last_delayed else _WATCHED_POLL
         return _LISTENING_POLL if self.is_listening() else _ONLY_POLL
 
     def wake_lanes(self, *, again: bool = False) -> None:
@@ -139,6 +163,14 @@ class Wakeups:
         self.on_claims()
         if payload == WAKE_UP:  # a relay has stopped and may have left rows, or a rival has started
             self.on_write()
+
+    def _on_commit(self, old: Summary, new: Summary) -> None:
+        if new.last_pending not in (None, old.last_pending):
+            self.wake_lanes()
+        if new.last_delayed not in (None, old.last_delayed):
+            self.on_delayed()
+        if new.claims != old.claims:
+            self.on_claims()
 
     def _on_lost(self) -> None:
         self.wake_lanes()  # which makes them notice a restart, and start polling
