@@ -9,6 +9,7 @@ import httpx
 from tests.chaos.deployment import ALL_CLIENTS, Deployment
 from tests.chaos.oracle import Violation
 from tests.chaos.processes import TIMEOUT
+from tests.chaos.programs.control import DONE
 from tests.chaos.programs.writer import APIS, SQL_APIS
 from tests.redis_servers import HOST, free_port
 
@@ -32,24 +33,29 @@ FOR EACH ROW WHEN (NEW.api = 'trigger') EXECUTE FUNCTION announce()
 
 
 class LiveDeployment(Deployment):
-    """Three workers on PostgreSQL. On SQLite there is one, with the broker in its memory.
+    """Three workers with the default broker, or one with the memory broker.
 
     Attributes:
         apis: the ways in which a writer can publish on this database.
-        standby: on SQLite, a second worker that runs only during some faults.
+        standby: with the memory broker, a second worker that runs only during some faults.
     """
 
+    site = "site"
+
     def _add_services(self, live):
+        in_memory = self.broker.url == "memory:"
+        banner = "INFO:     Uvicorn running" if self.site == "site" else DONE
         self.on_postgres = self.engine.name == "postgresql"
         self.transport, self.apis = None, APIS + SQL_APIS * self.on_postgres
-        ports = {f"site-{n}": free_port() for n in range(2 + self.on_postgres)}
+        ports = {f"site-{n}": free_port() for n in range(2 if in_memory else 3)}
         self.urls = {name: f"http://{HOST}:{port}" for name, port in ports.items()}
         self.nodes, self.relays, self.groups = [], [], {}
         for name, port in ports.items():
-            arguments = ["tests.chaos.programs.site", self.url, str(port)]
-            self.nodes.append(self._add(name, arguments, banner="INFO:     Uvicorn running"))
+            arguments = [f"tests.chaos.programs.{self.site}", self.url, str(port)]
+            arguments += ["memory:"] * in_memory
+            self.nodes.append(self._add(name, arguments, banner=banner))
             self._configure(self.nodes[-1], relay=False)  # only for its writer's bus
-        if not self.on_postgres:
+        if in_memory:
             self.standby = self.nodes.pop()
             self.processes.remove(self.standby)
 

@@ -34,6 +34,7 @@ from tests.chaos.faults import (
 from tests.chaos.oracle import Loss
 from tests.chaos.programs.defects import DEFECTS
 from tests.chaos.sleep_faults import PostgresSleepFaults, SqliteSleepFaults
+from tests.chaos.worker_faults import PollingWorkerFaults, WorkerFaults
 
 LEGS = {
     "postgres": PostgresFaults,
@@ -43,6 +44,8 @@ LEGS = {
     "cluster": ClusterFaults,
     "nats": NatsFaults,
     "sqlite": SqliteFaults,
+    "sqlite-streams": WorkerFaults,
+    "sqlite-polls": PollingWorkerFaults,
     "sleep-postgres": PostgresSleepFaults,
     "sleep-sqlite": SqliteSleepFaults,
 }
@@ -54,6 +57,8 @@ FULL_SIZE = SLEEP_SIZE | {
     "nats": 100,
     "postgres": 100,
     "sqlite": 30,
+    "sqlite-streams": 20,
+    "sqlite-polls": 20,
 }
 
 

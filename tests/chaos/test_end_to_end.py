@@ -21,6 +21,7 @@ SHORT_RUNS = {
         Round(["restore_backup"], quiet=True),
         Round(["stop_relay", "fail_send", "lose_request"]),
     ],
+    "sqlite-polls": [Round(["kill_relay", "kill_all"])],
     "sleep-postgres": [Round(["kill_backends", "kill_node"])],
 }
 

@@ -1,5 +1,6 @@
 """Rolling upgrades under load, from earlier commits."""
 
+import json
 import random
 import subprocess
 import time
@@ -9,13 +10,14 @@ from functools import partial
 import pytest
 
 from tests.chaos.checker import Checker
-from tests.chaos.deployment import SOURCE, Deployment
+from tests.chaos.deployment import SOURCE, SUBSCRIPTIONS, Deployment
 from tests.chaos.faults import RedisFaults
 from tests.chaos.live_deployment import LiveDeployment
 from tests.chaos.oracle import Loss
 from tests.chaos.processes import ROOT, start
 from tests.chaos.programs.application import SLEEP_AFTER
 from tests.chaos.sleep_faults import PostgresSleepFaults
+from tests.chaos.worker_faults import WorkerFaults
 from tests.redis_servers import redis_server
 from tests.servers import wait_until
 
@@ -23,6 +25,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 BEFORE_CHECKPOINTS = "b845c70"
 BEFORE_SLEEP = "6d90cc0"
+BEFORE_HISTORY_FILE = "a7f89c3"
 
 
 def check_out(commit, folder):
@@ -31,8 +34,8 @@ def check_out(commit, folder):
     return folder / "src"
 
 
-def restart_from(source, checker, *processes):
-    with checker.round(Loss.NONE):
+def restart_from(source, checker, *processes, loss=Loss.NONE):
+    with checker.round(loss):
         for process in processes:
             process.source = source
             if process.popen:
@@ -106,3 +109,21 @@ def test_live_applications_that_sleep_work_beside_those_that_do_not(tmp_path):
         leave_and_resume_on(nodes[0])
         upgrade(nodes[0], deployment.writers[1])
         faults.run_round(checker, ["restore_backup"])
+
+
+def test_workers_on_sqlite_change_to_the_history_file_with_one_resync(tmp_path):
+    rng, released = random.Random(0), check_out(BEFORE_HISTORY_FILE, tmp_path)
+    with WorkerFaults.run_broker() as broker, ExitStack() as stack:
+        deployment = LiveDeployment(stack, tmp_path, broker, source=released)
+        owner, *others = deployment.nodes
+        # Only one of the old workers serves, so direct publishes have to go there.
+        deployment.publisher.arguments[-1] = json.dumps({owner.name: deployment.urls[owner.name]})
+        deployment.processes = [one for one in deployment.processes if one not in others]
+        checker = Checker(deployment, rng)
+        start(*others)
+        deployment.processes += others
+        restart_from(SOURCE, checker, others[0])
+        restart_from(SOURCE, checker, owner, loss=Loss.ANY)  # The other old one must not take over.
+        restart_from(SOURCE, checker, others[1], *deployment.writers)
+        WorkerFaults(deployment, rng).run_round(checker, ["kill_all"])
+        assert checker.oracle.resyncs.total() == sum(map(len, SUBSCRIPTIONS))  # one per channel

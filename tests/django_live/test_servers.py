@@ -98,8 +98,9 @@ SECURE_REDIRECT_EXEMPT = ["login"]
 
 
 @pytest.mark.long
-def test_every_worker_streams_on_postgresql(create_project):
-    project = create_project("postgres")
+@pytest.mark.parametrize("database", ["postgres", "sqlite"])
+def test_every_worker_streams(create_project, database):
+    project = create_project(database)
     project.set_up()
     with (
         project.serve("asgi") as first,

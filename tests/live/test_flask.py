@@ -305,8 +305,9 @@ def test_a_poll_leaves_the_session_alone(live, ending, own_null_session):
 
 @on_sqlite
 @pytest.mark.slow
-def test_a_second_process_on_sqlite_names_the_broker(build_site, database_url):
-    clients = [build_site().create_app(database_url).test_client() for _ in range(2)]
+def test_a_second_process_with_the_memory_broker_names_another(build_site, database_url):
+    sites = [build_site(broker="memory:") for _ in range(2)]
+    clients = [site.create_app(database_url).test_client() for site in sites]
 
     def is_settled():
         one, other = sorted((one.get("/ada/live") for one in clients), key=lambda one: one.status)

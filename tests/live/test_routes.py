@@ -156,12 +156,12 @@ def test_a_test_client_without_a_lifespan(engine, models):
 @on_sqlite
 def test_a_restart_does_not_repeat_events(live, engine):
     app = add_stream(live, FastAPI())
-    for kind in "first", "second":
+    for count, kind in enumerate(["first", "second"], 1):
         with serve(app) as url, read_stream(f"{url}/live", headers=ADA) as frames:
             publish(live, engine, "user:1", kind)
             assert next_event(frames) == ("user:1", kind, None)
             history = url.call(lambda: live.gateway.history("user:1"))
-            assert len(history.publications) == 1
+            assert len(history.publications) == count
 
 
 @pytest.mark.parametrize("kind", ["memory", "no tables", "unreachable"])
@@ -320,9 +320,10 @@ def post(kind: str):
 
 
 @pytest.mark.server
-def test_sqlite_reloads_and_refuses_a_second_process(tmp_path, monkeypatch):
+def test_memory_broker_reloads_and_refuses_a_second_process(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "app.py").write_text(APP)
+    source = APP.replace("Live(engine)", 'Live(engine, broker="memory:")')
+    (tmp_path / "app.py").write_text(source)
     command = sys.executable, "-m", "uvicorn", "app:app"
     port = free_port()
     with ExitStack() as stack:
@@ -330,7 +331,7 @@ def test_sqlite_reloads_and_refuses_a_second_process(tmp_path, monkeypatch):
             serve_command(*command, "--reload", f"--port={port}", port=port, alive="/docs")
         )
         with read_stream(f"{first}/live") as frames:
-            (tmp_path / "app.py").write_text(APP + "\n")
+            (tmp_path / "app.py").write_text(source + "\n")
             assert next(frames)["data"]["errorKind"] == "draining"
         wait_until(lambda: first.output.count("startup complete") == 2, 100)
         second = stack.enter_context(serve_command(*command, "--port=0", alive="/docs"))

@@ -14,13 +14,17 @@ from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.runs import RunFailed, Runs
 
+SQLITE = ["sqlite", pytest.param("shared-sqlite", marks=pytest.mark.slow)]
 
-@pytest.fixture(scope="module", params=["memory", "sqlite", *SHARED_BROKERS])
+
+@pytest.fixture(scope="module", params=["memory", *SQLITE, *SHARED_BROKERS])
 def broker(request, tmp_path_factory):
     if request.param == "memory":
         yield "memory:"
     elif request.param == "sqlite":
         yield f"sqlite:///{tmp_path_factory.mktemp('runs')}/runs.db"
+    elif request.param == "shared-sqlite":
+        yield f"sqlite:///{tmp_path_factory.mktemp('runs')}/runs.db?shared=true"
     else:
         with request.param() as server:
             yield server.url
@@ -35,7 +39,7 @@ async def node(broker="memory:", **options):
 
 @pytest.fixture
 async def nodes(broker):
-    if broker.startswith(("memory", "sqlite")):
+    if broker.startswith(("memory", "sqlite")) and "shared=true" not in broker:
         async with (
             Gateway(broker) as gateway,
             Runs(gateway, shutdown_timeout=0) as a,

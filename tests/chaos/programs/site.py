@@ -14,9 +14,9 @@ from tests.chaos.programs.writer import Writer
 from tidegate.errors import BrokerUnavailable
 
 
-def create_app(url):
+def create_app(url, broker=None):
     app = FastAPI()
-    writer = Writer(url, os.environ["CHAOS_CONFIG"], max_event_bytes=MAX_EVENT_BYTES)
+    writer = Writer(url, os.environ["CHAOS_CONFIG"], broker=broker, max_event_bytes=MAX_EVENT_BYTES)
 
     @writer.live.channels(app, "/v1/stream")
     async def channels(request: Request):
@@ -43,4 +43,4 @@ if __name__ == "__main__":
         tidegate.activity.SLEEP_AFTER = SLEEP_AFTER
     with apply_defect():
         options = {"access_log": False, "timeout_graceful_shutdown": 1}
-        uvicorn.run(create_app(sys.argv[1]), port=int(sys.argv[2]), **options)
+        uvicorn.run(create_app(sys.argv[1], *sys.argv[3:]), port=int(sys.argv[2]), **options)

@@ -1,0 +1,48 @@
+"""A Flask application with `Live`, whose clients poll. It has the routes that the checker uses."""
+
+import logging
+import os
+import signal
+import sys
+
+from flask import Flask, request
+from werkzeug.serving import make_server
+
+import tidegate.activity
+from tests.chaos.programs.application import MAX_EVENT_BYTES, SLEEP_AFTER
+from tests.chaos.programs.control import confirm
+from tests.chaos.programs.defects import apply_defect
+from tests.chaos.programs.writer import Writer
+from tidegate.errors import TidegateError
+
+
+def create_app(url):
+    app = Flask(__name__)
+    live = Writer(url, os.environ["CHAOS_CONFIG"], max_event_bytes=MAX_EVENT_BYTES).live
+
+    @live.channels(app, "/v1/stream")
+    def channels():
+        return request.args.getlist("channel")
+
+    @app.post("/v1/publish")
+    def publish():
+        runtime, event = live._get_binding().get_runtime(), request.json
+        try:
+            runtime.submit(runtime.service.start()).result()
+            work = runtime.service.gateway.publish(event["channel"], event["type"], event["data"])
+            runtime.submit(work).result()
+        except TidegateError:
+            return "", 503
+        return ""
+
+    return app
+
+
+if __name__ == "__main__":
+    tidegate.activity.SLEEP_AFTER = SLEEP_AFTER
+    logging.getLogger("werkzeug").setLevel(logging.WARNING)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with apply_defect():
+        server = make_server("127.0.0.1", int(sys.argv[2]), create_app(sys.argv[1]))
+        confirm()
+        server.serve_forever()
