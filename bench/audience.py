@@ -85,7 +85,9 @@ def _add_shared_routes(
     app: FastAPI, live: Live, engine: sa.Engine, load: Callable[[], Any]
 ) -> None:
     """Add the live query, and its floor: a loop that pushes the list, without any guarantee."""
-    results, tasks, loads = Channel("results", max_subscribers=20_000), [], []
+    results = Channel("results", max_subscribers=20_000)
+    tasks: list[asyncio.Task[None]] = []
+    loads: list[None] = []
 
     @live.query("lots")
     def count_and_load() -> Any:
@@ -169,7 +171,7 @@ def _measure_shared(url: str, path: str, viewers: int, changes: int, http: str) 
             f"--port {port} --path {path} -n {viewers} --pid {served.process.pid} --payload 500 "
             f"--pub-header Content-Type:text/plain --run rate=1,events={changes} --drain 3"
         )
-        client = "taskset", "-c", str(cores[-1]), build(with_go=False).load, *options.split()
+        client = "taskset", "-c", str(cores[-1]), str(build(with_go=False).load), *options.split()
         lines = subprocess.run(client, capture_output=True, timeout=300, check=False).stdout
         loads = httpx.get(f"{served}/loads").json() - 1  # the first precedes the changes
     (run,) = (one for one in map(json.loads, lines.splitlines()) if one["phase"] == "run")
@@ -189,7 +191,7 @@ def _run_shared(options: Options) -> Report:
     with postgres_server() as postgres:
         figures = [_measure_shared(postgres.create_database(), *case) for case in cases.values()]
     columns = ["viewers", "loads/change", "CPU ms/change", "p50, ms", "slowest, ms", "missed"]
-    rows = [[name, *one] for name, one in zip(cases, figures, strict=True)]
+    rows: list[list[Any]] = [[name, *one] for name, one in zip(cases, figures, strict=True)]
     loop, query, crowd, _ = figures
     goals = [
         Goal("loads per change", max(one[0] for one in figures[1:]), 1),

@@ -98,8 +98,9 @@ SECURE_REDIRECT_EXEMPT = ["login"]
 
 
 @pytest.mark.long
-def test_every_worker_streams_on_postgresql(create_project):
-    project = create_project("postgres")
+@pytest.mark.parametrize("database", ["postgres", "sqlite"])
+def test_every_worker_streams(create_project, database):
+    project = create_project(database)
     project.set_up()
     with (
         project.serve("asgi") as first,
@@ -116,8 +117,9 @@ def test_every_worker_streams_on_postgresql(create_project):
 
 
 @pytest.mark.long
-def test_a_second_worker_on_sqlite_names_the_setting(create_project):
+def test_a_second_worker_with_the_memory_broker_names_the_setting(create_project):
     project = create_project("sqlite")
+    project.configure('TIDEGATE = {"BROKER": "memory:"}')
     project.set_up()
     with project.serve("tidegate") as first, project.serve("asgi") as second:
         with log_in(first, "ada") as ada:

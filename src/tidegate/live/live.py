@@ -263,7 +263,7 @@ class Live:
     ) -> Callable[[_Function], _Function]:
         """Decorate a function that returns the channels that a request may read.
 
-        This adds ``GET path``, the browser's scripts below that path, and Tidegate's lifespan. Under
+        This adds ``GET path``, the browser's scripts below it, and Tidegate's lifespan. Under
         FastAPI and Litestar the function is a dependency, and all are released before streaming.
         Under Starlette it receives the request. Under Flask it runs as a view, and clients poll. It
         may be async. Return a `Grant` to name the user too, or ``None`` to deny access.
