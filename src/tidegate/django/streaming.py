@@ -35,7 +35,7 @@ _TIMEOUT: Final = 120.0
 """Longer than a start, a heartbeat interval and the write timeout."""
 
 _STANDBY_ADVICE: Final = (
-    "On SQLite and MySQL, only one process can serve live updates. Run `manage.py tidegate` and "
+    "Without a shared broker, one process serves live updates. Run `manage.py tidegate` and "
     'proxy this path to it, or set TIDEGATE["BROKER"].'
 )
 

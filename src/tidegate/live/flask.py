@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 _STANDBY_ADVICE: Final = (
-    "On SQLite and MySQL, only one process can serve live updates. Run one worker process with "
+    "Without a shared broker, one process serves live updates. Run one worker process with "
     'threads, or pass a broker to Live, as in broker="redis://HOST".'
 )
 

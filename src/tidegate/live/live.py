@@ -61,8 +61,8 @@ class Live:
 
     Args:
         engine: the application's engine, sync or async, or Flask-SQLAlchemy's ``db``.
-        broker: a broker URL or instance. By default the database itself on PostgreSQL. Otherwise it
-            is this process's memory, which allows one serving process.
+        broker: a broker URL or instance. By default the database itself on PostgreSQL, and a file
+            beside it on SQLite. Otherwise it is memory, which allows one serving process.
         metadata: receives Tidegate's tables. By default that of the first watched model.
         schema: the PostgreSQL schema of those tables. By default that of the metadata.
         url: the URL for Tidegate's own connections. By default it is derived from the engine's URL

@@ -76,7 +76,7 @@ async def _run(directory: str, database: str | None, host: str, port: int) -> No
         settings = Settings(
             database=database or f"sqlite:///{directory}/orders.db",
             schema=schema,
-            # On SQLite the default history is in memory. A file survives the kill button.
+            # On SQLite, one node runs at a time. This file survives the kill button.
             broker=None if database else f"sqlite:///{directory}/history.db",
             host=host,
             ports=[port],
