@@ -22,7 +22,7 @@ from tidegate.errors import DatabaseUnavailable
 from tidegate.events.transports import LiveTransport
 from tidegate.events.transports.outbox.relay.store import Store
 
-GROWN_SECONDS = "tidegate.events.transports.outbox.relay.lane._GROWN_SECONDS"
+GROWN_SECONDS = "tidegate.events.transports.outbox.relay.sizing._GROWN_SECONDS"
 
 
 class OwnLive(LiveTransport):
@@ -159,7 +159,7 @@ CRASHING_RELAYS = """
 import asyncio, asyncpg, gc, os, sys
 from tests.events.outbox.support import live_bus, until_status
 from tests.events.outbox.test_lanes import Calls, Gateway, LiveTransport
-from tidegate.events.transports.outbox.relay import lane
+from tidegate.events.transports.outbox.relay import sizing
 
 class Crash(Calls):
     async def around_send(self, transport, frames, send):
@@ -174,7 +174,7 @@ async def main():
     async with gateway, live_bus(sys.argv[1], LiveTransport(gateway), **settings) as bus:
         await until_status(bus, backlog=0)
 
-lane._GROWN_SECONDS = 600
+sizing._GROWN_SECONDS = 600
 gc.freeze()
 for _ in range(%d):  # forked, to import only once
     if not os.fork():

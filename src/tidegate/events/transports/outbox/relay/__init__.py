@@ -4,6 +4,7 @@ A `Relay` (``relay.py``) has one `Lease` and one `Lane` per target. The lease sa
 process may work on (``claims.py``). The lane repeats three steps:
 
 1. Read the oldest pending rows (``store.py``, ``postgres.py``), when ``wakeups.py`` says so.
+   ``sizing.py`` decides how many.
 2. Send them (``sender.py``). ``checkpoint_sender.py`` explains how a lost batch is repaired.
 3. Record the results in one transaction, together with the batch's journal entry (``journal.py``).
 

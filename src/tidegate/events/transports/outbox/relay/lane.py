@@ -7,10 +7,6 @@ Each step ends in one of four states, which decides when the next one starts:
 - ``idle``: there were none, or this relay may not send. Wait in the same way.
 - ``stalled``: the target or the database failed. Pause for up to two seconds.
 
-Without ``batch_size``, a batch has up to `BASE_ROWS` rows. For a target that takes large batches,
-each full and successful one sets the size of the next, up to `MAX_APPEND_ROWS`. A failure ends the
-growth, and an outage halves the size.
-
 On PostgreSQL the next batch is read during the send. Recording cannot overlap the next send,
 because the target must stay within one batch of the journal.
 """
@@ -24,7 +20,7 @@ import math
 import random
 import time
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -44,7 +40,12 @@ from tidegate.events.transports.outbox.relay.sender import (
     decode_row,
     order_keys,
 )
-from tidegate.events.transports.outbox.relay.store import MAX_BATCH_BYTES
+from tidegate.events.transports.outbox.relay.sizing import (
+    BASE_ROWS,
+    MAX_APPEND_ROWS,
+    BatchSizer,
+    is_full,
+)
 from tidegate.events.transports.outbox.writer import build_row
 from tidegate.tasks import wait_for_event
 
@@ -62,13 +63,9 @@ if TYPE_CHECKING:
     _Failure = tuple[Item, Frame | None, BaseException]
 
 
-_LOG: Final = logging.getLogger("tidegate.events")
-BASE_ROWS: Final = 100
-MAX_APPEND_ROWS: Final = 1000
-"""The largest batch for a `RelayTarget`."""
+__all__ = ["BASE_ROWS", "MAX_APPEND_ROWS", "Lane", "retry_policy"]
 
-_GROWN_SECONDS: Final = 0.5
-_GROWN_BYTES: Final = 2 * 1024 * 1024
+_LOG: Final = logging.getLogger("tidegate.events")
 _MIN_POLL: Final = 0.005
 _ACTIVE_SECONDS: Final = 10.0
 """How long a lane polls quickly after a row that came without a notification."""
@@ -91,6 +88,13 @@ _LONG_OUTAGE: Final = 10.0
 def retry_policy(config: OutboxTransportConfig) -> Retry:
     """Return the relay's backoff: 2, 4, 8 ... seconds with jitter, up to one hour."""
     return Retry(attempts=config.max_retries, base=2.0, on=BaseException)
+
+
+class _Read(NamedTuple):
+    """Pending rows, and the limit with which they were read."""
+
+    rows: list[Row]
+    limit: int
 
 
 class Lane:
@@ -136,11 +140,8 @@ class Lane:
         self._announced = False  # the next step's rows are expected, so they start no quick polls
         self._reread_at = 0.0  # a read has to start after this time; see `QUIET_SECONDS`
         self._left_rows = False  # the last batch has rows that must be read again
-        self._base_rows, self._max_rows = min(config.batch_size or BASE_ROWS, max_rows), max_rows
-        # By whether rows are retried: those of a failing shard must not shrink the others' batches.
-        self._limits = dict.fromkeys((False, True), self._base_rows)
-        self._grown = 0  # a higher limit for pending rows, while full batches succeed quickly
-        self._next: tuple[list[Row], int] | None = None  # rows read ahead, and that read's limit
+        self._sizer = BatchSizer(config.batch_size, max_rows, context.config.events.publish_timeout)
+        self._next: _Read | None = None  # rows that were read ahead, for the next step only
         self._suspects = 0  # after a crash, how many more rows may be the one that caused it
         self._failing_since = 0.0  # when `problem` was last set after being `None`
         self._assigned_at = 0.0  # when the slots last changed
@@ -287,12 +288,34 @@ class Lane:
 
     async def _step(self) -> Literal["busy", "drained", "idle", "stalled"]:
         """Process a batch of retries and one of pending rows."""
+        ahead, self._next = None if self._outdated else self._next, None
+        limit = self._sizer.take_limit()
+        if not self._adopt_claim():
+            return "idle"
+        await self._sender.verify()
+        due = await self._holds.take_due(1 if self._suspects else self._sizer.limits[True])
+        retried = await self._process(due, retrying=True)
+        if self._suspects:
+            limit = self._sizer.limits[False]
+        pending = ahead or await self._read_pending(limit)
+        if not due and not pending.rows:
+            self._note_empty()
+        progress, more = await self._send_pending(pending, limit)
+        if not progress and not retried:
+            return "stalled" if pending.rows else "idle"
+        # Rows that were read ahead predate this step, and so say nothing of recent commits.
+        if more or due or ahead or not self._is_notified():
+            return "busy"
+        if not self._holds.waiting:
+            self._sender.drained()
+        return "drained"
+
+    def _adopt_claim(self) -> bool:
+        """Drop the state that new slots or a failure have outdated. Return whether to send."""
         store, claim = self._store, self._claim
-        prefetched, self._next = None if self._outdated else self._next, None
-        grown, self._grown = self._grown, 0  # both last only until the next step
         if not claim.slots:
             self.problem = None
-            return "idle"
+            return False
         if self._outdated:
             self._outdated = False
             store.assign(claim.slots, self._lease.id)
@@ -300,50 +323,37 @@ class Lane:
             by_channel = self._sender.has_channels and self._lease.orders_channels(claim)
             self._holds = Holds(store, by_channel=by_channel)
         if claim.after_crash:
-            claim.after_crash, self._suspects = False, self._max_rows
+            claim.after_crash, self._suspects = False, self._sizer.max_rows
             self._lookahead.suspend()  # so that a row that kills relays is among the suspects
-        if not self._may_send():
-            return "idle"
-        await self._sender.verify()
-        due = await self._holds.take_due(1 if self._suspects else self._limits[True])
-        busy = await self._process(due, retrying=True)
-        limit = next_limit = max(self._limits[False], 0 if self._suspects else grown)
-        pending, limit = prefetched or ([], limit)
-        if not prefetched and not self._holds.full:
-            pending = await store.read_pending(limit)
-        if not due and not pending:
-            self._suspects = 0
-            if not self._holds.waiting:
-                self._sender.drained()
-                self._report_recovery()
-        started, size = time.monotonic(), sum([len(row.frame) for row in pending])
-        full = len(pending) >= limit or size >= MAX_BATCH_BYTES
-        # A retry can release blocked rows, which have to precede any that were read ahead.
-        steady = full and store.reads_ahead and not (self._suspects or self._holds.waiting)
-        progress = await self._process(pending, retrying=False, read_ahead=next_limit * steady)
-        self._grow(pending, size, time.monotonic() - started)
-        # Rows that were read ahead predate this step, and so say nothing of recent commits.
-        more = due or full or prefetched or self._left_rows or self._suspects or self.problem
-        if self._sender.has_channels and (progress or not pending):
-            overtaking = await self._lookahead.read(pending, limit)
-            self._next = None if overtaking else self._next  # it may have the same rows
-            await self._process(overtaking, retrying=False, overtaking=True)
-        if progress or busy:
-            if more or not self._is_notified():
-                return "busy"
-            if not self._holds.waiting:
-                self._sender.drained()
-            return "drained"
-        return "stalled" if pending else "idle"
+        return self._may_send()
 
-    def _grow(self, rows: list[Row], size: int, seconds: float) -> None:
-        """Scale a completed batch up until it would reach a bound on time, bytes or entries."""
-        if self._left_rows or len(rows) < self._base_rows:
-            return
-        entries = len(rows) + "".join([row.channels for row in rows]).count(" ")
-        seconds /= min(_GROWN_SECONDS, self._context.config.events.publish_timeout / 4)
-        share = max(seconds, size / _GROWN_BYTES, entries / MAX_APPEND_ROWS)
-        self._grown = min(self._max_rows, round(len(rows) / share))
+    async def _read_pending(self, limit: int) -> _Read:
+        return _Read([] if self._holds.full else await self._store.read_pending(limit), limit)
+
+    def _note_empty(self) -> None:
+        self._suspects = 0
+        if not self._holds.waiting:
+            self._sender.drained()
+            self._report_recovery()
+
+    async def _send_pending(self, pending: _Read, next_limit: int) -> tuple[bool, bool]:
+        """Send pending rows, and then those that may overtake a backlog.
+
+        Return whether the lane made progress, and whether it has to read again.
+        """
+        rows, limit = pending
+        started, full = time.monotonic(), is_full(rows, limit)
+        # A retry can release blocked rows, which have to precede any that were read ahead.
+        steady = full and self._store.reads_ahead and not (self._suspects or self._holds.waiting)
+        progress = await self._process(rows, retrying=False, read_ahead=next_limit * steady)
+        if not self._left_rows:
+            self._sizer.grow(rows, time.monotonic() - started)
+        more = bool(full or self._left_rows or self._suspects or self.problem)
+        may_overtake = self._sender.has_channels and (progress or not rows)
+        if may_overtake and (overtaking := await self._lookahead.read(rows, limit)):
+            self._next = None  # it may have the same rows
+            await self._process(overtaking, retrying=False, overtaking=True)
+        return progress, more
 
     async def _process(
         self, rows: list[Row], *, retrying: bool, overtaking: bool = False, read_ahead: int = 0
@@ -362,7 +372,7 @@ class Lane:
         room = MAX_FINGERPRINTS  # a checkpoint has to list a grown batch's entry for each channel
         for row in rows:
             room -= row.channels.count(" ") + 1
-            if room < 0 and len(items) >= self._base_rows:
+            if room < 0 and len(items) >= self._sizer.base_rows:
                 break
             item, frame = Item.load(row, self._store.target), None
             if not retrying and self._holds.blocks(row):
@@ -398,7 +408,7 @@ class Lane:
         await self._record(changed)
         self._left_rows = [item.status for item in changed].count("completed") < len(rows)
         if following and not self._left_rows:
-            self._next = following, read_ahead
+            self._next = _Read(following, read_ahead)
         if dead:
             await self._give_up(dead)
         return progress
@@ -424,24 +434,23 @@ class Lane:
         """
         if self._config.max_retries == 1 or any(item.attempts for item in items):
             del items[1:], frames[1:]
-        # Single rows are slow, so they use up the suspects after `_base_rows` sends.
-        used = max(len(items), self._max_rows // self._base_rows)
+        # Single rows are slow, so they use up the suspects after `base_rows` sends.
+        used = max(len(items), self._sizer.max_rows // self._sizer.base_rows)
         self._suspects = max(0, self._suspects - used)
         note = "The relay stopped while it was sending this event."
         await self._record([replace(one, attempts=one.attempts + 1, note=note) for one in items])
 
     def _observe(self, results: Results, seconds: float, *, retrying: bool) -> bool:
         """Adapt the batch size, and return whether the target is at least partly available."""
-        first, limit = results[0], self._limits[retrying]
+        first = results[0]
         if first is None or not all(isinstance(one, UNAVAILABLE) for one in results):
-            if seconds < self._context.config.events.publish_timeout / 4:
-                self._limits[retrying] = min(limit * 2, self._base_rows)
+            self._sizer.recover(seconds, retrying=retrying)
             if not self._unrecorded:  # otherwise the database is failing, not the target
                 self._report_recovery()
             return True
         if self._sender.partly_available:
             return True
-        self._limits[retrying] = max(1, limit // 2)  # it may be too slow or full for a whole batch
+        self._sizer.shrink(retrying=retrying)
         if not isinstance(first, NotSent):
             self._report_outage(first)
         return False

@@ -8,7 +8,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from tidegate.events.transports.outbox.relay.sender import order_keys
-from tidegate.events.transports.outbox.relay.store import MAX_BATCH_BYTES
+from tidegate.events.transports.outbox.relay.sizing import is_full
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
@@ -42,7 +42,7 @@ class Lookahead:
 
     async def read(self, batch: list[Row], limit: int) -> list[Row]:
         """Return rows to send out of turn, given the oldest rows, which were just processed."""
-        if not _is_full(batch, limit):
+        if not is_full(batch, limit):
             self._passed, self._search_at = [], 0.0
             return []
         started = time.monotonic()
@@ -54,7 +54,7 @@ class Lookahead:
         finally:
             self._search_at = started + (time.monotonic() - started) / _TIME_SHARE
         # Further backlogs can hide the quiet channels too, so the next searches skip them in turn.
-        more = _find_busy(rows) if _is_full(rows, limit) and len(busy) < _MAX_BUSY else []
+        more = _find_busy(rows) if is_full(rows, limit) and len(busy) < _MAX_BUSY else []
         self._passed = self._passed + more if more else []
         held: set[Hashable] = {(key,) for key in keys}
         held.update(*(channels.split() for channels in busy))
@@ -65,10 +65,6 @@ class Lookahead:
             else:
                 held.update(order)
         return free
-
-
-def _is_full(rows: list[Row], limit: int) -> bool:
-    return len(rows) >= limit or sum(len(row.frame) for row in rows) >= MAX_BATCH_BYTES
 
 
 def _find_busy(rows: list[Row]) -> list[str]:
