@@ -369,7 +369,7 @@ def _key_and_data(frame: Frame) -> tuple[str, msgspec.Raw]:
     if _IDEMPOTENCY_KEY.fullmatch(key) is None:
         key = hashlib.sha256(key.encode()).hexdigest()
     # In JSON a literal line break is only ever whitespace, but it would end an SSE line.
-    return key, msgspec.Raw(frame.body.translate(None, b"\r\n"))
+    return key, msgspec.Raw(frame.body.replace(b"\r", b"").replace(b"\n", b""))
 
 
 def _convert_entry(entry: Entry) -> RelayedEvent:

@@ -186,7 +186,9 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         """Store events together with their checkpoints; see `CheckpointStore.append`."""
         if self._state is None:
             return [[build_error(item, _NOT_RUNNING) for item in one.items] for one in appends]
-        return await asyncio.gather(*(self._state.publisher.append(source, one) for one in appends))
+        storing = asyncio.gather(*(self._state.publisher.append(source, one) for one in appends))
+        delivering = self._state.subscriber.catch_up(sum(len(one.items) for one in appends))
+        return (await asyncio.gather(storing, delivering))[0]
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
         """Subscribe first and read the heads second, so that no event falls in between."""

@@ -21,7 +21,7 @@ from tidegate.gateway.brokers.redis.layout import encode_policy, load_script, to
 from tidegate.gateway.brokers.redis.router import gather_all
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 
     from tidegate.checkpoints import Append
     from tidegate.gateway.brokers.base import PublishRequest
@@ -70,6 +70,15 @@ class _Event(msgspec.Struct, gc=False):
     size: int
     call: _Call
     index: int
+
+
+class _Chunk(msgspec.Struct):
+    """A part of an append that is in flight."""
+
+    events: list[_Event]
+    checkpoint: Checkpoint | None  # which it sets if all its events are stored
+    reply: asyncio.Future[Any]  # `None` for a mismatch, a `BrokerUnavailable`, or one per event
+    pipelined: bool  # it was sent before the previous one was confirmed
 
 
 class _Queue:
@@ -133,7 +142,7 @@ class BatchPublisher:
     async def append(
         self, source: str, append: Append[PublishRequest]
     ) -> list[PublishResult | PublishError]:
-        """Store events and their checkpoint in consecutive batches, without queueing."""
+        """Store events and their checkpoint in pipelined chunks, without queueing."""
         layout = self._router.layout
         groups: dict[Partition, list[int]] = {}
         for index, request in enumerate(append.items):
@@ -173,30 +182,8 @@ class BatchPublisher:
             except ValueError as error:
                 call.set_result(index, _rejected(request, error, certain=True))
                 failed.add(request.channel)
-        expected = append.expected
-        while True:  # An append without items still sets the checkpoint.
-            batch = _take_batch(queue)
-            fence, following = [], None
-            if expected is not None:
-                final = expected if failed else Checkpoint(expected.store, append.value)
-                following = expected.intermediate() if queue else final
-                fence = [source, expected.store, expected.value, following.value]
-            if problem := await self._append_batch(partition, batch, fence):
-                _fail(queue, problem, certain=True)
-                break
-            outcomes = (call.results[event.index] for event in batch)
-            if broken := {one.channel for one in outcomes if isinstance(one, PublishError)}:
-                failed |= broken
-                _fail(
-                    (one for one in queue if one.request.channel in broken),
-                    _HELD_BACK,
-                    certain=True,
-                )
-                queue = deque(event for event in queue if call.results[event.index] is None)
-            else:
-                expected = following
-            if not queue:
-                break
+        pipeline = _Pipeline(partial(self._submit, partition), source, append, queue)
+        await pipeline.run(complete=not failed)
 
     async def _check_size(
         self, partition: Partition, request: PublishRequest
@@ -210,25 +197,21 @@ class BatchPublisher:
             return build_error(request, str(error))
         return None if problem is None else build_error(request, problem, code="event_too_large")
 
-    async def _append_batch(
+    def _submit(
         self, partition: Partition, events: list[_Event], fence: list[str]
-    ) -> str:
-        """Resolve the events' results. If the whole batch fails, return the reason."""
+    ) -> tuple[list[_Event], asyncio.Future[Any]]:
+        """Start storing a chunk. Return its events in the order of the reply, and that reply."""
         events, keys, args = _build_arguments(partition, events, self._random)
         keys.append(partition.checkpoints)
         args.append(_encode(fence))
-        try:
-            replies = await self._router.evaluate(
-                self._script, keys, *args, write=True, replicate=True
-            )
-        except BrokerUnavailable as error:
-            _fail(events, str(error), certain=was_not_executed(error))
-            return str(error)
-        if replies is None:
-            _fail(events, _MISMATCH, certain=True)
-            return _MISMATCH
-        _resolve(events, replies)
-        return ""
+        reply = self._loop.create_future()
+
+        def done(value: object) -> None:
+            if not reply.cancelled():
+                reply.set_result(value)
+
+        self._router.submit(partition.slot, self._script, keys, args, done, write=True)
+        return events, reply
 
     def _send(self, partition: Partition, queue: _Queue) -> None:
         """Send the batches that are due."""
@@ -280,6 +263,85 @@ class BatchPublisher:
         except Exception:
             _fail(batch, "Redis sent an invalid reply", certain=False)
             raise
+
+
+class _Pipeline:
+    """Sends the chunks of one append without waiting for each reply.
+
+    Each chunk expects a unique checkpoint that only the complete success of the previous one sets.
+    So Redis refuses a chunk that follows a failure or has overtaken a retry, and all after it.
+    Without a checkpoint nothing guards the order, so only one chunk is in flight.
+    """
+
+    def __init__(
+        self,
+        submit: Callable[[list[_Event], list[str]], tuple[list[_Event], asyncio.Future[Any]]],
+        source: str,
+        append: Append[PublishRequest],
+        events: deque[_Event],
+    ) -> None:
+        self._submit = submit
+        self._source = source
+        self._value = append.value
+        self._confirmed = append.expected  # the checkpoint according to the replies so far
+        self._window = 1 if append.expected is None else _MAX_BATCHES
+        self._unsent = events
+        self._sent: deque[_Chunk] = deque()
+
+    async def run(self, *, complete: bool) -> None:
+        """Set every event's result. Only a ``complete`` append gets its final checkpoint."""
+        self._send_chunk(complete=complete)  # An append without items still sets the checkpoint.
+        while self._sent or self._unsent:
+            while self._unsent and len(self._sent) < self._window:
+                self._send_chunk(complete=complete)
+            chunk = self._sent.popleft()
+            reply = await chunk.reply
+            if isinstance(reply, BrokerUnavailable):
+                self._abort(chunk.events, str(reply), certain=was_not_executed(reply))
+            elif reply is None and chunk.pipelined:
+                self._take_back(chunk.events)
+            elif reply is None:
+                self._abort(chunk.events, _MISMATCH, certain=True)
+            else:
+                complete &= self._accept(chunk, reply)
+
+    def _send_chunk(self, *, complete: bool) -> None:
+        events, fence = _take_batch(self._unsent), []
+        expected = following = self._sent[-1].checkpoint if self._sent else self._confirmed
+        if expected is not None:
+            final = Checkpoint(expected.store, self._value) if complete else expected
+            following = expected.intermediate() if self._unsent else final
+            fence = [self._source, expected.store, expected.value, following.value]
+        events, reply = self._submit(events, fence)
+        self._sent.append(_Chunk(events, following, reply, pipelined=bool(self._sent)))
+
+    def _accept(self, chunk: _Chunk, reply: list[Any]) -> bool:
+        """Set a chunk's results, and return whether all are successes."""
+        _resolve(chunk.events, reply)
+        results = [event.call.results[event.index] for event in chunk.events]
+        if not (broken := {one.channel for one in results if isinstance(one, PublishError)}):
+            self._confirmed = chunk.checkpoint
+            return True
+        if self._sent and all(isinstance(one, bytes) for one in reply):
+            # Redis saw no failure, so it does not refuse the chunks in flight.
+            self._abort([], "Redis sent an invalid reply", certain=False)
+        self._take_back([])
+        held = [event for event in self._unsent if event.request.channel in broken]
+        self._unsent = deque(one for one in self._unsent if one.request.channel not in broken)
+        _fail(held, _HELD_BACK, certain=True)
+        return False
+
+    def _take_back(self, refused: list[_Event]) -> None:
+        """Queue refused events again, with those in flight, which Redis will refuse too."""
+        self._unsent = deque(chain(refused, *[one.events for one in self._sent], self._unsent))
+        self._sent.clear()
+
+    def _abort(self, events: list[_Event], problem: str, *, certain: bool) -> None:
+        """Fail these events and all later ones. If these were stored, those in flight may be."""
+        _fail(chain(events, *[one.events for one in self._sent]), problem, certain=certain)
+        _fail(self._unsent, problem, certain=True)
+        self._sent.clear()
+        self._unsent.clear()
 
 
 def _prepare(partition: Partition, request: PublishRequest, call: _Call, index: int) -> _Event:

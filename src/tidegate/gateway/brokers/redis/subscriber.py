@@ -51,6 +51,7 @@ class Subscriber:
         self._generation = 0
         self._interrupted = asyncio.Event()
         self._turn_events = self._turn_bytes = 0  # delivered since the last pause
+        self._pauses = 0  # how many there have been
 
     async def subscribe(self, channels: Iterable[str]) -> None:
         """Subscribe, and wait until Redis has confirmed it."""
@@ -65,6 +66,19 @@ class Subscriber:
             self._channels.get(partition, set()).difference_update(names)
             if connection := self._get_connection(partition):
                 _send_batched(connection, "SUNSUBSCRIBE", partition, names)
+
+    async def catch_up(self, events: int) -> None:
+        """While messages are waiting, yield for as many loop turns as ``events`` take to deliver.
+
+        A pipelined append takes fewer turns than its delivery. Without this, a long outbox backlog
+        would pile up in Redis's output buffer, until Redis closes the connection.
+        """
+        for _ in range(events // TURN_EVENTS):
+            before = self._pauses
+            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # One of the two may pass before the socket is read again.
+            if self._pauses == before:
+                return
 
     async def read_changes(self) -> list[str]:
         """Return the subscribed channels that may have changed since the last successful call."""
@@ -145,6 +159,7 @@ class Subscriber:
             if self._turn_events >= TURN_EVENTS // 2 or self._turn_bytes >= TURN_BYTES // 2:
                 # Let streams write, or a burst would overflow the backlog of even a fast client.
                 self._turn_events = self._turn_bytes = 0
+                self._pauses += 1
                 yield
 
     def _get_connection(self, partition: Partition) -> PipelinedConnection | None:
