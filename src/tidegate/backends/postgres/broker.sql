@@ -166,7 +166,8 @@ END $$;
 -- Keys are distinct. A policy is the index of 5 numbers in policies, which are size, ttl,
 -- idempotency ttl, keep, and keep with state. The fence is empty, or source, store id, expected
 -- value and new value. A result is a byte of flags (1 suppressed, 2 duplicate), epoch, position
--- and prev. The caller notifies after its commit, as for a reset.
+-- and prev. One more element follows the results: the last event number before this call.
+-- The caller notifies after its commit, as for a reset.
 CREATE OR REPLACE FUNCTION tidegate_broker_store(
     channels text[], keys bytea[], versions bigint[], headers bytea[], payloads bytea[],
     policy integer[], policies float8[], noise bytea, fence text[]
@@ -177,6 +178,7 @@ DECLARE
     changed tidegate_broker_channel[] := '{}';
     c tidegate_broker_channel;
     e record;
+    previous bigint;
     base bigint;
     clock float8;
 BEGIN
@@ -191,7 +193,8 @@ BEGIN
         ON CONFLICT (name) DO UPDATE SET value = excluded.value;
     END IF;
     clock := {now};
-    base := greatest(tidegate_broker_last(), (clock * 1e6)::bigint);
+    previous := tidegate_broker_last();
+    base := greatest(previous, (clock * 1e6)::bigint);
     PERFORM tidegate_broker_open(channels);
     FOR e IN
         SELECT g.channel, g.version, g.p, g.i::integer,
@@ -244,7 +247,7 @@ BEGIN
     SET head = n.head, prev = n.prev, version = n.version, total = n.total, trimmed = n.trimmed,
         expires = n.expires, keep = n.keep, used = clock
     FROM unnest(changed) n WHERE t.name = n.name;
-    RETURN results;
+    RETURN array_append(results, int8send(previous));
 END $$;
 
 -- For nodes of earlier releases, which do not notify by themselves. An upgrade keeps their own

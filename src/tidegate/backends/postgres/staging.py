@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from contextlib import AbstractContextManager
 
     import sqlalchemy as sa
@@ -17,6 +18,7 @@ class StagedCall(NamedTuple):
 
     function: sa.ColumnElement[Any]
     values: dict[str, Any]
+    on_result: Callable[[Any], None] = lambda _: None  # the transaction may still roll back
 
 
 class Stage(ABC):

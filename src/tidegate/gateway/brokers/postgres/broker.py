@@ -37,12 +37,15 @@ from tidegate.gateway.brokers.postgres.notifier import NodeNotifier
 from tidegate.gateway.brokers.postgres.pool import NOT_RUNNING, Pool
 from tidegate.gateway.brokers.postgres.publisher import BatchPublisher
 from tidegate.gateway.brokers.postgres.rows import (
+    Commit,
     Event,
+    decode_commit,
     decode_event,
     encode_batch,
     encode_policy,
     prepare_append,
 )
+from tidegate.gateway.brokers.postgres.summary import encode_summary
 from tidegate.gateway.brokers.postgres.sweep import Sweeper
 from tidegate.gateway.brokers.postgres.tail import Tail
 from tidegate.gateway.cluster.base import ClusterStores
@@ -88,10 +91,10 @@ class _Running(NamedTuple):
     sweeper: Sweeper
     tasks: TaskOwner
 
-    def note_append(self) -> None:
+    def note_append(self, commit: Commit | None = None) -> None:
+        self.tail.note_append(commit)
         if self.publisher.function == "store":  # the older function notifies by itself
-            self.notifier.notify_soon()
-        self.tail.note_append()
+            self.notifier.notify_soon(encode_summary(self.tail.server, commit) if commit else "")
         self.sweeper.note_append()
 
 
@@ -163,7 +166,7 @@ class PostgresBroker(
             pool,
             tail_pool,
             Tail(tail_pool, direct.listener, sink),
-            BatchPublisher(pool, lambda: state.note_append()),  # noqa: PLW0108 - not defined yet
+            BatchPublisher(pool, lambda commit: state.note_append(commit)),  # noqa: PLW0108 - not defined yet
             NodeNotifier(tail_pool),
             Sweeper(pool, self._sweep_interval),
             TaskOwner("tidegate postgres broker"),
@@ -408,7 +411,7 @@ class AppendStage(Stage):
     """
 
     def __init__(
-        self, broker: object, schema: str, function: str, on_stored: Callable[[], None]
+        self, broker: object, schema: str, function: str, on_stored: Callable[[Commit | None], None]
     ) -> None:
         self._broker = broker
         self._on_stored = on_stored
@@ -419,6 +422,7 @@ class AppendStage(Stage):
         self._events: list[Event] = []
         self._fence: list[str] = []
         self._collecting = False
+        self._commit: Commit | None = None  # from the result of the call until `committed`
 
     @staticmethod
     def find(broker: object) -> AppendStage | None:
@@ -448,12 +452,19 @@ class AppendStage(Stage):
 
     def take(self) -> StagedCall | None:
         """See `Stage.take`."""
+        self._commit = None
         if not self._fence:
             return None
-        values = encode_batch(self._events, self._fence)
+        events, values = self._events, encode_batch(self._events, self._fence)
         self._events, self._fence = [], []
-        return StagedCall(self._function, dict(zip(_STAGED_NAMES, values, strict=True)))
+
+        def keep_result(replies: Sequence[bytes]) -> None:
+            self._commit = decode_commit(events, replies)
+
+        named = dict(zip(_STAGED_NAMES, values, strict=True))
+        return StagedCall(self._function, named, keep_result)
 
     def committed(self) -> None:
         """See `Stage.committed`."""
-        self._on_stored()
+        commit, self._commit = self._commit, None
+        self._on_stored(commit)

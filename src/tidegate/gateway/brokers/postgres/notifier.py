@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.postgres.pool import Pool
 
 
-_NOTIFY: Final = f"SELECT pg_notify('{CHANNEL}', '')"
+_NOTIFY: Final = f"SELECT pg_notify('{CHANNEL}', $1)"
 _FLUSH_TIMEOUT: Final = 0.5
 
 
@@ -30,9 +30,11 @@ class NodeNotifier:
         self._pool = pool
         self._wanted, self._idle = asyncio.Event(), asyncio.Event()
         self._idle.set()
+        self._payload = ""  # of the next notification; empty if it is shared
 
-    def notify_soon(self) -> None:
-        """Report a commit."""
+    def notify_soon(self, summary: str = "") -> None:
+        """Report a commit. Without a summary, every node reads."""
+        self._payload = "" if self._wanted.is_set() else summary
         self._wanted.set()
         self._idle.clear()
 
@@ -42,7 +44,7 @@ class NodeNotifier:
         while await self._wanted.wait():
             self._wanted.clear()
             with suppress(BrokerUnavailable):
-                await self._pool.fetch(_NOTIFY, reuse=True, check=True)
+                await self._pool.fetch(_NOTIFY, self._payload, reuse=True, check=True)
             if not self._wanted.is_set():
                 self._idle.set()
 

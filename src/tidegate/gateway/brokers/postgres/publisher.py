@@ -9,14 +9,19 @@ from typing import TYPE_CHECKING, Final
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.postgres.pool import NOT_RUNNING, was_not_executed
-from tidegate.gateway.brokers.postgres.rows import decode_results, encode_batch, prepare
+from tidegate.gateway.brokers.postgres.rows import (
+    decode_commit,
+    decode_results,
+    encode_batch,
+    prepare,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from tidegate.gateway.brokers.base import PublishRequest
     from tidegate.gateway.brokers.postgres.pool import Pool
-    from tidegate.gateway.brokers.postgres.rows import Event
+    from tidegate.gateway.brokers.postgres.rows import Commit, Event
 
 
 _BATCH_EVENTS: Final = 1000
@@ -33,7 +38,7 @@ class BatchPublisher:
         function: the SQL function to call, without its prefix.
     """
 
-    def __init__(self, pool: Pool, on_stored: Callable[[], None]) -> None:
+    def __init__(self, pool: Pool, on_stored: Callable[[Commit | None], None]) -> None:
         self.function = "store"
         self._pool = pool
         self._on_stored = on_stored
@@ -65,7 +70,7 @@ class BatchPublisher:
         except BrokerUnavailable as error:
             certain = was_not_executed(error)
             return [build_error(event.request, str(error), certain=certain) for event in events]
-        self._on_stored()
+        self._on_stored(decode_commit(events, replies))
         return decode_results(events, replies)
 
     async def run(self) -> None:

@@ -36,6 +36,20 @@ class Event(NamedTuple):
     size: int
 
 
+class Commit(NamedTuple):
+    """The events that this process has stored with one call.
+
+    Attributes:
+        previous: the table's last event number before them.
+        last: that of the last of them.
+        rows: as ``tidegate_broker_tail`` would return them, but with every payload.
+    """
+
+    previous: int
+    last: int
+    rows: list[Any]
+
+
 def prepare(request: PublishRequest) -> Event | PublishError:
     """Validate a request, so that it cannot fail its batch."""
     try:
@@ -88,22 +102,40 @@ def encode_policy(policy: HistoryPolicy) -> list[float]:
 
 def encode_batch(events: Sequence[Event], fence: Sequence[str]) -> tuple[Any, ...]:
     """Return the arguments of ``tidegate_broker_store``, without repeated keys."""
-    distinct: dict[bytes | int, Event] = {}
-    for index, event in enumerate(events):
-        distinct.setdefault(event.key or index, event)
-    requests = [event.request for event in distinct.values()]
+    distinct = _drop_repeats(events)
+    requests = [event.request for event in distinct]
     policies: dict[HistoryPolicy, int] = {}
     return (
         [request.channel for request in requests],
-        [event.key for event in distinct.values()],
+        [event.key for event in distinct],
         [request.version for request in requests],
-        [event.attributes for event in distinct.values()],
+        [event.attributes for event in distinct],
         [request.payload for request in requests],
         [policies.setdefault(request.policy, 5 * len(policies) + 1) for request in requests],
         [value for policy in policies for value in encode_policy(policy)],
         os.urandom(4 * len(requests)),
         fence,
     )
+
+
+def _drop_repeats(events: Sequence[Event]) -> list[Event]:
+    distinct: dict[bytes | int, Event] = {}
+    for index, event in enumerate(events):
+        distinct.setdefault(event.key or index, event)
+    return list(distinct.values())
+
+
+def decode_commit(events: Sequence[Event], replies: Sequence[bytes]) -> Commit | None:
+    """Return ``None`` if nothing was stored, or an older SQL function did not say after what."""
+    distinct, rows = _drop_repeats(events), []
+    if len(replies) <= len(distinct):
+        return None
+    for (request, attributes, _, _), reply in zip(distinct, replies, strict=False):
+        if not reply[0]:  # neither suppressed nor a duplicate
+            number, payload = int.from_bytes(reply[17:25]), bytes(request.payload)
+            place = reply[1:17].decode(), reply[17:29], reply[29:]
+            rows.append((number, request.channel, len(payload), *place, attributes, payload))
+    return Commit(int.from_bytes(replies[-1]), rows[-1][0], rows) if rows else None
 
 
 def decode_results(events: Sequence[Event], replies: Sequence[bytes]) -> list[PublishResult]:

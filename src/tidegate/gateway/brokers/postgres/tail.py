@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+from collections import Counter, deque
 from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
@@ -13,6 +13,7 @@ from tidegate.backends.postgres.listener import Subscription
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head
 from tidegate.gateway.brokers.postgres.rows import decode_event
+from tidegate.gateway.brokers.postgres.summary import decode_summary, hash_channel
 from tidegate.gateway.position import NONE
 from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
 from tidegate.tasks import Jobs
@@ -23,15 +24,17 @@ if TYPE_CHECKING:
     from tidegate.backends.postgres.listener import Listener
     from tidegate.gateway.brokers.base import BrokerSink
     from tidegate.gateway.brokers.postgres.pool import Pool
+    from tidegate.gateway.brokers.postgres.rows import Commit
 
 
 CHANNEL: Final = "tidegate_broker"
 NODE_JOINED: Final = "joined"
-"""The payload that wakes sleeping nodes. That of an append is empty."""
+"""The payload that wakes sleeping nodes. That of an append is a `Summary`, or empty."""
 
 _log = logging.getLogger("tidegate.gateway")
 
 _PAGE: Final = 2000
+_MAX_OWN_COMMITS: Final = 2
 _SAFETY_POLL: Final = 1.0
 _ONLY_WHEN_WOKEN: Final = 3600.0
 _RETRY: Final = 0.5
@@ -44,9 +47,17 @@ _ACTIVE_SECONDS: Final = 10.0
 
 
 class Tail:
-    """Reads when it is notified. Event numbers follow commit order, so one cursor is enough."""
+    """Reads when it is notified. Event numbers follow commit order, so one cursor is enough.
+
+    A commit that directly follows the cursor needs no read if this process made it, or if its
+    notification lists no subscribed channel.
+
+    Attributes:
+        server: identifies the event table. It changes with a restart, a failover or a restore.
+    """
 
     def __init__(self, pool: Pool, listener: Listener, sink: BrokerSink) -> None:
+        self.server = ""
         self._pool = pool
         self._listener = listener
         self._subscription = Subscription(CHANNEL, self._on_notify, self._on_lost)
@@ -54,12 +65,15 @@ class Tail:
         self._on_burst = getattr(sink, "on_burst", None)
         self._channels: dict[str, Callable[[bytes], None] | None] = {}
         self._cursor = 0
-        self._server = ""  # changes with a restart, a failover or a restore
+        self._hashes: Counter[int] = Counter()  # of the channels
+        self._own: deque[Commit] = deque(maxlen=_MAX_OWN_COMMITS)  # a dropped one is read back
+        self._must_read = False  # set by `_read_soon`, and cleared when a read starts
+        self._advancing = False  # `_advance` is running, so nothing else may move the cursor
         self._connected = True  # as the sink was last told
         self._asleep = False
         self._poll, self._active_until = _MIN_POLL, 0.0
         self._jobs = Jobs(_log)
-        self._read_soon: Callable[[], None] = lambda: None
+        self._advance_soon: Callable[[], None] = lambda: None
 
     def subscribe(
         self, channels: Iterable[str], receive: Callable[[bytes], None] | None = None
@@ -68,24 +82,33 @@ class Tail:
         if not self._channels:
             self._listener.subscribe(self._subscription)
             self._read_soon()
-        self._channels.update(dict.fromkeys(channels, receive))
+        for channel in channels:
+            self._hashes[hash_channel(channel)] += channel not in self._channels
+            self._channels[channel] = receive
         self._active_until = monotonic() + _ACTIVE_SECONDS
 
     def unsubscribe(self, channels: Iterable[str]) -> None:
         """Stop delivering the channels' events."""
         for channel in channels:
-            self._channels.pop(channel, None)
+            if channel in self._channels:
+                del self._channels[channel]
+                self._hashes[hash_channel(channel)] -= 1
 
-    def note_append(self) -> None:
-        """Read what this process has stored, unless its notification will see to that."""
-        if self._channels and not self._listener.serves(self._subscription):
+    def note_append(self, commit: Commit | None) -> None:
+        """Deliver what this process has stored. Without ``commit``, that takes a read."""
+        if not self._channels:
+            return
+        if commit is not None and not self._asleep:
+            self._own.append(commit)
+            self._advance_soon()
+        elif not self._listener.serves(self._subscription):  # or its notification starts one
             self._read_soon()
 
     async def start(self) -> None:
         """Follow the table from its end."""
-        self._cursor, self._server, *_ = (await self._pool.call("tail", 0, 0))[0]
-        self._read_soon = self._jobs.repeat(
-            "Reading new events", self._read, self._choose_pause, wait_first=True, retry=_RETRY
+        self._cursor, self.server, *_ = (await self._pool.call("tail", 0, 0))[0]
+        self._advance_soon = self._jobs.repeat(
+            "Reading new events", self._advance, self._choose_pause, wait_first=True, retry=_RETRY
         )
         self._jobs.repeat(
             "Polling for new events", self._check, _SAFETY_POLL, wait_first=True, periodic=True
@@ -104,15 +127,30 @@ class Tail:
     async def wake(self) -> None:
         """Skip the events of the meantime, which resuming streams read from the history."""
         if self._asleep:
-            await self._read()
+            self._own.clear()
+            await self._advance()
             self._asleep = False
             self._jobs.resume()
 
     def _on_notify(self, payload: str) -> None:
         if payload == NODE_JOINED:
             getattr(self._sink, "on_node_joined", tuple)()
-        elif self._channels:
+        elif self._channels and not self._try_skip(payload):
             self._read_soon()
+
+    def _try_skip(self, payload: str) -> bool:
+        """Pass a commit that has nothing for this node. Return whether the cursor is past it."""
+        summary = decode_summary(payload)
+        if summary is None or summary.server != self.server:
+            return False
+        is_next = summary.previous == self._cursor and not self._advancing
+        if is_next and not any(map(self._hashes.get, summary.hashes)):
+            self._cursor = summary.last
+        return summary.last <= self._cursor
+
+    def _read_soon(self) -> None:
+        self._must_read = True
+        self._advance_soon()
 
     def _on_lost(self) -> None:
         if self._asleep:
@@ -129,16 +167,30 @@ class Tail:
         """Look for events whose notification was lost, and for a change of server."""
         with suppress(BrokerUnavailable):  # the read reports it
             ((last, server, *_),) = await self._pool.call("tail", 0, 0, check=True)
-            if (last, server) == (self._cursor, self._server):
+            if (last, server) == (self._cursor, self.server):
                 return
         self._read_soon()
 
-    async def _read(self) -> None:
+    async def _advance(self) -> None:
+        self._advancing = True
         try:
-            await self._read_page(0 if self._asleep or not self._channels else _PAGE)
+            if not await self._deliver_own() or self._must_read or not self._connected:
+                self._must_read = False
+                await self._read_page(0 if self._asleep or not self._channels else _PAGE)
         except Exception:
             self._disconnect()
             raise
+        finally:
+            self._advancing = False
+
+    async def _deliver_own(self) -> bool:
+        """Return whether this process had commits, and the cursor is now past all of them."""
+        commits = list(self._own)
+        self._own.clear()
+        for commit in commits:
+            if commit.previous == self._cursor:
+                await self._deliver_page(commit.rows)
+        return bool(commits) and all(commit.last <= self._cursor for commit in commits)
 
     def _disconnect(self) -> None:
         if self._connected:
@@ -147,9 +199,20 @@ class Tail:
 
     async def _read_page(self, limit: int) -> None:
         (last, server, *_), *rows = await self._pool.call("tail", self._cursor, limit, check=True)
-        if server != self._server or last < self._cursor:  # a pooler hides reconnects
-            self._server, self._cursor = server, min(self._cursor, last)
+        if server != self.server or last < self._cursor:  # a pooler hides reconnects
+            self.server, self._cursor = server, min(self._cursor, last)
             self._disconnect()
+        await self._deliver_page(rows)
+        if self._asleep or not self._channels:
+            self._cursor = last
+        if len(rows) == _PAGE:
+            self._read_soon()
+        if not self._connected:
+            self._connected = True
+            self._sink.on_reconnected()
+
+    async def _deliver_page(self, rows: list[Any]) -> None:
+        """Deliver the rows that follow the cursor, and move it past them."""
         wanted, size = [], 0
         for row in rows:
             if row[1] in self._channels:
@@ -160,13 +223,6 @@ class Tail:
                 self._cursor, wanted, size = row[0], [], 0
         if rows:
             self._poll, self._active_until = _MIN_POLL, monotonic() + _ACTIVE_SECONDS
-        if self._asleep or not self._channels:
-            self._cursor = last
-        if len(rows) == _PAGE:
-            self._read_soon()
-        if not self._connected:
-            self._connected = True
-            self._sink.on_reconnected()
 
     async def _deliver(self, rows: list[Any]) -> None:
         numbers = [row[0] for row in rows if row[-1] is None]

@@ -73,8 +73,11 @@ class PostgresStore(Store):
             self._complete[kind] = self._build_completion(effect)
         statement = self._complete[kind]
         values = (effect.values if effect else {}) | (staged.values if staged else {})
-        if not (await self._fetch(statement, ids=done, lease=self.lease_id, **values))[0][0]:
+        ((result,),) = await self._fetch(statement, ids=done, lease=self.lease_id, **values)
+        if result is None:
             raise LeaseLost
+        if staged:
+            staged.on_result(result)
 
     async def aclose(self) -> None:
         """Discard the batch connection; its settings must not reach other users of the pool."""
@@ -84,9 +87,11 @@ class PostgresStore(Store):
     async def _before_commit(self, connection: AsyncConnection, effect: Effect | None) -> None:
         if isinstance(effect, JournalWrite) and (staged := effect.staged):
             limit = sa.func.set_config("idle_in_transaction_session_timeout", IDLE_LIMIT, sa.true())
-            await connection.execute(sa.select(limit, staged.function.is_(None)), staged.values)
+            rows = await connection.execute(sa.select(limit, staged.function), staged.values)
+            staged.on_result(rows.one()[1])
 
     def _build_completion(self, journal: JournalWrite | None) -> sa.Select[Any]:
+        """Select the result of the staged call, or true; null if no row was completed."""
         outbox, relay, steps = self._outbox, self._tables.relay, []
         fence = sa.select(relay.c.id).where(relay.c.id == sa.bindparam("lease"))
         allowed = fence.with_for_update(read=True, key_share=True).exists()
@@ -101,10 +106,8 @@ class PostgresStore(Store):
         done = delete.returning(*outbox.c if self._history else [outbox.c.id]).cte("done")
         if self._history:
             steps.append(self._archive(done).cte("archived"))
-        count: sa.ColumnElement[int] = sa.func.count()
-        if journal is not None and journal.staged:
-            count = sa.case((count == 0, 0), (journal.staged.function.is_not(None), count))
-        return sa.select(count).select_from(done).add_cte(*steps)
+        result = journal.staged.function if journal and journal.staged else sa.true()
+        return sa.select(sa.case((sa.func.count() > 0, result))).select_from(done).add_cte(*steps)
 
     def _build_sample(self) -> sa.Select[*tuple[Any, ...]]:
         """Select the last id, the snapshot and the value of `_storage`."""
