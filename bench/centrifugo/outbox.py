@@ -13,8 +13,8 @@ import statistics
 import time
 import tomllib
 import uuid
-from collections import Counter
-from contextlib import contextmanager
+from collections import Counter, defaultdict
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -22,11 +22,12 @@ import psycopg
 
 from bench.centrifugo.clients import Clients, Stream, build_data
 from bench.centrifugo.servers import serve
+from bench.harness import read_cpu_seconds
 from tidegate import EventBus, event
 from tidegate.events.sql import upgrade
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from bench.harness import Figures, Options
     from tests.databases import DatabaseServer
@@ -44,6 +45,7 @@ _TABLE = """
 CREATE TABLE outbox (id bigserial PRIMARY KEY, partition int, method text, payload json);
 CREATE INDEX ON outbox (partition, id)
 """
+_SESSIONS = "SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid()"
 _INSERT = """
 INSERT INTO outbox (partition, method, payload) VALUES (%s, 'publish', %s)
 RETURNING pg_notify('outbox', partition::text)
@@ -64,6 +66,8 @@ class Application:
     ) -> None:
         self.tx, self.bus, self.clients = tx, bus, clients
         self.streams = [Stream(f"load:{n}") for n in range(channels)]
+        self.pids: dict[int, str] = {}  # the names of the processes to measure
+        self.cpu: dict[str, float] = {}  # each program's seconds in the last drain
         self.sent: Counter[str] = Counter()
         clients.connect(self.streams, lambda stream: stream.opening)
 
@@ -95,18 +99,31 @@ class Application:
             self.clients.wait([self.streams[number]], self.has_all)
         return 1e3 * (committed - started), 1e3 * (time.monotonic() - committing)
 
-    def commit_backlog(self, numbers: Sequence[int]) -> float:
+    def write_backlog(self, numbers: Sequence[int]) -> None:
         for number in numbers:
             self.publish(number)
         self.tx.execute(f"ANALYZE {'tidegate_outbox' if self.bus else 'outbox'}")
-        self.tx.commit()
-        return time.monotonic()
 
     def drain(self, numbers: Sequence[int], behind: int = 0) -> float:
         """Return the events/s of a backlog that follows `behind` events of channel 0."""
-        released = self.commit_backlog([*[0] * behind, *numbers])
+        self.write_backlog([*[0] * behind, *numbers])
+        pids = self.pids | {pid: "PostgreSQL" for (pid,) in self.tx.execute(_SESSIONS)}
+        before = _read_cpu(pids)
+        self.tx.commit()
+        released, own = time.monotonic(), time.process_time()
         self.clients.wait(self.streams, self.has_all)
+        self.cpu = defaultdict(float, clients=time.process_time() - own)
+        for pid, seconds in _read_cpu(before).items():
+            self.cpu[pids[pid]] += seconds - before[pid]
         return len(numbers) / (max(self.streams[n].received_at for n in numbers) - released)
+
+
+def _read_cpu(pids: Iterable[int]) -> dict[int, float]:
+    seconds = {}
+    for pid in pids:
+        with suppress(OSError):  # a database session has ended
+            seconds[pid] = read_cpu_seconds(pid)
+    return seconds
 
 
 @contextmanager
@@ -133,6 +150,7 @@ def _start(postgres: DatabaseServer, setup: str, channels: int) -> Iterator[Appl
             settings = {"consumers": [kind | {"postgresql": consumer}]}
         with serve(name, "redis", settings, history=20_000) as server, Clients(server) as clients:
             application = Application(tx, bus, clients, channels)
+            application.pids = {server.pid: "server", server.redis_pid: "Redis"}
             application.drain(range(channels))  # warms up every channel
             yield application
             clients.settle(0.6)
@@ -145,8 +163,11 @@ def measure_outbox(postgres: DatabaseServer, options: Options, setup: str) -> Fi
         pairs = [(app.transact(None), app.transact(n)) for n in range(options.size(200, 10))]
         bare, loaded = (statistics.median(pair[side][0] for pair in pairs) for side in (0, 1))
         cuts = statistics.quantiles([pair[1][1] for pair in pairs], n=100, method="inclusive")
+        rate = app.drain([n % channels for n in range(backlog)])
+        busy = {name: 100 * seconds * rate / backlog for name, seconds in app.cpu.items()}
         return {
-            "1,000 channels, events/s": app.drain([n % channels for n in range(backlog)]),
+            "1,000 channels, events/s": rate,
+            **{f"1,000 channels, {name}, % of a core": share for name, share in busy.items()},
             "one channel, events/s": app.drain([0] * backlog),
             "ms added to the transaction": loaded - bare,
             "commit to client, p50 ms": cuts[49],
@@ -159,7 +180,8 @@ def measure_other_keys(postgres: DatabaseServer, options: Options, setup: str, h
     channels = options.size(1000, 20)
     with _start(postgres, setup, channels) as app:
         rate = app.drain([*range(1, channels)] * 2, behind=hot)
-        app.commit_backlog([0] * hot)
+        app.write_backlog([0] * hot)
+        app.tx.commit()
         delays: list[float] = []
         for number in range(1, channels // 10):
             delays.append(app.transact(number)[1])
