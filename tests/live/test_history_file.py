@@ -222,6 +222,41 @@ async def test_replaced_database_resets_the_history(start, say, database, engine
 
 
 @slow
+@pytest.mark.parametrize("lost", ["nothing", "a row", "a row whose id is reused"])
+async def test_restore_of_one_batch_with_unsent_rows(start, say, database, engine, lost):
+    _, cursor = await read(service := await start(), None, 0)
+    say("a")
+    _, cursor = await read(service, cursor, 1)
+    await service.stop()
+    say("b")
+    shutil.copy(database, backup := database.with_name("backup"))
+    if lost != "nothing":  # otherwise it is like a crash between sending and recording
+        say("lost")
+    _, cursor = await read(service := await start(), cursor, 1 if lost == "nothing" else 2)
+    await service.stop()
+    engine.dispose()
+    backup.replace(database)
+    if lost != "a row":
+        say("c")
+    service = await start()
+    if lost == "nothing":
+        assert (await read(service, cursor, 1))[0] == ["c"]
+        return
+    async with service.gateway.subscribe("user:1", cursor=cursor) as events, asyncio.timeout(60):
+        say("d")
+        first = await anext(one async for one in events if one.id or "resync" in one.type)
+    assert first.type == "state_resync_required"
+
+
+async def test_stop_closes_the_database(start, database, engine):
+    with engine.connect() as connection:
+        connection.exec_driver_sql("PRAGMA journal_mode = WAL")
+    engine.dispose()
+    await (await start()).stop()
+    assert not database.with_name(f"{database.name}-wal").exists()
+
+
+@slow
 async def test_sleepers_write_nothing_and_wake_for_a_node_without_a_relay(
     start, database, history, database_url, engine, monkeypatch
 ):

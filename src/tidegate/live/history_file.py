@@ -6,11 +6,13 @@ import asyncio
 import logging
 import sqlite3
 import time
+import zlib
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from tidegate.checkpoints import Checkpoint
 from tidegate.errors import BrokerUnavailable, ConfigError
+from tidegate.events.transports.outbox.relay.journal import Sent
 from tidegate.events.transports.outbox.relay.partitions import CheckpointValue
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.sqlite.schema import connect
@@ -26,11 +28,10 @@ if TYPE_CHECKING:
 
 
 _LOG: Final = logging.getLogger("tidegate.live")
-# A relay records a batch after sending it. So while rows are unsent, one more may have gone out.
-_LAST_BATCH: Final = """
-SELECT source, batch + EXISTS (
-    SELECT 1 FROM tidegate_outbox WHERE status IN ('pending', 'failed', 'blocked'))
-FROM tidegate_outbox_target"""
+# A fingerprint starts with the low 32 bits of its row's id.
+_SELECT_ROW: Final = """
+SELECT id, channels, frame FROM tidegate_outbox
+WHERE id = (SELECT max(id) - (max(id) - ?) % 4294967296 FROM tidegate_outbox)"""
 
 
 class _Unusable(Exception):
@@ -91,35 +92,55 @@ class _HistoryFile(SharedSqliteBroker):
         """Delete a history that describes data which the database no longer has."""
         checkpoints = await self._read(select_checkpoints)
         self._opened = True
-        if not any(checkpoints) or (batches := await self._read(self._read_batches)) is None:
+        if not any(checkpoints):
             return
-        known = batches.keys() & checkpoints.keys()
-        if known and all(_parse_batch(checkpoints[one]) <= batches[one] for one in known):
+        if (change := await self._read(lambda *_: self._find_change(checkpoints))) is None:
             return
 
         def clear(store: SharedStore, _: float) -> None:
             if store.read_checkpoint("").store == checkpoints[""]:  # or another process was faster
                 # In a new database, the same ids belong to other users.
-                store.clear(revocations=not known)
+                store.clear(revocations=change == "is new")
 
         await self._write_shared(clear)
-        level, change = (logging.WARNING, "was restored") if known else (logging.INFO, "is new")
+        level = logging.INFO if change == "is new" else logging.WARNING
         _LOG.log(level, "The database %s %s, so its history starts again.", self._database, change)
 
-    def _read_batches(self, *_: object) -> dict[str, int] | None:
-        """Return the last batch that each source can have sent; ``None`` without the tables."""
+    def _find_change(self, checkpoints: dict[str, str]) -> Literal["is new", "was restored"] | None:
+        """Compare the database with checkpoints that were read earlier."""
         try:
-            with closing(connect(self._database)) as connection:
-                return dict(connection.execute(_LAST_BATCH))
+            with closing(connect(self._database)) as file:
+                file.execute("BEGIN")  # another process's relay may be recording a batch
+                batches = dict(file.execute("SELECT source, batch FROM tidegate_outbox_target"))
+                if not (known := batches.keys() & checkpoints.keys()):
+                    return "is new"
+                lost = any(_has_lost_rows(file, batches[one], checkpoints[one]) for one in known)
+                return "was restored" if lost else None
         except sqlite3.Error as error:
             if _is_temporary(error):
                 raise
             return None  # the outbox reports it, and the next start checks again
 
 
-def _parse_batch(checkpoint: str) -> int:
-    completed = Checkpoint("", checkpoint).completed
-    return CheckpointValue.parse(completed).batch if completed else 0
+def _has_lost_rows(database: sqlite3.Connection, last_batch: int, checkpoint: str) -> bool:
+    """Return whether a checkpoint covers events that are neither recorded nor in the outbox."""
+    sent = CheckpointValue.parse(Checkpoint("", checkpoint).completed or "0")
+    if sent.batch <= last_batch:
+        return False
+    if sent.batch > last_batch + 1 or sent.digest is None:
+        return True
+    # A relay records a batch after sending it, so one more is normal while its rows still exist.
+    # Their ids prove nothing, because a restored database assigns them again.
+    missing = sent._replace(carried=b"").listed()
+    for short_id in {int.from_bytes(one[:4]) for one in missing}:
+        for row, channels, frame in database.execute(_SELECT_ROW, (short_id,)):
+            checksum = zlib.crc32(frame)
+            missing -= {
+                Sent(row, "", checksum, size, channel).fingerprint()
+                for channel in channels.split()
+                for size in (0, len(frame))  # as a gap, and as an event
+            }
+    return bool(missing)
 
 
 def _is_temporary(error: BaseException | None) -> bool:

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 _NEIGHBOR_INTERVAL: Final = 0.5
 _TARGET_INTERVAL: Final = 1.0
+_WAITING_INTERVAL: Final = 5.0
 _CATCH_UP_TIMEOUT: Final = 5.0
 _SLEEPERS_TURN: Final = 2.0
 _JOURNAL_MARGIN: Final = 3600.0
@@ -196,10 +197,16 @@ class Relay(activity.Sleeper):
             lambda: min(wakeups.interval(), lease.seconds / 3),
             periodic=True,
         )
-        self._lease_jobs.repeat("The process check", self._check_neighbors, _NEIGHBOR_INTERVAL)
+        self._lease_jobs.repeat(
+            "The process check",
+            self._check_neighbors,
+            lambda: _TARGET_INTERVAL if self._has_sqlite_peers else _NEIGHBOR_INTERVAL,
+            periodic=True,
+        )
         for name, lane in self.lanes.items():
             self._tasks.append(asyncio.create_task(lane.run(), name=f"tidegate relay to {name}"))
-            repeat(f"The check of {name}", lane.check_target, _TARGET_INTERVAL, periodic=True)
+            if not lane.spare:
+                repeat(f"The check of {name}", lane.check_target, _TARGET_INTERVAL, periodic=True)
         scan = partial(self._delayed.scan, wakeups.wake_lanes)
         wakeups.on_delayed = self._delayed.claim.changed = repeat(
             "The outbox scan for delayed rows", scan, self._poll_interval, periodic=True
@@ -207,8 +214,8 @@ class Relay(activity.Sleeper):
         repeat("The outbox poll", wakeups.poll, self._poll_interval, wait_first=True, periodic=True)
         repeat("The outbox journal cleanup", self.prune_journals, self._config.cleanup_interval)
         for claim, transport in self._gateways.items():
-            identify = partial(self._identify, claim)
-            repeat("The gateway check", identify, _TARGET_INTERVAL, wait_first=True, periodic=True)
+            identify, pause = partial(self._identify, claim), partial(self._check_interval, claim)
+            repeat("The gateway check", identify, pause, wait_first=True, periodic=True)
             if transport.gateway_activity is not None:
                 transport.gateway_activity.relays.append(self)
                 self._activities.append(transport.gateway_activity)
@@ -325,9 +332,9 @@ class Relay(activity.Sleeper):
     async def close(self, timeout: float) -> None:  # noqa: ASYNC109
         """Release the lease. If that fails, it expires."""
         tasks = self._renewal.cancel() + self._lease_jobs.cancel()
-        self._wakeups.stop()
         with contextlib.suppress(TimeoutError, DatabaseUnavailable, SchemaMismatch):
             async with asyncio.timeout(timeout):
+                await self._wakeups.stop()
                 if tasks:
                     await asyncio.wait(tasks)
                 await self.lease.release()
@@ -364,6 +371,10 @@ class Relay(activity.Sleeper):
             return self.lease.seconds / 2  # each renewal takes the application's only write lock
         return min(self.lease.seconds / 5, 5.0)
 
+    def _check_interval(self, claim: Claim) -> float:
+        # A relay without slots also checks its broker's id when the owner announces another one.
+        return _WAITING_INTERVAL if self._has_sqlite_peers and not claim.slots else _TARGET_INTERVAL
+
     def _poll_interval(self) -> float:
         if self._has_sqlite_peers:  # the watcher polls more often than `relay_interval`
             return self._wakeups.interval()
@@ -391,6 +402,7 @@ class Relay(activity.Sleeper):
             return False
         if destination and destination != claim.destination:
             claim.destinations.append(destination)
+            self.lease.changed()  # a new process stands by until the claim has this id
         return True
 
     async def prune_journals(self) -> None:

@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import threading
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tidegate.backends.sql.sqlite_file import identify_file
 from tidegate.forking import ForkGuard
 
 if TYPE_CHECKING:
@@ -49,7 +50,10 @@ class SqliteWatcher:
         self._loop = asyncio.get_running_loop()
         self._interval: float | None = None
         self._intervals: SimpleQueue[float | None] = SimpleQueue()  # its changes, for the thread
-        self._version = None  # the `data_version` of `summary`
+        self._stopped = asyncio.Event()
+        self._connection: sqlite3.Connection | None = None
+        self._identity: tuple[int, int] | None = None  # of the connection's file
+        self._version = None  # the connection's `data_version` of `summary`
         threading.Thread(target=self._run, name="tidegate sqlite watcher", daemon=True).start()
 
     def set_interval(self, seconds: float | None) -> None:
@@ -58,19 +62,36 @@ class SqliteWatcher:
             self._interval = seconds
             self._intervals.put(seconds)
 
-    def stop(self) -> None:
-        """Make the thread close its connection and exit."""
+    async def stop(self) -> None:
+        """Close the connection, so that the caller may copy or delete the database's files."""
         self.set_interval(_STOP)
+        await self._stopped.wait()
 
     def _run(self) -> None:
-        guard, interval, uri = ForkGuard(self._path), None, f"{self._path.as_uri()}?mode=rw"
-        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, timeout=0, uri=True)) as file:
-            while interval != _STOP and not self._loop.is_closed():
-                with guard.lock, suppress(sqlite3.Error):
-                    self._poll(file)
-                with suppress(Empty):
-                    interval = self._intervals.get(timeout=interval)
-        guard.remove()
+        guard, interval = ForkGuard(self._path), None
+        while interval != _STOP and not self._loop.is_closed():
+            with guard.lock, suppress(sqlite3.Error):
+                self._poll(self._connect())
+            with suppress(Empty):
+                interval = self._intervals.get(timeout=interval)
+        with guard.lock:
+            self._disconnect()
+            guard.remove()
+        self._call_on_loop(self._stopped.set)
+
+    def _connect(self) -> sqlite3.Connection:
+        """Return a connection to the file that is at the path now; see ``sqlite_file.py``."""
+        identity = identify_file(self._path)
+        if self._connection is None or identity != self._identity:
+            self._disconnect()
+            uri = f"{self._path.as_uri()}?mode=rw"
+            self._connection, self._identity = sqlite3.connect(uri, timeout=0, uri=True), identity
+        return self._connection
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = self._version = None
 
     def _poll(self, connection: sqlite3.Connection) -> None:
         ((version,),) = connection.execute("PRAGMA data_version")
@@ -78,5 +99,8 @@ class SqliteWatcher:
             (row,) = connection.execute(_SUMMARY)
             previous, self.summary, self._version = self.summary, Summary(*row), version
             if self.summary != previous:
-                with suppress(RuntimeError):  # the loop has closed
-                    self._loop.call_soon_threadsafe(self._on_change, previous, self.summary)
+                self._call_on_loop(self._on_change, previous, self.summary)
+
+    def _call_on_loop(self, function: Callable[..., None], *args: Summary) -> None:
+        with suppress(RuntimeError):  # the loop has closed
+            self._loop.call_soon_threadsafe(function, *args)

@@ -100,16 +100,16 @@ class Wakeups:
         else:
             self._listener.unsubscribe(self._rows)
 
-    def stop(self) -> None:
-        """Undo `start`. Idempotent."""
+    async def stop(self) -> None:
+        """Undo `start`. Idempotent. The caller sets the timeout."""
         local_relays.pop(self._report_write, None)
-        watcher, self._watcher = self._watcher, None
-        if watcher is not None:
-            watcher.stop()
         listener, self._listener = self._listener, None
         if listener is not None:
             listener.unsubscribe(self._rows)
             listener.unsubscribe(self._claims)
+        watcher, self._watcher = self._watcher, None
+        if watcher is not None:
+            await watcher.stop()
 
     def is_listening(self) -> bool:
         """Return whether notifications arrive. Thread-safe."""
