@@ -64,7 +64,9 @@ def test_the_cause_of_a_refusal_is_logged_after_loggers_were_disabled(engine):
 @on_postgres
 def test_the_exit_can_look_up_a_host_name(live, engine):
     code = """
-poll_until("stream_open")
+from concurrent.futures import ThreadPoolExecutor
+pool = ThreadPoolExecutor()  # its idle thread remains, as in gunicorn
+pool.submit(poll_until, "stream_open").result()
 with engine.connect() as connection:  # the exit then needs a new connection
     connection.exec_driver_sql(
         "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity "
@@ -74,6 +76,27 @@ with engine.connect() as connection:  # the exit then needs a new connection
     assert "cannot schedule" not in run_app(engine.url.set(host="localhost"), code)
     with engine.connect() as connection:
         assert connection.scalar(sa.text("SELECT count(*) FROM tidegate_outbox_relay")) == 0
+
+
+@on_sqlite
+def test_a_server_thread_may_outlive_the_main_thread(live, engine):
+    code = """
+import threading
+def serve():
+    threading.main_thread().join()
+    client = app.test_client()
+    cursor = {"Last-Event-ID": first.headers["Last-Event-ID"]}
+    client.post("/headline")
+    for _ in range(100):
+        if "headline" in client.get("/live", headers=cursor).text:
+            return print("delivered", file=sys.stderr)
+        time.sleep(0.2)
+
+poll_until("stream_open")
+first = app.test_client().get("/live")
+threading.Thread(target=serve).start()
+"""
+    assert "delivered" in run_app(engine.url, code)
 
 
 @on_postgres

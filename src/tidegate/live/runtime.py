@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from tidegate.live.breaker import PollBreaker
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Container, Coroutine
     from concurrent.futures import Future
 
     from tidegate.live.service import LiveService
@@ -94,10 +94,17 @@ class Runtime(Generic[_Service]):
 def _register_exit_hooks() -> None:
     # Stopping may open a connection, whose name lookup needs a thread pool. Those refuse work
     # before `atexit` runs, through this private hook. The last registration runs first.
-    import_module("concurrent.futures.thread")
+    pools = import_module("concurrent.futures.thread")
     with suppress(AttributeError, RuntimeError):  # it is gone, or the main thread has ended
-        threading._register_atexit(_stop_all)  # type: ignore[attr-defined]  # noqa: SLF001
+        threading._register_atexit(_stop_if_exiting, pools._threads_queues)  # type: ignore[attr-defined]  # noqa: SLF001
     atexit.register(_stop_all)
+
+
+def _stop_if_exiting(pooled: Container[threading.Thread]) -> None:
+    """Leave the stop to `atexit` if a thread outlives the main one, because it may be a server."""
+    others = set(threading.enumerate()) - {threading.main_thread()}
+    if all(thread.daemon or thread in pooled for thread in others):
+        _stop_all()
 
 
 def _stop_all() -> None:
