@@ -110,9 +110,11 @@ async def test_rolled_back_path_is_forgotten(database_url, engine, models, watch
 
 
 @on_postgres
-@pytest.mark.parametrize("switch", [translate, set_path, set_config])
+@pytest.mark.parametrize("switch", [translate, set_path, set_config, set_on_driver, set_in_hook])
 def test_flush_hook_writes_another_tenant(engine, models, watch, switch):
     north, south = watch("user:{@schema}:{owner.id}")
+    with engine.begin() as connection:  # so that reading the wrong tenant's owner would show
+        connection.exec_driver_sql('DELETE FROM "South".users WHERE id = 1')
 
     @sa.event.listens_for(models.Item, "after_insert")
     def copy(_mapper, connection, _item):
@@ -123,6 +125,31 @@ def test_flush_hook_writes_another_tenant(engine, models, watch, switch):
         switch(session.connection(), north)
         session.add(models.Item(id=1, owner_id=1))
     assert take_events(engine) == [item("created", "north:1"), item("created", "South:2")]
+
+
+@on_postgres
+def test_hook_takes_the_tenant_from_a_statements_options(engine, models, watch):
+    schemas = watch()
+
+    @sa.event.listens_for(engine, "before_cursor_execute", named=True)
+    def switch(conn, context, **_):
+        if schema := context.execution_options.get("tenant"):
+            set_on_driver(conn, schema)
+
+    with Session(engine) as session, session.begin():
+        for schema in schemas:
+            insert = sa.insert(models.Item).values(id=1, owner_id=1)
+            session.execute(insert, execution_options={"tenant": schema})
+    assert take_events(engine) == [item("created", "north:1"), item("created", "South:1")]
+
+
+@on_postgres
+def test_first_statement_publishes_if_a_hook_sets_the_path(engine, models, watch):
+    for owner, schema in enumerate(watch("user:{owner_id}"), 1):
+        with engine.begin() as connection:
+            set_in_hook(connection, schema)
+            connection.execute(sa.insert(models.Item).values(id=1, owner_id=owner))
+    assert take_events(engine) == [item("created", 1), item("created", 2)]
 
 
 @on_postgres
@@ -156,9 +183,10 @@ def test_shared_channel_is_logged_once(engine, models, watch, caplog):
 
 
 @on_postgres
-def test_unrelated_table_of_the_same_name_is_no_tenant(live, engine, models, caplog):
+@pytest.mark.parametrize("other", ["TABLE items (sku text)", "VIEW items AS TABLE public.items"])
+def test_unrelated_table_of_the_same_name_is_no_tenant(live, engine, models, caplog, other):
     with engine.begin() as connection:
-        connection.exec_driver_sql("CREATE SCHEMA other CREATE TABLE items (sku text)")
+        connection.exec_driver_sql(f"CREATE SCHEMA other CREATE {other}")
         connection.execute(sa.insert(models.Item).values(owner_id=1))
     assert take_events(engine) == [item("created", 1)]
     assert not caplog.records

@@ -47,7 +47,8 @@ SELECT CAST(json_build_object(
     WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
       AND has_column_privilege(c.oid, attnum, 'SELECT')),
   'namesakes', ARRAY(
-    SELECT {COLUMN_NAMES.format("other")} = {COLUMN_NAMES.format("c")} FROM pg_class other
+    SELECT other.relkind = c.relkind
+      AND {COLUMN_NAMES.format("other")} = {COLUMN_NAMES.format("c")} FROM pg_class other
     WHERE other.relname = c.relname AND other.oid <> c.oid AND other.relpersistence <> 't'
     LIMIT 10),
   'triggers', (SELECT json_agg(DISTINCT tgtype) FROM pg_trigger
@@ -98,7 +99,7 @@ class Facts:
     Attributes:
         schema: the one that has the table. On MySQL, that is a database.
         has_namesakes: whether another PostgreSQL schema has a table of the same name.
-        has_copies: whether such a table also has the same columns.
+        has_copies: whether such a table also has the same kind and columns.
         readable: the type of each column that exists and may be read. Outside PostgreSQL, names
             are in lower case and types are empty.
         is_plain: false for a view, a virtual or foreign table, or a table with rules.
@@ -168,6 +169,10 @@ class Catalog:
             facts = read_facts(database, schema, table.name)
             if is_searched and facts.has_namesakes:  # `notice_sql` cannot see a driver's cursor
                 self._switches_paths = True
+            is_off_path = database.vendor == "postgresql" and schema is None and facts is _MISSING
+            if is_off_path and database.search_schema(table):  # a hook has now set the path
+                self._switches_paths = True
+                return self.get_facts(database, table, fresh=fresh)
             if len(self._entries) >= _MAX_ENTRIES:
                 self.clear()
             # A migration in another process may add a missing column at any moment.

@@ -97,11 +97,17 @@ class Database(ABC):
 
     def search_schema(self, table: Table) -> str | None:
         """Ask PostgreSQL or MySQL in which schema it finds a table whose name has none."""
-        # The application may choose its tenant in a hook that runs before each statement.
-        fetch = self.fetch if table.is_per_schema else self.fetch_unlogged
         is_mysql = self.vendor == "mysql"
-        rows = fetch("SELECT DATABASE()") if is_mysql else fetch(_SEARCH_SCHEMA, [table.name])
+        query = ("SELECT DATABASE()", []) if is_mysql else (_SEARCH_SCHEMA, [table.name])
+        # The application may choose its tenant in a hook that runs before each statement. That
+        # matters if the schema names a channel, or if the table cannot be found otherwise.
+        if table.is_per_schema or not (rows := self.fetch_unlogged(*query)):
+            rows = self.fetch_like_statement(*query)
         return rows[0][0] if rows else None
+
+    def fetch_like_statement(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
+        """Run a query for which the application's hooks choose the observed statement's tenant."""
+        return self.fetch(sql, parameters)
 
     @cached_property
     def role(self) -> Row:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _COPIES: Final = f"""
 SELECT 1 FROM pg_class c WHERE relname = %s AND relpersistence <> 't'
-GROUP BY {COLUMN_NAMES.format("c")} HAVING count(*) > 1"""  # noqa: S608 - a constant
+GROUP BY relkind, {COLUMN_NAMES.format("c")} HAVING count(*) > 1"""  # noqa: S608 - a constant
 
 
 def has_shared_outbox(alias: str) -> bool:

@@ -42,6 +42,7 @@ class SqlalchemyDatabase(Database):
         super().__init__(vendor, get_catalog(connection.dialect), is_migrating=is_migrating)
         self.connection, self.dialect = connection, connection.dialect
         self.schemas: Mapping[str | None, str | None] = read_schema_map(options)
+        self.statement_options = options  # a flush replaces them for each of its statements
         # The connection's own options may ask for a server-side cursor.
         self.options = {OWN_QUERY: True, "stream_results": False, "no_parameters": False}
 
@@ -50,6 +51,12 @@ class SqlalchemyDatabase(Database):
         with accept_any_text(self.connection.connection.dbapi_connection):
             result = self.connection.exec_driver_sql(*self._adapt(sql, parameters), self.options)
             return list(map(tuple, result))
+
+    def fetch_like_statement(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
+        """Also pass the statement's execution options, from which a hook may take the tenant."""
+        options = {**self.statement_options, **self.options, "yield_per": None}
+        result = self.connection.exec_driver_sql(*self._adapt(sql, parameters), options)
+        return list(map(tuple, result))
 
     def fetch_unlogged(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """Run a statement on a cursor of the driver."""
@@ -77,6 +84,29 @@ class SqlalchemyDatabase(Database):
         if table.schema not in self.schemas:
             return table.schema
         return self.schemas[table.schema] or self.dialect.default_schema_name
+
+    def pin_schemas(self, written: Table) -> None:
+        """Locate the tables of a write's events now. A flush reads them only at its end."""
+        tables = {one for link in written.links for one in link.watch.tables}
+        for table in filter(self._depends_on_path, tables):
+            self.get_facts(table)
+
+    def has_left_schema(self, written: Table) -> bool:
+        """Return whether a write's events belong to another tenant than the earlier ones."""
+        tables = {link.watch.table for link in written.links} & self._facts.keys()
+        return any(
+            self.search_schema(table) != self._facts[table].schema
+            for table in filter(self._depends_on_path, tables)
+        )
+
+    def format_table(self, table: Table) -> str:
+        """Name a tenant's schema, in case the search path has changed since the write."""
+        if self._depends_on_path(table) and (schema := self.get_facts(table).schema):
+            return f"{self.quote(schema)}.{self.quote(table.name)}"
+        return super().format_table(table)
+
+    def _depends_on_path(self, table: Table) -> bool:
+        return table.is_per_schema and self.vendor != "sqlite" and self.find_schema(table) is None
 
     def format_for_driver(self, sql: str) -> str:
         """Convert SQL with ``%s`` and ``%%`` to the driver's style."""

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.orm import Mapper
 
-    from tidegate.capture.graph import Key, Watch
+    from tidegate.capture.graph import Key, Table, Watch
     from tidegate.capture.sqlalchemy.graph import Outbox
 
 
@@ -80,9 +80,18 @@ class Operation:
         # Those from before a change of the search path. A running statement may still add to one.
         self.earlier: list[Changes] = []
 
-    def get_changes(self, connection: sa.Connection, options: Mapping[str, Any]) -> Changes:
-        """Return what collects its effects on a connection."""
+    def get_changes(
+        self, connection: sa.Connection, options: Mapping[str, Any], written: Table
+    ) -> Changes:
+        """Return what collects the effects of its next statement."""
         key = connection, frozenset(read_schema_map(options).items())
+        if self.flush is not None and key in self.changes:
+            # A hook can change the search path unseen, as through the driver or a SQL function.
+            database = cast("SqlalchemyDatabase", self.changes[key].database)
+            database.statement_options = options
+            with database.fail_open(written):
+                if database.has_left_schema(written):
+                    self.earlier.append(self.changes.pop(key))
         if key not in self.changes:
             database = SqlalchemyDatabase(
                 connection, options, is_migrating=is_migrating(connection)
@@ -377,8 +386,10 @@ def _before_rollback(connection: sa.Connection) -> None:
         if has_failed and is_autocommit(connection):
             state = _get_state(session)
             with contextlib.suppress(sa.exc.SQLAlchemyError):  # the flush's own error is raised
-                for changes in state.flush.take_changes(connection) if state.flush else ():
-                    _add_flushed_events(changes, state.stamps)
+                flush = state.flush
+                for changes in (*flush.earlier, *flush.take_changes(connection)) if flush else ():
+                    if _get_connection(changes) is connection:
+                        _add_flushed_events(changes, state.stamps)
                 delayed.write_delayed(connection)
 
 

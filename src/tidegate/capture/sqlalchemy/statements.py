@@ -110,13 +110,16 @@ def _observe(context: Any) -> None:
     # A hook of the operation may have entered `suppress` itself.
     if operation.is_quiet or (is_suppressed() and not operation.is_suppressed):
         return
-    changes, observations = operation.get_changes(connection, context.execution_options), []
+    changes = operation.get_changes(connection, context.execution_options, targets[0][1])
     database: Any = changes.database
+    observations = []
     for target, table in targets:
         with database.fail_open(table):
             write = SqlalchemyWrite(context, target, table, is_flush=operation.flush is not None)
             write.database = database
             if write.can_cause_events():
+                if table.is_per_schema:
+                    database.pin_schemas(table)
                 observations.append(observation := Observation(write, changes))
                 if expressions := observation.prepare():
                     has_returning = bool(internals.list_returned(context.compiled))
