@@ -29,16 +29,16 @@ NAVIGATION = {
     "LLM answers": "guides/runs guides/ai-sdk guides/adapters",
     "Event bus": "guides/events guides/outbox guides/consumers guides/vef",
     "More guides": """
-        guides/access guides/presence guides/testing guides/raw-streams guides/htmx guides/datastar
-        guides/django-streams guides/flask-celery guides/other-languages guides/sse-starlette
+        guides/access guides/presence guides/testing guides/raw-streams
+        guides/django-streams guides/flask-celery guides/other-languages
     """,
     "Operations": """
         operations/deploy operations/brokers operations/history operations/postgres
-        operations/cluster operations/nats operations/databases operations/sleep
+        operations/cluster operations/nats operations/databases
         operations/metrics operations/dashboard operations/doctor upgrading
     """,
     "Reference": """
-        reference/guarantees reference/config reference/events-config reference/cli
+        reference/guarantees reference/live reference/config reference/events-config reference/cli
         reference/gateway reference/channel reference/sessions reference/client reference/errors
         reference/detach reference/api /CHANGELOG
     """,

@@ -1,4 +1,4 @@
-"""A public status line with Datastar. See docs/guides/datastar.md."""
+"""A public status line with Datastar. See docs/guides/raw-streams.md."""
 
 import os
 from collections.abc import AsyncIterator

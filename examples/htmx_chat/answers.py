@@ -1,4 +1,4 @@
-"""Streams an answer token by token with htmx. See docs/guides/htmx.md."""
+"""Streams an answer token by token with htmx. See docs/guides/raw-streams.md."""
 
 import asyncio
 import html

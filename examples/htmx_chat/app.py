@@ -1,4 +1,4 @@
-"""A public chat room with htmx. See docs/guides/htmx.md."""
+"""A public chat room with htmx. See docs/guides/raw-streams.md."""
 
 import os
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""The routes of before.py, with resume. See docs/guides/sse-starlette.md."""
+"""The routes of before.py, with resume. See docs/guides/raw-streams.md."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

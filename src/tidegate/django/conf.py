@@ -10,7 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="upper"):
-    """The keys of ``TIDEGATE``, which docs/guides/production.md describes."""
+    """The keys of ``TIDEGATE``, which docs/reference/live.md describes."""
 
     broker: str | None = None
     databases: Annotated[list[str], msgspec.Meta(min_length=1)] | None = None
