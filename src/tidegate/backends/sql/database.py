@@ -38,6 +38,7 @@ from tidegate.backends.sql.drivers import (
     read_query,
 )
 from tidegate.backends.sql.pool import is_read_only, watch_connection, watch_engine
+from tidegate.backends.sql.sqlite_file import follow_file
 from tidegate.backends.sql.watchdog import PROBE_TIMEOUT, SILENT, Watchdog
 
 if TYPE_CHECKING:
@@ -322,7 +323,9 @@ class Database:
         if self.dialect == "sqlite":
             options["connect_args"] = {"timeout": CONNECT_TIMEOUT}
             options["poolclass"] = sa.AsyncAdaptedQueuePool  # not the default before 2.0.38
-            return create_async_engine(url, **options | self._options)
+            engine = create_async_engine(url, **options | self._options)
+            follow_file(engine.sync_engine, self.name)
+            return engine
         if self.max_connections is not None:
             options |= {"pool_size": self.max_connections, "max_overflow": 0}
         options["isolation_level"] = "READ COMMITTED"

@@ -33,7 +33,7 @@ from tidegate.events.transports.outbox.relay.lane import retry_policy
 from tidegate.events.transports.outbox.relay.relay import Relay, lease_seconds
 from tidegate.events.transports.outbox.writer import Writer, build_row
 from tidegate.health import Monitored, Problems
-from tidegate.tasks import Jobs
+from tidegate.tasks import Jobs, on_the_second
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -178,9 +178,10 @@ class OutboxTransport(PreparesRelay, Monitored):
         if not self._queue.closed:
             self._start_relay()
         self._upkeep.resume()
-        self._jobs.repeat("The outbox relay restart", self._restart, _STATUS_INTERVAL)
+        pause = partial(on_the_second, _STATUS_INTERVAL)
+        self._jobs.repeat("The outbox relay restart", self._restart, pause)
         self._upkeep.repeat("The outbox cleanup", self._clean_up, self._config.cleanup_interval)
-        self._upkeep.repeat("The outbox status query", self._refresh_status, _STATUS_INTERVAL)
+        self._upkeep.repeat("The outbox status query", self._refresh_status, pause)
         if not self._upgraded:
             legacy.warn_not_upgraded(self._database)
 
@@ -298,7 +299,7 @@ class OutboxTransport(PreparesRelay, Monitored):
             self._relay.start()
             if self._relay.upgraded:
                 poll = partial(self._queue.poll, self._relay.lease)
-                self._jobs.repeat("The outbox handler queue", poll, 1)
+                self._jobs.repeat("The outbox handler queue", poll, partial(on_the_second, 1))
 
     async def _stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         relay, self._relay = self._relay, None
