@@ -7,12 +7,10 @@ import logging
 import re
 import traceback
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-
-    from tidegate.capture.unwatched import Models
 
 
 _NAME: Final = r"""(?:"[^"]+"|`[^`]+`|[\w$]+)"""
@@ -46,15 +44,15 @@ class Recorder:
         applies: returns whether the calling thread's query counts.
 
     Attributes:
-        tables: their names in lower case, by the models that may describe them.
+        tables: their names in lower case, by the `unwatched.Models` that may describe them.
     """
 
     def __init__(self, applies: Callable[[], bool] = lambda: True) -> None:
         self.applies = applies
-        self.tables: dict[Models, set[str]] = {}
+        self.tables: dict[Any, set[str]] = {}
 
 
-def record_query(sql: str, find_models: Callable[[], Models]) -> None:
+def record_query(sql: str, find_models: Callable[[], object]) -> None:
     """Pass the tables that one of the application's statements reads to the active recorders."""
     active = [one for one in list(recorders.values()) if one.applies()]
     if active and (tables := find_read_tables(sql)) and not _is_from_framework():

@@ -12,7 +12,7 @@ import time
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from tidegate.live.breaker import PollBreaker
 
@@ -20,11 +20,13 @@ if TYPE_CHECKING:
     from collections.abc import Container, Coroutine
     from concurrent.futures import Future
 
-    from tidegate.live.service import LiveService
+
+class _Stoppable(Protocol):
+    async def stop(self) -> None: ...
 
 
 _T = TypeVar("_T")
-_Service = TypeVar("_Service", bound="LiveService")
+_Service = TypeVar("_Service", bound=_Stoppable)
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _STOP_SECONDS: Final = 10.0

@@ -93,7 +93,7 @@ def create_app(settings: ServerSettings) -> Starlette:
         raise ConfigError(
             f"--workers {settings.workers} needs a shared broker, but the memory and SQLite "
             "brokers belong to one process. Use --broker redis://HOST:6379 or "
-            "--broker postgresql://HOST/NAME, or run one worker."
+            "--broker postgresql://HOST/NAME, add ?shared=true to a SQLite URL, or run one worker."
         )
     # Sessions share the gateway's drain, which the gateway enters and exits.
     drain = gateway.drain

@@ -6,6 +6,8 @@ So never edit a definition: add a version that alters the tables.
 
 from __future__ import annotations
 
+import sys
+from functools import cache
 from typing import Any, Final
 
 import sqlalchemy as sa
@@ -160,6 +162,8 @@ class Tables:
 
 def outbox_metadata(metadata: sa.MetaData) -> sa.MetaData:
     """Add Tidegate's tables to an application's metadata, for Alembic or ``create_all``."""
+    if "alembic" in sys.modules:
+        _ignore_unreported_identity()
     return Tables(metadata).metadata
 
 
@@ -181,3 +185,15 @@ def _sparse_index(*columns: str, table: str = "tidegate_outbox") -> sa.Index:
     present = sa.text(f"{columns[0]} IS NOT NULL")
     name = f"{table}_{columns[0]}"
     return sa.Index(name, *columns, postgresql_where=present, sqlite_where=present)
+
+
+@cache
+def _ignore_unreported_identity() -> None:
+    """Outside PostgreSQL, older versions of Alembic would alter the ids in every migration."""
+    from alembic.autogenerate import comparators  # noqa: PLC0415 - not a dependency of Tidegate
+
+    def keep_id(_context: object, change: Any, _schema: object, table: str, *_: object) -> Any:
+        if table in ("tidegate_outbox", "tidegate_outbox_history") and change.column_name == "id":
+            change.modify_server_default = False
+
+    comparators.dispatch_for("column")(keep_id)

@@ -194,7 +194,7 @@ class Relay(activity.Sleeper):
         wakeups.on_claims = lease.changed = self._lease_jobs.repeat(
             "The outbox rebalance",
             self._rebalance,
-            lambda: min(wakeups.interval(), lease.seconds / 3),
+            lambda: min(wakeups.interval(), _TARGET_INTERVAL, lease.seconds / 3),
             periodic=True,
         )
         self._lease_jobs.repeat(
