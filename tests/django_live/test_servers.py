@@ -58,9 +58,13 @@ def test_streams_hold_no_connection_and_ctrl_c_stops_the_server(create_project, 
 
 
 @pytest.mark.backends
-def test_wsgi_leaves_streams_to_the_command(create_project):
+@pytest.mark.parametrize(
+    ("broker", "poll_response"), [("memory:", "manage.py tidegate"), (None, "stream_open")]
+)
+def test_wsgi_leaves_streams_to_the_command(create_project, broker, poll_response):
     project = create_project("sqlite")
     project.set_up()
+    project.configure(f"TIDEGATE = {{'BROKER': {broker!r}}}")
     with (
         project.serve("wsgi") as site,
         log_in(site, "ada") as ada,
@@ -89,7 +93,7 @@ SECURE_REDIRECT_EXEMPT = ["login"]
             assert b"user:1" not in received
             # A poll that bypasses the proxy does not displace the command.
             path = find_stream(ada)
-            wait_until(lambda: "manage.py tidegate" in ada.get(path).text, TIMEOUT)
+            wait_until(lambda: poll_response in ada.get(path).text, TIMEOUT)
             post(ada, "/lend", title="Ulysses", to="ada")
             read_until(own, b'{"id":4}', TIMEOUT)
             url.terminate(TIMEOUT)
