@@ -149,7 +149,7 @@ class Catalog:
         # Set for good once the application has used SET ROLE. Its effect may end with any
         # transaction or savepoint, so from then on each write asks for the current role.
         self.switches_roles = False
-        # Set for good once a name without a schema may mean different tables. From then on each
+        # Stays set once a name without a schema may mean different tables. From then on each
         # write asks which one it means.
         self._switches_paths = False
         # By a table's declared schema and name, where this process first wrote it.

@@ -121,7 +121,7 @@ class ProjectService(LiveService):
 
 
 def _bypass_pools() -> None:
-    """Make this thread connect anew. A pooled connection keeps the settings of earlier requests."""
+    """Give this thread new connections. A pooled one keeps the settings of earlier requests."""
     for connection in connections.all():
         if "pool" in (options := connection.settings_dict["OPTIONS"]):
             connection.settings_dict = connection.settings_dict | {

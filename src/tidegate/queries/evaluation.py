@@ -44,7 +44,7 @@ def start_evaluation(query: BoundQuery, scopes: Scopes) -> asyncio.Future[bytes]
     def run() -> None:
         try:
             future.set_result(_run_in_thread(query, scopes, loop))
-        except BaseException as cause:  # noqa: BLE001 - logged by whoever awaits the future
+        except BaseException as cause:  # noqa: BLE001 - logged by the task that awaits it
             # An asyncio future cannot hold a StopIteration, and a SystemExit would stop the loop.
             error = RuntimeError(f"{query.name} raised {type(cause).__name__}")
             error.__cause__ = cause

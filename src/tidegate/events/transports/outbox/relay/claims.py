@@ -101,7 +101,7 @@ class Claim:
         return Holder(slots, role, self.destination)
 
     def _is_successor(self, others: Sequence[Holder]) -> bool:
-        """Return whether to wait as a member, which the others on standby then let go first.
+        """Return whether to wait as a member, which takes precedence over those on standby.
 
         Otherwise a rolling change from memory brokers to a shared one would pass the work through
         each old process, and clients would resync every time.
