@@ -15,8 +15,8 @@ import uvloop
 from redis.asyncio import Redis
 
 from bench.harness import Benchmark, Goal, Options, Report, Summary, Table, read_resident_kib
-from tests.redis_servers import RedisServer, redis_server
-from tests.servers import ServedProcess, serve_process
+from tests.support.redis_servers import RedisServer, redis_server
+from tests.support.servers import ServedProcess, serve_process
 from tidegate import Gateway
 from tidegate.gateway.brokers import HistoryPolicy
 from tidegate.gateway.brokers.redis import RedisBroker

@@ -27,8 +27,8 @@ from bench.harness import (
     in_new_process,
     read_peak_mib,
 )
-from tests.databases import DatabaseServer, postgres_server
-from tests.redis_servers import redis_server
+from tests.support.databases import DatabaseServer, postgres_server
+from tests.support.redis_servers import redis_server
 from tidegate import EventBus
 from tidegate.events import RawEvent
 from tidegate.events.sql import upgrade

@@ -36,10 +36,10 @@ from bench.harness import (
     read_resident_kib,
 )
 from bench.streams.place import raise_open_files
-from tests.databases import DatabaseServer, postgres_server
-from tests.postgres_servers import query
-from tests.redis_servers import HOST, free_port
-from tests.servers import serve_command
+from tests.support.databases import DatabaseServer, postgres_server
+from tests.support.postgres_servers import query
+from tests.support.redis_servers import HOST, free_port
+from tests.support.servers import serve_command
 
 WORKERS = {"floor": 0, "1 worker": 1, "4 workers": 4}  # 0 is the application without Tidegate
 WRITES_PER_SECOND = 25

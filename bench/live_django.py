@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from bench.harness import Benchmark, Figures, Options, Report, Table, in_new_process
-from tests.databases import postgres_server
+from tests.support.databases import postgres_server
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from bench.harness import Benchmark, Figures, Options, Report, Table, in_new_process
-from tests.databases import postgres_server
+from tests.support.databases import postgres_server
 from tidegate import Live
 
 if TYPE_CHECKING:

@@ -33,8 +33,8 @@ from bench.harness import (
     in_new_process,
     read_cpu_seconds,
 )
-from tests.redis_servers import HOST, free_port
-from tests.servers import serve_command
+from tests.support.redis_servers import HOST, free_port
+from tests.support.servers import serve_command
 
 WORKERS = 3
 USERS = 150

@@ -15,8 +15,8 @@ import uvloop
 
 from bench.cluster import CALLERS, DATA, IDLE_STREAM, PAYLOAD, measure_nodes
 from bench.harness import Benchmark, Goal, Options, Report, Summary, Table
-from tests.nats_servers import nats_server
-from tests.redis_servers import redis_server
+from tests.support.nats_servers import nats_server
+from tests.support.redis_servers import redis_server
 from tidegate import Gateway
 
 if TYPE_CHECKING:

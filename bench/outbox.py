@@ -18,8 +18,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from txoutbox.adapters.postgres import PostgresStorage
 
 from bench.harness import Benchmark, Options, Report, Table, in_new_process, read_peak_mib
-from tests.databases import postgres_server
-from tests.servers import serve_process
+from tests.support.databases import postgres_server
+from tests.support.servers import serve_process
 from tidegate import EventBus
 from tidegate.client import connect
 from tidegate.events import RawEvent, Route

@@ -17,8 +17,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from bench.cluster import DATA, measure_nodes
 from bench.harness import Benchmark, Goal, Options, Report, Summary, Table
-from tests.databases import postgres_server
-from tests.servers import serve_process
+from tests.support.databases import postgres_server
+from tests.support.servers import serve_process
 from tidegate import EventBus, Gateway
 from tidegate.client import connect
 from tidegate.events import RawEvent

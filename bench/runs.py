@@ -27,9 +27,9 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
 from bench.harness import Benchmark, Goal, Options, Report, Summary, Table, interleave
-from tests.postgres_servers import postgres_broker
-from tests.redis_servers import redis_server
-from tests.servers import ServedProcess, serve_command
+from tests.support.postgres_servers import postgres_broker
+from tests.support.redis_servers import redis_server
+from tests.support.servers import ServedProcess, serve_command
 from tidegate import Gateway
 from tidegate.integrations import ai_sdk
 from tidegate.runs import Runs

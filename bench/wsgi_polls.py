@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 from wsgiref.util import setup_testing_defaults
 
 from bench.harness import Benchmark, Figures, Options, Report, Table, in_new_process
-from tests.databases import postgres_server
+from tests.support.databases import postgres_server
 
 if TYPE_CHECKING:
     from collections.abc import Callable

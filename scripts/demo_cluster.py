@@ -15,9 +15,9 @@ from functools import partial
 from pathlib import Path
 from string import Template
 
-from tests.databases import postgres_server
-from tests.redis_servers import free_port, redis_server
-from tests.servers import wait_until
+from tests.support.databases import postgres_server
+from tests.support.redis_servers import free_port, redis_server
+from tests.support.servers import wait_until
 from tidegate.demo.supervisor import Settings, supervise
 
 NGINX = Template(r"""

@@ -14,8 +14,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.servers import serve_command
-from tests.wheels import ROOT, create_environment
+from tests.support.servers import serve_command
+from tests.support.wheels import ROOT, create_environment
 
 DIST = ROOT / "dist"
 TIMEOUT = 120

@@ -8,7 +8,7 @@ from pathlib import Path
 from playwright.sync_api import Page, expect, sync_playwright
 
 from tests.browser.conftest import ARGUMENTS, find_chromium
-from tests.servers import serve_command
+from tests.support.servers import serve_command
 
 
 def stage(page: Page) -> None:

@@ -15,7 +15,7 @@ from playwright.async_api import Page, async_playwright
 
 from tests.browser.conftest import ARGUMENTS, find_chromium
 from tests.multinode.support import serve_node
-from tests.redis_servers import redis_server
+from tests.support.redis_servers import redis_server
 from tidegate import EventBus
 from tidegate.events import Permanent, RawEvent
 

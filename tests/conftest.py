@@ -10,9 +10,9 @@ import certifi
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.certificates import make_certificate
+from tests.support.certificates import make_certificate
 
-pytest_plugins = ["tests.leaks", "tests.tiers"]
+pytest_plugins = ["tests.support.leaks", "tests.support.tiers"]
 
 # These Hypothesis checks would fail on a busy machine or with an unlucky seed.
 settings.register_profile(
@@ -76,7 +76,7 @@ def small_trust_store(tmp_path_factory):
 @pytest.fixture(scope="session")
 def postgres():
     """A shared PostgreSQL server. A test that stops it must start it again."""
-    from tests.databases import postgres_server
+    from tests.support.databases import postgres_server
 
     with postgres_server() as server:
         # Otherwise it keeps visiting the databases of finished tests.
@@ -88,7 +88,7 @@ def postgres():
 @pytest.fixture(scope="session")
 def postgres18():
     """A shared PostgreSQL 18 server, for tests marked `backends`."""
-    from tests.databases import postgres18_server
+    from tests.support.databases import postgres18_server
 
     with postgres18_server() as server:
         yield server
@@ -97,7 +97,7 @@ def postgres18():
 @pytest.fixture(scope="session")
 def mariadb():
     """A shared MariaDB server, for tests marked `backends`."""
-    from tests.databases import mariadb_server
+    from tests.support.databases import mariadb_server
 
     with mariadb_server() as server:
         yield server
@@ -106,7 +106,7 @@ def mariadb():
 @pytest.fixture(scope="session")
 def mysql():
     """A shared MySQL 8 server, for tests marked `long`."""
-    from tests.databases import mysql_server
+    from tests.support.databases import mysql_server
 
     with mysql_server() as server:
         yield server
@@ -137,7 +137,7 @@ def database_url(request, tmp_path):
 @pytest.fixture
 def redis_url():
     """The URL of a Redis server started for this test."""
-    from tests.redis_servers import redis_server
+    from tests.support.redis_servers import redis_server
 
     with redis_server() as server:
         yield server.url

@@ -24,7 +24,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.servers import serve_command, serve_process
+from tests.support.servers import serve_command, serve_process
 from tidegate.client import connect_sync
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -3,7 +3,7 @@ import logging
 
 import pytest
 
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.tasks import Jobs, on_the_second
 
 

@@ -1,6 +1,6 @@
 """The lists of slow and quick tests."""
 
-from tests import tiers
+from tests.support import tiers
 
 
 def test_listed_paths_exist():
@@ -9,7 +9,9 @@ def test_listed_paths_exist():
 
 
 def test_quick_tests_exist(pytestconfig):
-    assert pytestconfig.stash[tiers.STALE] == set(), "update QUICK or LINUX in tests/tiers.py"
+    assert pytestconfig.stash[tiers.STALE] == set(), (
+        "update QUICK or LINUX in tests/support/tiers.py"
+    )
 
 
 def test_quick_entries_are_exceptions_to_slow():

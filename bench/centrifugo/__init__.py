@@ -10,7 +10,7 @@ from bench.centrifugo.outbox import measure_other_keys, measure_outbox
 from bench.centrifugo.servers import on_client_core, prepare, serve
 from bench.harness import Benchmark, Figures, Options, Report, compare, read_cpu_seconds
 from bench.publish import publish
-from tests.databases import postgres_server
+from tests.support.databases import postgres_server
 
 _SIDES = {"Tidegate": "tidegate", "Centrifugo": "centrifugo"}
 _BROKERS = ("redis", "memory")

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from bench.harness import Figures, Options
-    from tests.databases import DatabaseServer
+    from tests.support.databases import DatabaseServer
 
 _CONFIG = """
 [events]

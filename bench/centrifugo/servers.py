@@ -18,7 +18,7 @@ from urllib.parse import quote
 from bench.baseline import find_tidegate, select_cores
 from bench.streams.competitors import Competitor, Urls
 from bench.streams.measure import run_server
-from tests.redis_servers import redis_server
+from tests.support.redis_servers import redis_server
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

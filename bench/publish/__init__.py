@@ -26,7 +26,7 @@ from bench.streams.competitors import Competitor, competitors
 from bench.streams.measure import MeasureFailed, run_server
 from bench.streams.place import raise_open_files
 from bench.streams.programs import build
-from tests.redis_servers import redis_server
+from tests.support.redis_servers import redis_server
 
 _HERE = Path(__file__).parent
 _KEY = "the-api-key-of-a-benchmark-is-no-secret"

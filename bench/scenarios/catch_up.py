@@ -16,7 +16,7 @@ import httpx
 
 from bench.harness import Benchmark, Options, Report
 from tests.integration.slow_link import Publisher, SlowLink, memory
-from tests.servers import ServedProcess, serve_command
+from tests.support.servers import ServedProcess, serve_command
 
 CHANNEL = "room"
 LIVE_EVERY = 0.02

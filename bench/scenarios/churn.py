@@ -21,7 +21,7 @@ import httpx
 
 from bench.harness import Benchmark, Options, Report
 from tests.integration.slow_link import memory
-from tests.servers import ServedProcess, serve_process
+from tests.support.servers import ServedProcess, serve_process
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

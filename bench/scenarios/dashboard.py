@@ -13,8 +13,8 @@ from playwright.sync_api import sync_playwright
 from bench.harness import Benchmark, Options, Report, measure_cpu_percent
 from tests.browser.conftest import ARGUMENTS, find_chromium
 from tests.multinode.support import serve_node
-from tests.redis_servers import redis_server
-from tests.servers import open_stream, read_until
+from tests.support.redis_servers import redis_server
+from tests.support.servers import open_stream, read_until
 
 
 def _measure(options: Options) -> Report:

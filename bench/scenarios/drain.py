@@ -27,7 +27,7 @@ import httpx
 from bench.harness import Benchmark, Options, Report
 from bench.scenarios.storm import Storm
 from tests.integration.slow_link import Publisher
-from tests.servers import (
+from tests.support.servers import (
     ServedProcess,
     open_stream,
     read_to_end,

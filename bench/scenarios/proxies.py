@@ -18,7 +18,7 @@ import httpx
 
 from bench.harness import Benchmark, Options, Report
 from tests.integration.reverse_proxies import CONFIGURATIONS, run_proxy
-from tests.servers import ServedProcess, serve_process, wait_until
+from tests.support.servers import ServedProcess, serve_process, wait_until
 
 ROUNDS = 20
 FIRST_BYTE = 0.2

@@ -15,7 +15,7 @@ from collections import Counter
 from contextlib import suppress
 
 from bench.harness import Benchmark, Options, Report
-from tests.servers import serve_process
+from tests.support.servers import serve_process
 
 TOKEN = "a-token-for-the-time-of-this-script"
 RATE = 125

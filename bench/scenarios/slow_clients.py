@@ -26,7 +26,7 @@ import httpx
 
 from bench.harness import Benchmark, Options, Report
 from tests.integration.slow_link import Publisher
-from tests.servers import ServedProcess, open_stream, read_until, serve_process
+from tests.support.servers import ServedProcess, open_stream, read_until, serve_process
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -17,7 +17,7 @@ import httpx
 
 from bench.harness import Benchmark, Options, Report
 from tests.integration.slow_link import Publisher, memory, shortest_pause
-from tests.servers import ServedProcess, serve_command
+from tests.support.servers import ServedProcess, serve_command
 
 CHANNEL = "room"
 RING = 256

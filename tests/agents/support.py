@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 from tests.integration.followers import NODE, PROGRAMS
-from tests.servers import serve_command
+from tests.support.servers import serve_command
 
 NO_TELEMETRY = {
     "LANGCHAIN_TRACING_V2": "false",

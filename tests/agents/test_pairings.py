@@ -11,7 +11,7 @@ import pytest
 from tests.agents.support import bundle, serve
 from tests.integration.followers import PROGRAMS
 from tests.runs.test_clients import run_client
-from tests.servers import wait_until
+from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(240)]
 

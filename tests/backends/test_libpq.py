@@ -10,10 +10,10 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.certificates import make_certificate
-from tests.databases import pgbouncer, postgres_server
-from tests.postgres_servers import query
-from tests.servers import wait_until
+from tests.support.certificates import make_certificate
+from tests.support.databases import pgbouncer, postgres_server
+from tests.support.postgres_servers import query
+from tests.support.servers import wait_until
 from tidegate.backends.sql.database import Database
 from tidegate.errors import DatabaseUnavailable
 from tidegate.live.engines import build_engine_url

@@ -8,8 +8,8 @@ import os
 import nkeys
 import pytest
 
-from tests.certificates import make_certificate
-from tests.nats_servers import nats_server
+from tests.support.certificates import make_certificate
+from tests.support.nats_servers import nats_server
 from tidegate import Gateway
 from tidegate.backends.nats.connection import Connection, NatsUrl
 from tidegate.errors import BrokerUnavailable, ConfigError

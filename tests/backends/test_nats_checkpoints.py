@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.nats_servers import nats_cluster, nats_server
-from tests.servers import eventually
+from tests.support.nats_servers import nats_cluster, nats_server
+from tests.support.servers import eventually
 from tidegate.checkpoints import Append, Checkpoint
 from tidegate.errors import TransportUnavailable
 from tidegate.events.envelope import Envelope

@@ -16,7 +16,7 @@ from tests.events.consumers.support import (
     record,
     until,
 )
-from tests.nats_servers import ACCOUNTS, nats_server
+from tests.support.nats_servers import ACCOUNTS, nats_server
 from tidegate import Gateway
 from tidegate.errors import BrokerUnavailable, TidegateError
 from tidegate.events import RawEvent, Retry

@@ -7,7 +7,7 @@ import traceback
 
 import pytest
 
-from tests.redis_servers import redis_sentinel, redis_server
+from tests.support.redis_servers import redis_sentinel, redis_server
 from tidegate.backends.redis.client import RedisUrl, check_server
 from tidegate.errors import BrokerUnavailable, ConfigError
 

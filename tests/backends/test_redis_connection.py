@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager, closing
 import pytest
 from redis.exceptions import InvalidResponse, NoScriptError, ResponseError
 
-from tests.redis_servers import redis_server
-from tests.servers import eventually
+from tests.support.redis_servers import redis_server
+from tests.support.servers import eventually
 from tidegate.backends.redis import connection as module
 from tidegate.backends.redis.client import RedisUrl
 from tidegate.backends.redis.connection import NotSentError, PipelinedConnection

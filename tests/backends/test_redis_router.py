@@ -10,7 +10,7 @@ import pytest
 from tests.events.consumers.support import RedisBackend, item, make_bus, until
 from tests.gateway.brokers.test_redis import running
 from tests.integration.proxy import proxy_to
-from tests.redis_servers import redis_sentinel, redis_server
+from tests.support.redis_servers import redis_sentinel, redis_server
 from tidegate import Gateway, TidegateError
 from tidegate.backends.redis.client import RedisUrl
 from tidegate.backends.redis.router import RedisRouter

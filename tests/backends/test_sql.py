@@ -12,7 +12,6 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from tests.databases import pgbouncer
 from tests.events.outbox.support import (
     ASYNC_DRIVERS,
     Sink,
@@ -25,7 +24,8 @@ from tests.events.outbox.support import (
     with_driver,
 )
 from tests.events.outbox.test_sessions import Base, Order
-from tests.servers import eventually
+from tests.support.databases import pgbouncer
+from tests.support.servers import eventually
 from tidegate import EventBus
 from tidegate.backends.sql.database import Database
 from tidegate.errors import DatabaseUnavailable, InvalidConfig

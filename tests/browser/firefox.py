@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 
 from websockets.asyncio.client import connect
 
-from tests.redis_servers import free_port
-from tests.servers import eventually
+from tests.support.redis_servers import free_port
+from tests.support.servers import eventually
 
 TIMEOUT = 120
 

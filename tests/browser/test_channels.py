@@ -11,7 +11,7 @@ import pytest
 
 from tests.browser.watched import Watched
 from tests.integration.proxy import cursors, proxy_to
-from tests.servers import serve_process
+from tests.support.servers import serve_process
 
 pytestmark = [pytest.mark.browser, pytest.mark.server]
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack, asynccontextmanager
 import pytest
 
 from tests.integration.reverse_proxies import run_proxy
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tests.web.support import api_client, make_token, publish, serve_secured
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(180)]

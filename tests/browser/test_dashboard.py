@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from playwright.async_api import expect
 
-from tests.redis_servers import redis_server
-from tests.servers import eventually
+from tests.support.redis_servers import redis_server
+from tests.support.servers import eventually
 from tests.web.support import TOKEN, api_client, make_token, publish, serve_secured
 from tidegate import EventBus
 from tidegate.cli.app import run

@@ -10,7 +10,7 @@ import pytest
 from tests.browser.watched import Watched
 from tests.integration.proxy import cursors, proxy_to
 from tests.integration.support import numbered, serve_sessions
-from tests.servers import eventually, serve_process
+from tests.support.servers import eventually, serve_process
 
 pytestmark = [pytest.mark.browser, pytest.mark.server]
 

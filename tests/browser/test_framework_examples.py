@@ -15,8 +15,8 @@ from playwright.async_api import expect
 
 from tests.browser.test_order_examples import TIMEOUT_MS, copy_example, run_python
 from tests.integration.proxy import proxy_to
-from tests.redis_servers import free_port
-from tests.servers import eventually, serve_app, serve_command, serve_process
+from tests.support.redis_servers import free_port
+from tests.support.servers import eventually, serve_app, serve_command, serve_process
 from tests.test_readme import ROOT
 from tidegate.runs import RunFailed
 

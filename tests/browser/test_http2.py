@@ -8,9 +8,9 @@ import httpx
 import pytest
 
 from tests.browser.watched import Watched
-from tests.certificates import make_certificate
 from tests.integration.reverse_proxies import CONFIGURATIONS, run_proxy
-from tests.servers import eventually, serve_process
+from tests.support.certificates import make_certificate
+from tests.support.servers import eventually, serve_process
 
 pytestmark = [pytest.mark.browser, pytest.mark.server]
 

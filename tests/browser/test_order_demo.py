@@ -13,9 +13,9 @@ import psycopg
 import pytest
 from playwright.async_api import expect
 
-from tests.redis_servers import free_port
-from tests.servers import serve_command, wait_until
-from tests.wheels import build_wheel, create_environment
+from tests.support.redis_servers import free_port
+from tests.support.servers import serve_command, wait_until
+from tests.support.wheels import build_wheel, create_environment
 from tidegate.cli.app import run
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]

@@ -11,7 +11,7 @@ from starlette.routing import Route
 
 from tests.browser.test_client import wait_for
 from tests.integration.proxy import proxy_to
-from tests.servers import eventually, serve_app
+from tests.support.servers import eventually, serve_app
 from tests.web.test_package import PACKAGE
 from tidegate import Gateway
 from tidegate.runs import RunFailed, Runs

@@ -10,7 +10,7 @@ import pytest
 from tests.browser.watched import Watched
 from tests.gateway.access.support import SECRET, bearer, rights, token
 from tests.integration.proxy import proxy_to
-from tests.servers import serve_app
+from tests.support.servers import serve_app
 from tidegate.config import AccessConfig, GatewayConfig
 from tidegate.server import ServerSettings, create_app
 

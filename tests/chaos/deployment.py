@@ -14,8 +14,8 @@ import tidegate
 from tests.chaos.network import Network
 from tests.chaos.processes import TIMEOUT, Process, start
 from tests.chaos.programs.application import MAX_EVENT_BYTES, Change
-from tests.databases import postgres_server
-from tests.redis_servers import HOST, free_port
+from tests.support.databases import postgres_server
+from tests.support.redis_servers import HOST, free_port
 
 SOURCE = Path(tidegate.__file__).parents[1]
 # The last channel of each list is quiet: it gets events only when the checker asks for them.

@@ -14,10 +14,10 @@ import redis
 from tests.chaos.deployment import DIRECT, RELAYED, Deployment
 from tests.chaos.oracle import Loss
 from tests.chaos.processes import TIMEOUT, start
-from tests.nats_servers import nats_cluster
-from tests.postgres_servers import postgres_broker
-from tests.redis_servers import redis_cluster, redis_sentinel, redis_server
-from tests.servers import wait_until
+from tests.support.nats_servers import nats_cluster
+from tests.support.postgres_servers import postgres_broker
+from tests.support.redis_servers import redis_cluster, redis_sentinel, redis_server
+from tests.support.servers import wait_until
 
 BEYOND_BROKER_TIMEOUT = 7
 BEYOND_LEASE = 13

@@ -11,7 +11,7 @@ from tests.chaos.oracle import Violation
 from tests.chaos.processes import TIMEOUT
 from tests.chaos.programs.control import DONE
 from tests.chaos.programs.writer import APIS, SQL_APIS
-from tests.redis_servers import HOST, free_port
+from tests.support.redis_servers import HOST, free_port
 
 SILENCE = 2.5
 """A process that is awake uses its database more often than every so many seconds."""

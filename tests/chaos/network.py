@@ -9,7 +9,7 @@ from functools import partial
 
 import uvloop
 
-from tests.redis_servers import HOST
+from tests.support.redis_servers import HOST
 
 
 class Network:

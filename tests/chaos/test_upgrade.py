@@ -18,8 +18,8 @@ from tests.chaos.processes import ROOT, start
 from tests.chaos.programs.application import SLEEP_AFTER
 from tests.chaos.sleep_faults import PostgresSleepFaults
 from tests.chaos.worker_faults import WorkerFaults
-from tests.redis_servers import redis_server
-from tests.servers import wait_until
+from tests.support.redis_servers import redis_server
+from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

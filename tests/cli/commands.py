@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from tests import servers
-from tests.redis_servers import free_port
+from tests.support import servers
+from tests.support.redis_servers import free_port
 
 COMMAND = [sys.executable, "-m", "tidegate"]
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import msgspec
 import pytest
 
-from tests.servers import serve_app
+from tests.support.servers import serve_app
 from tidegate.cli.app import run
 from tidegate.server import ServerSettings, create_app
 

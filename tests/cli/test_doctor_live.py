@@ -8,7 +8,7 @@ from fastapi import Cookie, FastAPI
 from fastapi.middleware.cors import CORSMiddleware
 
 from tests.django_live.project import TIMEOUT, Project, find_stream, log_in
-from tests.servers import serve_app, wait_until
+from tests.support.servers import serve_app, wait_until
 from tidegate import Live
 from tidegate.cli.app import run
 

@@ -11,8 +11,8 @@ import pytest
 
 from tests.cli.commands import SECONDS, end_of, nowhere, process, redirected, wait_until
 from tests.integration.support import serve_in_thread
-from tests.redis_servers import free_port
-from tests.servers import serve_app, serve_process
+from tests.support.redis_servers import free_port
+from tests.support.servers import serve_app, serve_process
 from tidegate.cli.commands.publish import publish_input
 from tidegate.cli.publishing.publisher import SessionTargetPublisher
 from tidegate.cli.publishing.records import RecordReader

@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from tests.cli.commands import environment, redirected
-from tests.servers import open_stream, read_until, serve_process
+from tests.support.servers import open_stream, read_until, serve_process
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 

@@ -13,7 +13,7 @@ import pytest
 
 from tests.cli.commands import end_of, process, wait_until
 from tests.integration.support import serve_in_thread
-from tests.servers import serve_app, serve_process
+from tests.support.servers import serve_app, serve_process
 from tidegate.gateway import Namespace
 from tidegate.server import ServerSettings, create_app
 

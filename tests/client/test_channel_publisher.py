@@ -9,8 +9,8 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from tests.client.support import in_turn, scripted
-from tests.redis_servers import redis_server
-from tests.servers import serve_app
+from tests.support.redis_servers import redis_server
+from tests.support.servers import serve_app
 from tidegate.client import Published, Publisher, PublishItem
 from tidegate.errors import ClientError, InvalidEvent, ItemRefused, PublishRefused, UnknownNamespace
 from tidegate.gateway import Gateway, Namespace

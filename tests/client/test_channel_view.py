@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.client.support import moving, opened, published, scripted
-from tests.servers import eventually, wait_until
+from tests.support.servers import eventually, wait_until
 from tidegate.client import (
     Applied,
     ChannelSnapshot,

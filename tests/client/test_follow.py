@@ -9,7 +9,7 @@ import pytest
 from tests.client.support import control, frame, scripted
 from tests.integration.proxy import proxy_to
 from tests.integration.support import serve_sessions
-from tests.servers import eventually, wait_until
+from tests.support.servers import eventually, wait_until
 from tidegate.client import (
     Following,
     Loaded,

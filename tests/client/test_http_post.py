@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.client.support import in_turn, scripted
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.client import http
 from tidegate.client.http import Poster
 from tidegate.errors import ClientError, PublishRefused

@@ -10,7 +10,7 @@ import pytest
 
 from tests.client.support import in_turn, scripted
 from tests.integration.support import serve_sessions
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.client import SessionInfo, SessionPublisher, connect
 from tidegate.client.http import MAX_RESPONSE
 from tidegate.errors import ClientError, PublishRefused

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from tests.integration.proxy import proxy_to
-from tests.servers import serve_app, wait_until
+from tests.support.servers import serve_app, wait_until
 from tidegate import Gateway
 from tidegate.client import SyncPublisher
 from tidegate.errors import BrokerUnavailable, ClientError, InvalidChannelName

@@ -23,7 +23,7 @@ from tests.client.support import (
 )
 from tests.integration.proxy import proxy_to
 from tests.integration.support import serve_sessions
-from tests.servers import eventually, serve_app
+from tests.support.servers import eventually, serve_app
 from tidegate.channel import Channel
 from tidegate.client import StreamState, connect, connect_sync
 from tidegate.errors import (

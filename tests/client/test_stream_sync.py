@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from tests.client.support import frame, scripted, steady
-from tests.servers import wait_until
+from tests.support.servers import wait_until
 from tidegate.client import connect_sync
 from tidegate.errors import (
     ConcurrentConsumers,

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import httpx
 
-from tests.redis_servers import free_port
-from tests.servers import serve_command
+from tests.support.redis_servers import free_port
+from tests.support.servers import serve_command
 from tests.test_readme import ROOT, fences
 
 HERE = Path(__file__).parent

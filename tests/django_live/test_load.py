@@ -8,8 +8,8 @@ import pytest
 
 from tests.django_live.project import TIMEOUT, Project, find_stream, log_in, post
 from tests.django_live.test_servers import connect
-from tests.postgres_servers import create_owned_database, query
-from tests.servers import read_until
+from tests.support.postgres_servers import create_owned_database, query
+from tests.support.servers import read_until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
 

@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from tests.django_live.project import TIMEOUT, find_stream, log_in, post
-from tests.redis_servers import free_port
-from tests.servers import open_stream, read_until, serve_command, wait_until
+from tests.support.redis_servers import free_port
+from tests.support.servers import open_stream, read_until, serve_command, wait_until
 from tests.test_readme import ROOT, fences
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]

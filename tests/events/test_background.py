@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from tests.events.support import Undone, frame
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import BusStopped, ShutdownTimeout
 from tidegate.events.background import Background
 from tidegate.testing import run_simulated

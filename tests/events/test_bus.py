@@ -18,7 +18,7 @@ import pytest
 from pydantic import BaseModel
 
 from tests.events.support import UserCreated
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import (
     BackgroundQueueFull,
     BusAlreadyStarted,

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from tests.events.support import Handled, Undone, frame
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import ShutdownTimeout
 from tidegate.events import Permanent, Retry
 from tidegate.events.dispatch import Dispatcher, finish

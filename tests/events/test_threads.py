@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.events import threads
 from tidegate.events.threads import DaemonThreads, call_in_loop
 

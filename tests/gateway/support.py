@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import msgspec
 import pytest
 
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishRequest
 from tidegate.gateway.brokers.memory import MemoryBroker

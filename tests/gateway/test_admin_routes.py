@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import httpx
 import pytest
 
-from tests.servers import open_stream, read_until, serve_app, wait_until
+from tests.support.servers import open_stream, read_until, serve_app, wait_until
 from tidegate.events import EventBus
 from tidegate.events.transports import MemoryTransport
 from tidegate.gateway import Gateway

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from tests.gateway.support import Hub, Namespace, Reader, hub, settled
-from tests.servers import serve_app
+from tests.support.servers import serve_app
 from tidegate import Gateway
 from tidegate.gateway.http.payloads import channel_cursor
 from tidegate.stream import DetachProtocol

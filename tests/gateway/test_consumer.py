@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.gateway.support import Namespace, Reader, damaged, hub, settled, simulated
-from tests.servers import eventually
+from tests.support.servers import eventually
 
 
 async def read(h, *channels, **options):

@@ -8,8 +8,8 @@ import pytest
 from fastapi import FastAPI, Request
 
 from tests.gateway.support import HeldBroker, unavailable
-from tests.servers import eventually, open_stream, read_until, serve_app, wait_until
 from tests.stream.driver import Exchange
+from tests.support.servers import eventually, open_stream, read_until, serve_app, wait_until
 from tidegate.errors import (
     BrokerUnavailable,
     ConfigError,

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.gateway.support import Reader, hub, settled, simulated, unavailable
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 
 pytestmark = simulated

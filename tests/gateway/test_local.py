@@ -14,7 +14,7 @@ from tests.gateway.support import (
     simulated,
     unavailable,
 )
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.brokers.memory import MemoryStore

@@ -5,9 +5,9 @@ from contextlib import suppress
 
 import pytest
 
-from tests.nats_servers import nats_server
-from tests.redis_servers import redis_server
-from tests.servers import eventually
+from tests.support.nats_servers import nats_server
+from tests.support.redis_servers import redis_server
+from tests.support.servers import eventually
 from tidegate.client import Publisher
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway import Gateway, Namespace

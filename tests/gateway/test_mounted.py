@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from tests.gateway.access.support import SECRET, bearer, rights, token
-from tests.servers import open_stream, read_until, serve_app, serve_command
+from tests.support.servers import open_stream, read_until, serve_app, serve_command
 from tidegate.gateway import Gateway, Grant
 
 JWT = {"TIDEGATE__ACCESS__JWT_KEY": SECRET, "TIDEGATE__ACCESS__LEEWAY": "1h"}

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.eager import eager_task_factory
 from tests.gateway.support import HeldBroker, Reader, hub, simulated, unavailable
-from tests.servers import eventually
+from tests.support.eager import eager_task_factory
+from tests.support.servers import eventually
 from tidegate.gateway import Gateway
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.node.node import Node

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from starlette.datastructures import QueryParams
 
-from tests.nesting import find_max_depth, nest
+from tests.support.nesting import find_max_depth, nest
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.http.payloads import (
     outcome,

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.gateway.support import HeldBroker, hub
-from tests.nesting import find_max_depth
+from tests.support.nesting import find_max_depth
 from tidegate.channel import RESERVED_TYPES
 from tidegate.errors import InvalidChannelName, InvalidEvent, UnknownNamespace
 from tidegate.gateway.namespaces import Namespace, Namespaces

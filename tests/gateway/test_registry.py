@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from tests.gateway.support import HeldBroker, unavailable
-from tests.servers import eventually
 from tests.stream.driver import Exchange
+from tests.support.servers import eventually
 from tidegate.gateway import Gateway
 from tidegate.gateway.access import Grant
 from tidegate.gateway.access.revocation import Revocations

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from starlette.applications import Starlette
 
 from tests.gateway.support import HeldBroker, unavailable
-from tests.servers import (
+from tests.support.servers import (
     open_stream,
     read_to_end,
     read_until,

@@ -9,7 +9,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from tests.gateway.support import Namespace, Reader, hub, settled
-from tests.servers import eventually, serve_app
+from tests.support.servers import eventually, serve_app
 from tidegate.gateway.node.snapshots import fetch_snapshot, strip_line_breaks
 
 

@@ -5,8 +5,8 @@ import random
 import pytest
 
 from tests.gateway.support import HeldBroker, Namespace, hub, unavailable
-from tests.servers import eventually
 from tests.stream.driver import Exchange
+from tests.support.servers import eventually
 from tidegate.gateway.cursor import parse_cursor
 from tidegate.gateway.node.local import BURST
 from tidegate.gateway.streams import StreamSubscription

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.gateway.support import Namespace, Reader, hub, settled
-from tests.servers import eventually
+from tests.support.servers import eventually
 
 
 async def slow(h, *channels, **options):

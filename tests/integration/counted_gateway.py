@@ -17,7 +17,7 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from tests.servers import serve_app
+from tests.support.servers import serve_app
 from tidegate.gateway import Gateway
 from tidegate.gateway.brokers.urls import broker_from_url
 from tidegate.gateway.namespaces import Namespace

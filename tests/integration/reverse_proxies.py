@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tests.certificates import make_certificate
-from tests.servers import wait_until
+from tests.support.certificates import make_certificate
+from tests.support.servers import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -5,7 +5,7 @@ from __future__ import annotations
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.servers import wait_until
+from tests.support.servers import wait_until
 
 
 class Scraped(dict[tuple[str, ...], float]):

@@ -8,7 +8,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from tests.servers import open_stream
+from tests.support.servers import open_stream
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

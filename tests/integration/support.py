@@ -12,7 +12,7 @@ from starlette.applications import Starlette
 from starlette.responses import HTMLResponse
 from starlette.routing import Route
 
-from tests.servers import open_stream, serve_app
+from tests.support.servers import open_stream, serve_app
 from tidegate.config import load_config
 from tidegate.server import ServerSettings, create_app
 from tidegate.sessions import Sessions
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import concurrent.futures
     from collections.abc import Callable, Coroutine, Iterator
 
-    from tests.servers import ServedApp
+    from tests.support.servers import ServedApp
     from tidegate.sse import ServerSentEvent
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.servers import serve_process
+from tests.support.servers import serve_process
 
 pytestmark = pytest.mark.server
 

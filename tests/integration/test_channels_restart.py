@@ -19,7 +19,7 @@ from tests.integration.followers import (
 )
 from tests.integration.proxy import proxy_to
 from tests.integration.support import serve_in_thread
-from tests.servers import eventually, serve_process
+from tests.support.servers import eventually, serve_process
 
 pytestmark = pytest.mark.server
 

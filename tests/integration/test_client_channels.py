@@ -10,7 +10,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount, Route
 
 from tests.integration.proxy import proxy_to
-from tests.servers import serve_app
+from tests.support.servers import serve_app
 from tidegate.client import (
     ChannelView,
     EventSchema,

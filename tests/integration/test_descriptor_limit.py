@@ -7,7 +7,7 @@ import sys
 import httpx
 import pytest
 
-from tests.servers import serve_command, wait_until
+from tests.support.servers import serve_command, wait_until
 from tidegate.stream.descriptors import RESERVE
 
 LIMIT = 300

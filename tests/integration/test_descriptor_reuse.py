@@ -8,8 +8,8 @@ from collections import Counter
 
 import pytest
 
-from tests.servers import eventually
 from tests.stream.engine.pairs import BOTH_WRITES, Client, feed_of, filled, turns_until
+from tests.support.servers import eventually
 from tidegate.stream.detach import DetachedSocket
 from tidegate.stream.engine import Engine, connection, group
 from tidegate.stream.options import StreamOptions

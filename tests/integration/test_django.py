@@ -7,7 +7,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from httpx_sse import EventSource
 
-from tests.servers import serve_command, wait_until
+from tests.support.servers import serve_command, wait_until
 from tidegate import Channel
 from tidegate.integrations.django import EventStreamResponse
 

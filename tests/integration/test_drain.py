@@ -11,7 +11,7 @@ import sys
 import httpx
 import pytest
 
-from tests.servers import open_stream, read_to_end, read_until, serve_command, wait_until
+from tests.support.servers import open_stream, read_to_end, read_until, serve_command, wait_until
 
 pytestmark = pytest.mark.server
 

@@ -8,8 +8,8 @@ import random
 import pytest
 
 from tests.gateway.support import Namespace, hub
-from tests.servers import eventually
 from tests.stream.engine.pairs import clients_of
+from tests.support.servers import eventually
 from tidegate.stream.engine import Engine
 
 

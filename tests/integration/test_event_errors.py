@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate import errors
 from tidegate.events import EventBus, Permanent, RawEvent, Route, event
 from tidegate.events.transports import Capabilities, MemoryTransport

@@ -10,7 +10,7 @@ import pytest
 
 from tests.integration.counted_gateway import CountedBroker
 from tests.integration.slow_link import Publisher, SlowLink, memory, shortest_pause
-from tests.servers import eventually, serve_command
+from tests.support.servers import eventually, serve_command
 from tidegate.gateway.brokers.base import PublishRequest
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.sqlite import SqliteBroker

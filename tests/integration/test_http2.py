@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from tests.integration.test_drain import free_port
-from tests.servers import serve_command, wait_until
+from tests.support.servers import serve_command, wait_until
 
 APP = "tests.integration.drained_app:app"
 

@@ -13,7 +13,7 @@ from httpx_sse import aconnect_sse
 
 from tests.integration.proxy import proxy_to
 from tests.integration.support import numbered, serve_in_thread, serve_sessions
-from tests.servers import eventually
+from tests.support.servers import eventually
 
 pytestmark = pytest.mark.server
 

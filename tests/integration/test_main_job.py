@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.proxy import proxy_to
 from tests.integration.support import RawReader, numbered, serve_sessions
-from tests.servers import eventually, serve_process, wait_until
+from tests.support.servers import eventually, serve_process, wait_until
 from tidegate.client import SessionPublisher, SessionView, connect, load_session
 
 pytestmark = pytest.mark.server

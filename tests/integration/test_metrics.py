@@ -9,7 +9,7 @@ from starlette.applications import Starlette
 
 from tests.gateway.support import HeldBroker, unavailable
 from tests.integration.scraping import scrape, scraped
-from tests.servers import open_stream, read_until, serve_app, serve_process
+from tests.support.servers import open_stream, read_until, serve_app, serve_process
 from tidegate import Gateway
 from tidegate.stream import DetachProtocol
 

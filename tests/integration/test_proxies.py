@@ -15,7 +15,7 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 from tests.integration.reverse_proxies import CONFIGURATIONS, PAGE, run_proxy
-from tests.servers import read_until, serve_app, serve_process, wait_until
+from tests.support.servers import read_until, serve_app, serve_process, wait_until
 from tidegate.sse import Decoder
 
 pytestmark = [pytest.mark.server, pytest.mark.backends]

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from starlette.requests import Request
 
-from tests.servers import open_stream, read_until, serve_app, serve_process, unchunked
+from tests.support.servers import open_stream, read_until, serve_app, serve_process, unchunked
 from tidegate import Channel, EventStream, Gateway
 from tidegate.sse import Decoder
 

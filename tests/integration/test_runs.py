@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.proxy import proxy_to
 from tests.integration.support import serve_sessions
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.client import connect
 from tidegate.errors import RunCancelled
 

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from tests.server.two_ways import request, serving
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.config import GatewayConfig
 
 TOKEN = "a-token-of-many-characters"

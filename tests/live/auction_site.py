@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import sqlalchemy as sa
 
 from tests.live.helpers import sync_url
-from tests.redis_servers import free_port
-from tests.servers import serve_command
+from tests.support.redis_servers import free_port
+from tests.support.servers import serve_command
 from tidegate.gateway import Grant
 
 MODULE = "tests.live.auction_site"

@@ -16,9 +16,9 @@ from playwright.async_api import expect
 
 from tests.browser.conftest import browser, page  # noqa: F401 - fixtures
 from tests.live.helpers import next_event, read_stream, sync_url
-from tests.redis_servers import free_port
-from tests.servers import eventually, serve_command, wait_until
-from tests.wheels import build_wheel, create_environment
+from tests.support.redis_servers import free_port
+from tests.support.servers import eventually, serve_command, wait_until
+from tests.support.wheels import build_wheel, create_environment
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(900)]
 

@@ -14,7 +14,7 @@ from fastapi import FastAPI
 from tests.live.helpers import on_sqlite
 from tests.live.test_flask import poll
 from tests.live.test_routes import add_stream, publish
-from tests.servers import open_stream, read_until, serve_app, wait_until
+from tests.support.servers import open_stream, read_until, serve_app, wait_until
 from tidegate.gateway.audience import round_audience
 from tidegate.live.poll_meter import PollMeter
 from tidegate.live.service import LiveService

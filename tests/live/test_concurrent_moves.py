@@ -8,7 +8,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, relationship
 
 from tests.live.boards import Boards
 from tests.live.helpers import on_postgres, take_events
-from tests.servers import wait_until
+from tests.support.servers import wait_until
 from tidegate import Live
 
 pytestmark = pytest.mark.slow

@@ -7,10 +7,10 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 
-from tests.databases import pgbouncer
 from tests.live.helpers import on_postgres
-from tests.postgres_servers import query
-from tests.servers import eventually
+from tests.support.databases import pgbouncer
+from tests.support.postgres_servers import query
+from tests.support.servers import eventually
 from tidegate.events import RawEvent
 from tidegate.live.service import LiveService
 

@@ -8,10 +8,10 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 
-from tests.databases import postgres_server
 from tests.live.helpers import sync_url
-from tests.postgres_servers import create_owned_database, query
-from tests.servers import eventually
+from tests.support.databases import postgres_server
+from tests.support.postgres_servers import create_owned_database, query
+from tests.support.servers import eventually
 from tidegate import Live
 from tidegate.errors import BrokerUnavailable
 from tidegate.events.sql import schema_sql

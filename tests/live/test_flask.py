@@ -14,7 +14,7 @@ from flask.sessions import NullSession, SecureCookieSessionInterface
 from flask_sqlalchemy import SQLAlchemy
 
 from tests.live.helpers import on_sqlite, sync_url, take_events
-from tests.servers import wait_until
+from tests.support.servers import wait_until
 from tidegate import Live
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway import Grant

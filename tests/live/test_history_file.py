@@ -15,7 +15,7 @@ import sqlalchemy as sa
 
 from tests.live.helpers import on_sqlite
 from tests.live.test_sleep import count_rows, read, write_elsewhere
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway import Gateway, Grant
 from tidegate.live.service import LiveService

@@ -9,7 +9,7 @@ from fastapi.middleware.gzip import GZipMiddleware
 from sqlalchemy.orm import Session
 
 from tests.live.helpers import next_event, on_sqlite, read_stream
-from tests.servers import serve_app
+from tests.support.servers import serve_app
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from litestar.testing import AsyncTestClient, TestClient
 from sqlalchemy.orm import Session
 
 from tests.live.helpers import item, next_event, on_sqlite, read_stream
-from tests.servers import serve_app
+from tests.support.servers import serve_app
 from tidegate import Live
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant

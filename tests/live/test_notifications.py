@@ -6,12 +6,12 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 
-from tests.databases import postgres_server
 from tests.live.helpers import on_postgres
 from tests.live.test_routes import publish
 from tests.live.test_sleep import read, write_by_sql
-from tests.postgres_servers import create_owned_database, query, query_in_thread
-from tests.servers import eventually
+from tests.support.databases import postgres_server
+from tests.support.postgres_servers import create_owned_database, query, query_in_thread
+from tests.support.servers import eventually
 from tidegate import Live
 from tidegate.backends.postgres.schema import build_broker_schema
 from tidegate.events.sql import schema_sql

@@ -12,7 +12,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.live.helpers import on_postgres, on_sqlite
-from tests.servers import serve_command, wait_until
+from tests.support.servers import serve_command, wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from fastapi import FastAPI
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 from tests.live.helpers import on_postgres, on_sqlite, read_stream
-from tests.servers import open_stream, read_until, serve_app, wait_until
+from tests.support.servers import open_stream, read_until, serve_app, wait_until
 from tidegate import Live, Namespace
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant

@@ -11,7 +11,7 @@ from fastapi import FastAPI
 from sqlalchemy.orm import Session
 
 from tests.live.helpers import next_event, on_sqlite, read_stream
-from tests.servers import serve_app, wait_until
+from tests.support.servers import serve_app, wait_until
 from tidegate import Live
 from tidegate.errors import ConfigError
 from tidegate.gateway import Gateway, Grant

@@ -22,8 +22,8 @@ from tests.live.helpers import (
     sync_url,
     take_events,
 )
-from tests.redis_servers import free_port
-from tests.servers import serve_app, serve_command, wait_until
+from tests.support.redis_servers import free_port
+from tests.support.servers import serve_app, serve_command, wait_until
 from tidegate import Live, event
 from tidegate.gateway import Grant
 from tidegate.server.dashboard import Dashboard

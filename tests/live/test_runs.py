@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from tests.live.helpers import on_sqlite
 from tests.live.test_routes import add_stream, serve
 from tests.runs.test_runs import script
-from tests.servers import wait_until
+from tests.support.servers import wait_until
 from tidegate import Live
 from tidegate.integrations import ai_sdk
 from tidegate.runs import Runs

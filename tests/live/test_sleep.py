@@ -14,8 +14,8 @@ import pytest
 import sqlalchemy as sa
 
 from tests.live.helpers import on_postgres, on_sqlite
-from tests.postgres_servers import query
-from tests.servers import eventually
+from tests.support.postgres_servers import query
+from tests.support.servers import eventually
 from tidegate import EventBus, Namespace
 from tidegate.errors import BrokerUnavailable
 from tidegate.events import RawEvent

@@ -21,7 +21,7 @@ from tests.live.helpers import (
     on_sqlite,
     take_events,
 )
-from tests.servers import wait_until
+from tests.support.servers import wait_until
 from tidegate import Live
 
 with_returning = pytest.mark.parametrize("database_url", ["sqlite", "postgresql"], indirect=True)

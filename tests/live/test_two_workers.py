@@ -18,7 +18,7 @@ import pytest
 
 from tests.live.auction_site import serve_auctions
 from tests.live.helpers import on_postgres, read_stream
-from tests.servers import read_until, wait_until
+from tests.support.servers import read_until, wait_until
 
 pytestmark = [pytest.mark.slow, on_postgres, pytest.mark.timeout(240)]
 TIMEOUT = 90

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from tests.live.helpers import async_url, on_postgres, on_sqlite, sync_url
 from tests.live.test_routes import publish
 from tests.live.test_sleep import count_rows
-from tests.servers import wait_until
+from tests.support.servers import wait_until
 from tidegate import Live
 from tidegate.events.sql.tables import Tables
 

@@ -12,7 +12,7 @@ from starlette.applications import Starlette
 
 from tests.live.helpers import next_event, on_sqlite, read_stream
 from tests.live.test_routes import publish, serve
-from tests.servers import wait_until
+from tests.support.servers import wait_until
 from tidegate import Live, Namespace
 from tidegate.gateway import Grant
 from tidegate.gateway.limits import StreamLimits

@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager, suppress
 import httpx
 import pytest
 
-from tests.nats_servers import nats_cluster, nats_server
-from tests.postgres_servers import pooled_postgres_broker, postgres_broker
-from tests.redis_servers import redis_cluster, redis_sentinel, redis_server
-from tests.servers import eventually, serve_process
+from tests.support.nats_servers import nats_cluster, nats_server
+from tests.support.postgres_servers import pooled_postgres_broker, postgres_broker
+from tests.support.redis_servers import redis_cluster, redis_sentinel, redis_server
+from tests.support.servers import eventually, serve_process
 from tidegate.testing.watch import StreamWatch
 
 SHARED_BROKERS = [

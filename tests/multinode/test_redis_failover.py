@@ -6,8 +6,8 @@ import time
 import pytest
 
 from tests.multinode.support import Follower, serve_node
-from tests.redis_servers import redis_cluster, redis_sentinel
-from tests.servers import eventually
+from tests.support.redis_servers import redis_cluster, redis_sentinel
+from tests.support.servers import eventually
 from tidegate.client import Publisher
 
 pytestmark = [pytest.mark.backends, pytest.mark.timeout(120)]

@@ -6,8 +6,8 @@ from urllib.parse import urlsplit
 import psycopg
 
 from tests.integration.proxy import proxy_to
-from tests.nats_servers import ACCOUNTS, nats_server
-from tests.redis_servers import HOST, redis_server
+from tests.support.nats_servers import ACCOUNTS, nats_server
+from tests.support.redis_servers import HOST, redis_server
 
 FILL_DISK = """
 CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN

@@ -28,8 +28,8 @@ from tests.events.outbox.support import (
 )
 from tests.events.outbox.test_repair import CHANNELS, Around, count, deploy, send
 from tests.recovery.test_health import configure
-from tests.redis_servers import redis_cluster, redis_server
-from tests.servers import eventually
+from tests.support.redis_servers import redis_cluster, redis_server
+from tests.support.servers import eventually
 from tests.web.support import TOKEN, serve_secured
 from tidegate import EventBus, Gateway
 from tidegate.cli.app import run

@@ -12,8 +12,8 @@ import sqlalchemy as sa
 
 from tests.chaos.deployment import SOURCE
 from tests.chaos.processes import Process, start
-from tests.redis_servers import HOST, free_port, redis_server
-from tests.servers import eventually, wait_until
+from tests.support.redis_servers import HOST, free_port, redis_server
+from tests.support.servers import eventually, wait_until
 from tests.web.support import TOKEN, api_client, make_token, serve_secured
 from tidegate import EventBus
 from tidegate.cli.app import run

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.recovery.faults import Server
-from tests.servers import eventually, serve_app
+from tests.support.servers import eventually, serve_app
 from tidegate import EventBus
 from tidegate.events import RawEvent
 from tidegate.events.sql import upgrade

@@ -10,8 +10,8 @@ from time import monotonic
 
 import pytest
 
-from tests.redis_servers import HOST, redis_server
-from tests.servers import wait_until
+from tests.support.redis_servers import HOST, redis_server
+from tests.support.servers import wait_until
 from tidegate import EventBus, Gateway
 from tidegate.backends.startup import start_when_reachable
 from tidegate.errors import TidegateError

@@ -10,7 +10,7 @@ import pytest
 from tests.integration.followers import NODE, PROGRAMS
 from tests.multinode.support import ONE_PER_BROKER
 from tests.runs.app import TOKENS
-from tests.servers import serve_command, wait_until
+from tests.support.servers import serve_command, wait_until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 

@@ -16,9 +16,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from tests.integration.followers import NODE
-from tests.redis_servers import redis_server
 from tests.runs.test_runs import first_event, node, read
-from tests.servers import serve_app, serve_command
+from tests.support.redis_servers import redis_server
+from tests.support.servers import serve_app, serve_command
 from tidegate import Gateway
 from tidegate.runs import Runs
 from tidegate.sse import Decoder

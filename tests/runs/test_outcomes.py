@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.runs.test_runs import broker, first_event, key, node, nodes, read, script  # noqa: F401
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError

@@ -7,7 +7,7 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 
 from tests.multinode.support import SHARED_BROKERS
-from tests.redis_servers import redis_server
+from tests.support.redis_servers import redis_server
 from tidegate import Gateway, Namespace
 from tidegate.errors import InvalidChannelName, RunRefused
 from tidegate.gateway.brokers.base import PublishError

@@ -9,7 +9,7 @@ from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 
 from tests.runs.test_outcomes import Save
 from tests.runs.test_runs import first_event, node, read, script
-from tests.servers import eventually
+from tests.support.servers import eventually
 
 
 class SyncStream:

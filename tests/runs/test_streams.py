@@ -11,7 +11,14 @@ from starlette.requests import Request
 from starlette.routing import Route
 
 from tests.runs.test_runs import node, read, script
-from tests.servers import open_stream, read_to_end, read_until, serve_app, unchunked, wait_until
+from tests.support.servers import (
+    open_stream,
+    read_to_end,
+    read_until,
+    serve_app,
+    unchunked,
+    wait_until,
+)
 from tidegate import Gateway, Sessions
 from tidegate.gateway import Grant
 from tidegate.integrations import ag_ui, ai_sdk, openai

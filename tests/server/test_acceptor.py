@@ -8,7 +8,7 @@ import struct
 import pytest
 
 from tests.server.two_ways import listener, request, serving
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.stream._uvicorn.acceptor import Acceptor
 from tidegate.stream.descriptors import FdBudget
 

@@ -4,7 +4,7 @@ import httpx
 import pytest
 
 from tests.gateway.support import unavailable
-from tests.servers import open_stream, read_until, serve_app, wait_until
+from tests.support.servers import open_stream, read_until, serve_app, wait_until
 from tidegate.server import ServerSettings, create_app
 from tidegate.server.guard import COOKIE
 

@@ -5,7 +5,7 @@ import asyncio
 import httpx
 import pytest
 
-from tests.servers import serve_app, wait_until
+from tests.support.servers import serve_app, wait_until
 from tidegate.config import load_config
 from tidegate.events import RawEvent
 from tidegate.events.sql import upgrade

@@ -7,7 +7,7 @@ import pytest
 
 from tests.gateway.access.support import SECRET, rights, token
 from tests.server.two_ways import answer_of, request, serving
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.config import AccessConfig
 from tidegate.gateway.http.payloads import channel_cursor
 from tidegate.gateway.namespaces import Namespace

@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from tests.server.two_ways import answer_of, request, serving
-from tests.servers import eventually, serve_app
+from tests.support.servers import eventually, serve_app
 from tidegate.config import AccessConfig
 from tidegate.stream._uvicorn.fast_protocol import FastProtocol
 

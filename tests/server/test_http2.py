@@ -3,9 +3,9 @@ from contextlib import contextmanager
 import httpx
 import pytest
 
-from tests.certificates import make_certificate
 from tests.server.h2_client import H2Client
-from tests.servers import serve_process, wait_until
+from tests.support.certificates import make_certificate
+from tests.support.servers import serve_process, wait_until
 
 pytestmark = pytest.mark.server
 

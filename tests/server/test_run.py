@@ -11,7 +11,7 @@ import httpx
 import pytest
 from starlette.applications import Starlette
 
-from tests.servers import open_stream, read_to_end, read_until, serve_process, wait_until
+from tests.support.servers import open_stream, read_to_end, read_until, serve_process, wait_until
 from tidegate.errors import BrokerUnavailable, MissingExtra, ServeError
 from tidegate.server import ServerSettings, serve
 from tidegate.server.run import _bind, _QuietApp

@@ -5,7 +5,7 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import Route
 
-from tests.servers import open_stream, read_until, serve_app, serve_process
+from tests.support.servers import open_stream, read_until, serve_app, serve_process
 from tidegate import Channel, EventStream
 from tidegate.stream import DetachProtocol
 

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from tests.server.two_ways import request, serving
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.completion import Completion
 
 

@@ -3,7 +3,7 @@ import sys
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from tests.certificates import make_certificate
+from tests.support.certificates import make_certificate
 from tidegate.errors import MissingExtra, ServeError
 from tidegate.server import ServerSettings
 from tidegate.server.tls import tls_options

@@ -9,7 +9,7 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from tests.servers import open_stream, read_until, serve_app, wait_until
+from tests.support.servers import open_stream, read_until, serve_app, wait_until
 from tidegate.channel import history_budget
 from tidegate.sessions import Sessions
 from tidegate.stream import DetachProtocol

@@ -5,8 +5,8 @@ import threading
 
 import pytest
 
-from tests.servers import eventually
 from tests.stream.driver import Exchange
+from tests.support.servers import eventually
 from tidegate.errors import (
     InvalidSessionId,
     RunCancelled,

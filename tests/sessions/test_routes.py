@@ -8,9 +8,9 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from tests.integration.support import RawReader, serve_sessions
-from tests.nesting import find_max_depth, nest
-from tests.servers import open_stream, read_until, serve_app, wait_until
 from tests.stream.driver import Exchange
+from tests.support.nesting import find_max_depth, nest
+from tests.support.servers import open_stream, read_until, serve_app, wait_until
 from tidegate.sessions import Sessions
 from tidegate.sse import Decoder
 

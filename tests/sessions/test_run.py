@@ -3,7 +3,7 @@ import contextlib
 
 import pytest
 
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.channel import Channel
 from tidegate.errors import RunCancelled
 from tidegate.sessions.run import Run, RunTasks, event_of

@@ -6,7 +6,7 @@ import asyncio
 
 from starlette.requests import Request
 
-from tests.servers import eventually
+from tests.support.servers import eventually
 
 
 def make_scope(path="/", query=b"", headers=(), method="GET", **more):

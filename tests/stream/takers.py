@@ -8,7 +8,7 @@ import socket
 
 from starlette.responses import Response
 
-from tests.servers import unchunked
+from tests.support.servers import unchunked
 from tidegate.stream.detach import detach_of
 
 WRITTEN = b"written to the socket"

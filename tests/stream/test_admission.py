@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.servers import eventually, open_stream, read_to_end, read_until, serve_app
 from tests.stream.driver import Exchange
+from tests.support.servers import eventually, open_stream, read_to_end, read_until, serve_app
 from tidegate.channel import Channel
 from tidegate.stream import Drain, EventStream
 from tidegate.stream.opening import OpeningDenied, OpeningRefused

@@ -3,8 +3,8 @@ import json
 
 import pytest
 
-from tests.servers import eventually
 from tests.stream.driver import Exchange
+from tests.support.servers import eventually
 from tidegate.channel import Channel
 from tidegate.sse import Decoder
 from tidegate.stream.asgi_writer import AsgiWriter

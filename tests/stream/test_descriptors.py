@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.servers import serve_command
+from tests.support.servers import serve_command
 from tidegate.stream import descriptors
 from tidegate.stream.descriptors import DescriptorCount, FdBudget, descriptors_left
 

@@ -11,8 +11,8 @@ from starlette.routing import Mount, Route
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from tests.servers import serve_app, wait_until
 from tests.stream.takers import BY_ASGI, WRITTEN, Taker, TakerResponse, ask, parted, turns
+from tests.support.servers import serve_app, wait_until
 from tidegate.stream.detach import DetachedSocket, detach_of
 
 LOOPS = pytest.mark.parametrize("loop", ["uvloop", "asyncio"])

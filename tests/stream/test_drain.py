@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.sse import Decoder
 from tidegate.stream.drain import STATE_KEY, Drain, drain_of
 

@@ -16,7 +16,8 @@ from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.routing import Route
 
-from tests.servers import (
+from tests.stream.driver import Exchange, make_request
+from tests.support.servers import (
     eventually,
     open_stream,
     read_to_end,
@@ -25,7 +26,6 @@ from tests.servers import (
     unchunked,
     wait_until,
 )
-from tests.stream.driver import Exchange, make_request
 from tidegate.channel import Channel
 from tidegate.sse import Decoder
 from tidegate.stream import STATE_KEY, Drain, EventStream

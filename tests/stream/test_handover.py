@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.certificates import make_certificate
-from tests.servers import (
+from tests.stream.takers import BY_ASGI, WRITTEN, Taker, ask, parted, turns
+from tests.support.certificates import make_certificate
+from tests.support.servers import (
     eventually,
     open_stream,
     read_to_end,
@@ -21,7 +22,6 @@ from tests.servers import (
     unchunked,
     wait_until,
 )
-from tests.stream.takers import BY_ASGI, WRITTEN, Taker, ask, parted, turns
 from tidegate.stream import DetachProtocol
 from tidegate.stream._uvicorn import protocol as handover
 from tidegate.stream._uvicorn.protocol import SEND_BUFFER

@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from tests.servers import wait_until
 from tests.stream.engine.pairs import ignore_all_that_comes
+from tests.support.servers import wait_until
 from tidegate.stream.peer import borrowed, has_vanished, reset_on_close, unread
 
 

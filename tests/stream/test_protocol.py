@@ -14,9 +14,16 @@ from starlette.routing import Route
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 import tidegate.stream
-from tests.eager import eager_task_factory
-from tests.servers import eventually, open_stream, read_to_end, read_until, serve_app, wait_until
 from tests.stream.takers import BY_ASGI, Taker, ask
+from tests.support.eager import eager_task_factory
+from tests.support.servers import (
+    eventually,
+    open_stream,
+    read_to_end,
+    read_until,
+    serve_app,
+    wait_until,
+)
 from tidegate.channel import Channel
 from tidegate.stream import DetachProtocol, EventStream
 from tidegate.stream.detach import detach_of

@@ -10,7 +10,7 @@ from starlette.applications import Starlette
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 
-from tests.servers import open_stream, read_to_end, read_until, serve_app
+from tests.support.servers import open_stream, read_to_end, read_until, serve_app
 from tidegate.stream import DetachProtocol
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"

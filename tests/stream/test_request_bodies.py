@@ -3,8 +3,8 @@ import asyncio
 import pytest
 from starlette.requests import ClientDisconnect, Request
 
-from tests.servers import eventually
 from tests.stream.driver import make_scope
+from tests.support.servers import eventually
 from tidegate.errors import AccessDenied
 from tidegate.stream import Drain
 from tidegate.stream.requests import (

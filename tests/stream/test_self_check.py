@@ -3,8 +3,8 @@ import logging
 import pytest
 import uvicorn
 
-from tests.servers import serve_app
 from tests.stream.takers import BY_ASGI, Taker, ask
+from tests.support.servers import serve_app
 from tidegate.stream import DetachProtocol
 from tidegate.stream._uvicorn.self_check import can_detach
 

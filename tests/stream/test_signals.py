@@ -6,7 +6,7 @@ import signal
 import pytest
 import uvloop
 
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.stream import signals
 from tidegate.stream.signals import chain_of_loop
 

@@ -7,7 +7,7 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse, PlainTextResponse, StreamingResponse
 from starlette.routing import Route
 
-from tests.servers import eventually, serve_app
+from tests.support.servers import eventually, serve_app
 from tidegate.errors import NotAnEventStream, StreamRefused
 from tidegate.sse import encode
 from tidegate.testing import SseClient, SseEvent

@@ -6,7 +6,7 @@ import httpx
 import jwt
 
 from tests.multinode.support import NODE_ENV
-from tests.servers import serve_process
+from tests.support.servers import serve_process
 
 KEY = "k" * 40
 TOKEN = "server-token"

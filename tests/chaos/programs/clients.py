@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from tests.chaos.programs.control import confirm, record
 from tests.multinode.support import Follower, http_client
-from tests.servers import eventually
+from tests.support.servers import eventually
 
 
 class Client(Follower):

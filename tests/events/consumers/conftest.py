@@ -2,8 +2,8 @@ import pytest
 
 from tests.events.consumers.support import NatsBackend, RedisBackend
 from tests.events.outbox.support import create_tables
-from tests.nats_servers import nats_server
-from tests.redis_servers import redis_server
+from tests.support.nats_servers import nats_server
+from tests.support.redis_servers import redis_server
 
 
 @pytest.fixture

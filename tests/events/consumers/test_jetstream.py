@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.events.consumers.support import NatsBackend, drained, item, make_bus, record, until
-from tests.nats_servers import nats_cluster, nats_server
+from tests.support.nats_servers import nats_cluster, nats_server
 from tidegate.errors import EventBusError, TransportUnavailable
 from tidegate.events import RawEvent
 from tidegate.testing import check_transport

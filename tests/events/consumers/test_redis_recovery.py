@@ -17,7 +17,7 @@ from tests.events.consumers.support import (
     record,
     until,
 )
-from tests.redis_servers import redis_sentinel
+from tests.support.redis_servers import redis_sentinel
 from tidegate.checkpoints import Append, Checkpoint
 from tidegate.events import RawEvent, Retry, TransportUnavailable
 from tidegate.events.codec import decode

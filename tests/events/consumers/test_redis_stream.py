@@ -16,7 +16,7 @@ from tests.events.consumers.support import (
     until,
 )
 from tests.events.outbox.support import sql
-from tests.redis_servers import redis_cluster, redis_sentinel
+from tests.support.redis_servers import redis_cluster, redis_sentinel
 from tidegate.events import EventBusError, InvalidConfig, RawEvent, Retry, TransportUnavailable
 from tidegate.testing import check_transport
 

@@ -9,7 +9,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from tests.events.support import UserCreated, frame
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.events import Envelope, EventBus
 from tidegate.events.middleware import Tracing
 from tidegate.events.middleware.tracing import TraceContext, current_trace, untrusted_trace

@@ -16,7 +16,7 @@ from tests.events.outbox.support import (
     until_status,
 )
 from tests.events.outbox.test_lanes import Calls
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.errors import DatabaseUnavailable
 from tidegate.events.transports import LiveTransport

@@ -15,7 +15,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.events.outbox.support import sql, with_driver
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate import EventBus, event
 from tidegate.client import connect
 

@@ -14,8 +14,8 @@ from tests.events.outbox.support import (
     until_status,
 )
 from tests.events.outbox.test_handlers import make_bus as make_handler_bus
-from tests.nats_servers import nats_server
-from tests.redis_servers import redis_server
+from tests.support.nats_servers import nats_server
+from tests.support.redis_servers import redis_server
 from tidegate import EventBus
 from tidegate.events import Permanent, Retry
 

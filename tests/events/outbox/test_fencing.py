@@ -17,7 +17,7 @@ from tests.events.outbox.support import (
     until_history,
     until_status,
 )
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.events import Permanent
 from tidegate.events.middleware import Middleware

@@ -22,8 +22,8 @@ from tests.events.outbox.support import (
     until_history,
     until_status,
 )
-from tests.redis_servers import redis_cluster
-from tests.servers import eventually
+from tests.support.redis_servers import redis_cluster
+from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.events import Permanent, TransportUnavailable
 from tidegate.events.middleware import Middleware

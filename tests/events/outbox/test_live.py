@@ -12,7 +12,7 @@ from tests.events.outbox.support import (
     sqlite_only,
     until_status,
 )
-from tests.servers import serve_app
+from tests.support.servers import serve_app
 from tidegate import EventBus, event
 from tidegate.errors import InvalidChannelName, InvalidEvent, UnknownNamespace
 from tidegate.events import InvalidConfig, Permanent, RawEvent, Route, UnknownPayload

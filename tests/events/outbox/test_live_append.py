@@ -8,9 +8,9 @@ import pytest
 from starlette.responses import Response
 
 from tests.events.support import frame
-from tests.nats_servers import nats_server
-from tests.redis_servers import redis_cluster
-from tests.servers import open_stream, read_until, serve_app
+from tests.support.nats_servers import nats_server
+from tests.support.redis_servers import redis_cluster
+from tests.support.servers import open_stream, read_until, serve_app
 from tidegate import EventBus
 from tidegate.checkpoints import Append, partition_of
 from tidegate.client import ChannelView, connect, load_channel

@@ -5,10 +5,10 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
-from tests.databases import pgbouncer
 from tests.events.outbox.support import Sink, live_bus, to_channels, until_history, until_status
-from tests.postgres_servers import create_owned_database, query, query_in_thread
-from tests.servers import eventually
+from tests.support.databases import pgbouncer
+from tests.support.postgres_servers import create_owned_database, query, query_in_thread
+from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.events.middleware import Middleware
 from tidegate.events.sql import upgrade

@@ -16,8 +16,8 @@ from tests.events.outbox.support import (
     sync_engine,
     until_status,
 )
-from tests.postgres_servers import create_owned_database, query, query_in_thread
-from tests.servers import eventually
+from tests.support.postgres_servers import create_owned_database, query, query_in_thread
+from tests.support.servers import eventually
 from tidegate.events.transports.outbox.relay.postgres import PostgresStore
 
 STORE = "tidegate.events.transports.outbox.relay.store"

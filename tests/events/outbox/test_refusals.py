@@ -15,8 +15,8 @@ from tests.events.outbox.support import (
     until_history,
     until_status,
 )
-from tests.nats_servers import nats_server
-from tests.redis_servers import redis_server
+from tests.support.nats_servers import nats_server
+from tests.support.redis_servers import redis_server
 from tidegate import Gateway, Namespace
 from tidegate.errors import BrokerUnavailable
 from tidegate.events.transports import JetStreamTransport, LiveTransport, RedisStreamTransport

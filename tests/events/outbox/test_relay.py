@@ -8,7 +8,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import sqlalchemy as sa
 
-from tests.databases import pgbouncer
 from tests.events.outbox.support import (
     Sink,
     by_default_on,
@@ -21,7 +20,8 @@ from tests.events.outbox.support import (
     sync_engine,
     until_status,
 )
-from tests.servers import eventually
+from tests.support.databases import pgbouncer
+from tests.support.servers import eventually
 from tidegate.events import Envelope, Permanent, RawEvent, Route, TransportUnavailable
 from tidegate.events.transports import MemoryTransport, OutboxTransport
 from tidegate.testing import check_transport

@@ -23,8 +23,8 @@ from tests.events.outbox.support import (
     until_history,
     until_status,
 )
-from tests.redis_servers import redis_cluster, redis_server
-from tests.servers import eventually, serve_app
+from tests.support.redis_servers import redis_cluster, redis_server
+from tests.support.servers import eventually, serve_app
 from tidegate import Gateway
 from tidegate.cli.app import run
 from tidegate.events import TransportUnavailable

@@ -15,7 +15,7 @@ from tests.events.outbox.support import (
     sqlite_only,
     until_status,
 )
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.events import Permanent, RawEvent, Route, TransportUnavailable
 from tidegate.events.transports import RedisStreamTransport
 from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL

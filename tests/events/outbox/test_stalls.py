@@ -14,7 +14,7 @@ from tests.events.outbox.support import (
     sqlite_only,
     until_status,
 )
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import DatabaseUnavailable
 from tidegate.events import TransportUnavailable
 from tidegate.events.transports import OutboxTransport

@@ -14,8 +14,8 @@ from tests.events.outbox.support import (
     to_channels,
     until_status,
 )
-from tests.redis_servers import redis_server
-from tests.servers import eventually
+from tests.support.redis_servers import redis_server
+from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.events.transports import LiveTransport
 

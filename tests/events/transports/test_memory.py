@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.events.support import Handled, Undone, frame
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import BusStopped, QueueFull, ShutdownTimeout
 from tidegate.events import Retry
 from tidegate.events.transports import Capabilities, MemoryTransport, SubscriptionSpec

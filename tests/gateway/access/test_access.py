@@ -24,7 +24,7 @@ from tests.gateway.access.support import (
 )
 from tests.gateway.support import damaged
 from tests.gateway.test_routes import Stream
-from tests.servers import open_stream, serve_app
+from tests.support.servers import open_stream, serve_app
 from tidegate.config import AccessConfig
 from tidegate.errors import AccessDenied
 from tidegate.gateway import Gateway, Namespace

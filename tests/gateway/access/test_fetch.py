@@ -5,7 +5,7 @@ import pytest
 from starlette.responses import JSONResponse, RedirectResponse, Response
 
 from tests.gateway.access.support import Answering
-from tests.servers import serve_app
+from tests.support.servers import serve_app
 from tidegate.gateway.access.fetch import Fetcher, FetchFailed
 
 

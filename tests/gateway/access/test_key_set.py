@@ -6,7 +6,7 @@ from cryptography.hazmat.primitives.asymmetric.ed448 import Ed448PrivateKey
 from jwt.algorithms import OKPAlgorithm
 
 from tests.gateway.access.support import jwk, private_key, token
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import AccessDenied
 from tidegate.gateway.access.fetch import FetchFailed
 from tidegate.gateway.access.keys import KeySet

@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from tests.nats_servers import nats_server
-from tests.servers import eventually
+from tests.support.nats_servers import nats_server
+from tests.support.servers import eventually
 from tidegate.gateway.brokers.nats import NatsBroker
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, Revocation
 from tidegate.gateway.continuity import find

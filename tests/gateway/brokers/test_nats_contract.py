@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.nats_servers import nats_cluster, nats_server
+from tests.support.nats_servers import nats_cluster, nats_server
 from tidegate.gateway.brokers.nats import NatsBroker
 from tidegate.testing import BrokerFaults, check_broker
 

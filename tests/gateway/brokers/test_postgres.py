@@ -14,8 +14,13 @@ import httpx
 import psycopg
 import pytest
 
-from tests.postgres_servers import create_owned_database, postgres_broker, query, query_in_thread
-from tests.servers import eventually, open_stream, read_until, serve_process
+from tests.support.postgres_servers import (
+    create_owned_database,
+    postgres_broker,
+    query,
+    query_in_thread,
+)
+from tests.support.servers import eventually, open_stream, read_until, serve_process
 from tidegate import Gateway
 from tidegate.client import Publisher
 from tidegate.errors import BrokerUnavailable, ConfigError, SchemaMismatch

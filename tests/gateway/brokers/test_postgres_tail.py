@@ -8,8 +8,8 @@ import pytest
 
 from tests.events.outbox.support import Sink, live_bus, to_channels
 from tests.gateway.brokers.test_postgres import running
-from tests.postgres_servers import create_owned_database, query
-from tests.servers import eventually
+from tests.support.postgres_servers import create_owned_database, query
+from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.events.sql import upgrade
 from tidegate.events.transports import LiveTransport

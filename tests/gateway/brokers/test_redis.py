@@ -10,9 +10,9 @@ from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 
-from tests.certificates import make_certificate
-from tests.redis_servers import free_port, redis_cluster, redis_sentinel, redis_server
-from tests.servers import eventually
+from tests.support.certificates import make_certificate
+from tests.support.redis_servers import free_port, redis_cluster, redis_sentinel, redis_server
+from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.backends.redis import connection
 from tidegate.backends.redis.client import RedisUrl

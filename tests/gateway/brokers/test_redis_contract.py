@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.redis_servers import redis_cluster, redis_sentinel, redis_server
+from tests.support.redis_servers import redis_cluster, redis_sentinel, redis_server
 from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.testing import BrokerFaults, check_broker
 

@@ -9,8 +9,8 @@ import pytest
 
 from tests.gateway.brokers.test_redis import running
 from tests.gateway.brokers.test_stored_checkpoints import append, codes
-from tests.redis_servers import redis_server
-from tests.servers import eventually
+from tests.support.redis_servers import redis_server
+from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.redis.router import Router
 from tidegate.testing.broker_harness import requests_for, stored

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tests.gateway.brokers import test_postgres
 from tests.gateway.brokers.sqlite.test_broker import opened
 from tests.gateway.brokers.test_redis import running
-from tests.redis_servers import redis_cluster, redis_server
+from tests.support.redis_servers import redis_cluster, redis_server
 from tidegate.checkpoints import Append, Checkpoint, partition_of
 from tidegate.events.sql import upgrade
 from tidegate.testing.broker_harness import requests_for, stored

@@ -13,10 +13,10 @@ import httpx
 import pytest
 
 from tests.gateway.access.support import SECRET, token
-from tests.nats_servers import nats_cluster, nats_server
-from tests.postgres_servers import BrokerDatabase, pooled_postgres_broker, postgres_broker
-from tests.redis_servers import redis_cluster, redis_sentinel, redis_server
-from tests.servers import open_stream, read_until, serve_app, serve_process, wait_until
+from tests.support.nats_servers import nats_cluster, nats_server
+from tests.support.postgres_servers import BrokerDatabase, pooled_postgres_broker, postgres_broker
+from tests.support.redis_servers import redis_cluster, redis_sentinel, redis_server
+from tests.support.servers import open_stream, read_until, serve_app, serve_process, wait_until
 from tidegate.gateway import Gateway, Grant, Namespace, StreamLimits
 from tidegate.gateway.brokers import BrokerCapabilities
 from tidegate.gateway.brokers.memory import MemoryBroker

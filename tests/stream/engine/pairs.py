@@ -7,7 +7,7 @@ import socket
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.channel import Channel
 from tidegate.sse import Decoder
 from tidegate.stream.detach import DetachedSocket

@@ -1,7 +1,7 @@
 import asyncio
 
-from tests.servers import eventually
 from tests.stream.engine.pairs import clients_of, feed_of, filled
+from tests.support.servers import eventually
 from tidegate.stream.engine import Engine
 
 

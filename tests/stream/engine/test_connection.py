@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.servers import eventually
 from tests.stream.engine.pairs import clients_of, feed_of, filled, ignore_all_that_comes
+from tests.support.servers import eventually
 from tidegate.stream.engine import Engine
 from tidegate.stream.frames import retry_bytes
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.eager import eager_task_factory
-from tests.servers import eventually
 from tests.stream.engine.pairs import clients_of, feed_of, filled
+from tests.support.eager import eager_task_factory
+from tests.support.servers import eventually
 from tidegate.stream.engine import Engine, engine_of_loop
 from tidegate.stream.feed import ChannelFeed
 

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from tests.servers import eventually
 from tests.stream.engine.pairs import clients_of, feed_of, filled, turns_until
+from tests.support.servers import eventually
 from tidegate.stream.engine import Engine, connection, group, writes
 from tidegate.stream.feed import ChannelFeed
 

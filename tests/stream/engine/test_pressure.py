@@ -3,8 +3,8 @@ import logging
 
 import pytest
 
-from tests.servers import eventually
 from tests.stream.engine.pairs import clients_of, feed_of, filled
+from tests.support.servers import eventually
 from tidegate.stream.engine import Engine, SharedFeed
 from tidegate.stream.engine.pressure import MAX_BACKLOG_BYTES, largest
 

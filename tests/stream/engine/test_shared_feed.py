@@ -3,9 +3,9 @@ import random
 
 import pytest
 
-from tests.servers import eventually
 from tests.stream.driver import Exchange
 from tests.stream.engine.pairs import feed_of, filled
+from tests.support.servers import eventually
 from tidegate.sse import Decoder
 from tidegate.stream import EventStream
 from tidegate.stream.engine import Engine, SharedFeed, engine_of_loop, shared_feed

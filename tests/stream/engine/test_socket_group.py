@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
-from tests.servers import eventually
 from tests.stream.engine.pairs import BOTH_WRITES, clients_of, feed_of, filled
+from tests.support.servers import eventually
 from tidegate.stream.engine import Engine, connection
 
 

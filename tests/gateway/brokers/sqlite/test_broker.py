@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.gateway.brokers.model import Collector, request
-from tests.servers import SOURCE, eventually
+from tests.support.servers import SOURCE, eventually
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.brokers.memory import KEEP_SECONDS
@@ -330,7 +330,7 @@ LIMITED = """
 import asyncio, resource, sys
 from pathlib import Path
 from tests.gateway.brokers.model import Collector, request
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.brokers.sqlite import SqliteBroker
 

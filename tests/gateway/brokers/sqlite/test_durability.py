@@ -16,7 +16,7 @@ import pytest
 
 from tests.gateway.brokers.model import DAY, Collector, request
 from tests.gateway.brokers.sqlite.test_broker import NOW, opened, positions, spawn
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate import Gateway, Namespace
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.sqlite import SqliteBroker

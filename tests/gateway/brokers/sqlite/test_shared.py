@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, closing
 import pytest
 
 from tests.gateway.brokers.model import Collector, request
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway import Gateway, Grant, Namespace
 from tidegate.gateway.brokers.sqlite import SharedSqliteBroker, SqliteBroker

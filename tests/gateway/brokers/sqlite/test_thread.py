@@ -3,7 +3,7 @@ import threading
 
 import pytest
 
-from tests.servers import eventually
+from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
 from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS

@@ -1,4 +1,4 @@
-"""Real NATS deployments on private loopback ports, with the controls of `tests.redis_servers`.
+"""Real NATS deployments on private loopback ports, with the controls of `tests.support.redis_servers`.
 
 Set ``TEST_NATS_SERVER`` to run another binary.
 """
@@ -14,9 +14,9 @@ import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from tests.redis_servers import HOST, free_port
+from tests.support.redis_servers import HOST, free_port
 
-BUILT = Path(__file__).parents[1] / ".tools" / "nats-server"
+BUILT = Path(__file__).parents[2] / ".tools" / "nats-server"
 ACCOUNTS = """
 accounts {
   APP { jetstream: enabled, users: [{user: app, password: app}] }

@@ -10,7 +10,7 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-TESTS = Path(__file__).parent
+TESTS = Path(__file__).parents[1]
 
 # Most tests here start servers, processes or browsers. `make test` does not import these files,
 # unless QUICK names them, so they may need packages outside the dependency group `test`.
@@ -127,7 +127,7 @@ def pytest_addoption(parser):
     parser.addoption(
         "--ignore-slow-files",
         action="store_true",
-        help="do not import the files that tests/tiers.py marks as slow throughout",
+        help="do not import the files that tests/support/tiers.py marks as slow throughout",
     )
 
 

@@ -10,7 +10,13 @@ from urllib.parse import urlsplit
 
 import psycopg
 
-from tests.databases import _create_directory, _find_program, _run, pgbouncer, postgres_server
+from tests.support.databases import (
+    _create_directory,
+    _find_program,
+    _run,
+    pgbouncer,
+    postgres_server,
+)
 from tidegate.events.sql import schema_sql
 
 

@@ -144,7 +144,7 @@ def postgres_server(durable: bool = False, initdb: str | None = None) -> Iterato
 @contextmanager
 def postgres18_server() -> Iterator[DatabaseServer]:
     """Run the PostgreSQL 18 that `scripts/bootstrap.sh postgres18` installs."""
-    prefix = Path(__file__).parents[1] / ".tools/postgres18"
+    prefix = Path(__file__).parents[2] / ".tools/postgres18"
     if not (prefix / "bin/initdb").exists():
         raise RuntimeError("PostgreSQL 18 was not found. Run scripts/bootstrap.sh postgres18.")
     with _create_directory() as directory:
@@ -187,7 +187,7 @@ def mariadb_server() -> Iterator[DatabaseServer]:
 @contextmanager
 def mysql_server() -> Iterator[DatabaseServer]:
     """Run the MySQL 8 that `scripts/bootstrap.sh mysql` installs."""
-    program = Path(__file__).parents[1] / ".tools/mysql/bin/mysqld"
+    program = Path(__file__).parents[2] / ".tools/mysql/bin/mysqld"
     with _create_directory() as directory:
         command = [str(program), "--no-defaults", f"--datadir={directory / 'data'}"]
         command += [f"--tmpdir={directory}", "--innodb-flush-log-at-trx-commit=2", "--skip-log-bin"]
