@@ -154,7 +154,8 @@ def errors(tmp_path_factory):
     (folder / "pytest.ini").write_text(
         "[pytest]\nanyio_mode = auto\nfilterwarnings = error\n"
         f"pythonpath = '{Path(__file__).parents[1]}'\n"
-        "addopts = --disable-plugin-autoload -p anyio -p tests.support.leaks --junitxml=report.xml\n"
+        "addopts = --disable-plugin-autoload -p anyio -p tests.support.leaks "
+        "--junitxml=report.xml\n"
     )
     done = subprocess.run(
         [sys.executable, "-m", "pytest"], cwd=folder, capture_output=True, text=True, check=False

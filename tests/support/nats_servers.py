@@ -1,4 +1,4 @@
-"""Real NATS deployments on private loopback ports, with the controls of `tests.support.redis_servers`.
+"""Real NATS deployments on private loopback ports, with the controls of redis_servers.py.
 
 Set ``TEST_NATS_SERVER`` to run another binary.
 """

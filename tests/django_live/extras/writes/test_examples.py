@@ -25,7 +25,7 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Count, F, Window, signals
 from django.db.models.functions import Lower, Random, RowNumber
 from django.db.models.sql import UpdateQuery
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 from django.test.utils import CaptureQueriesContext, isolate_apps
 
 from tidegate.capture.django import raw_sql
@@ -176,19 +176,16 @@ class Statements(TestCase):
             with publishes(f"steps:{plan} step.deleted"):
                 Step.objects.filter(pk__in=rows.values("pk")).delete()
 
-    if connection.vendor == "mysql":
-
-        def test_shift_is_not_planned_by_primary_key(self):
-            Step.objects.bulk_create(Step(position=n) for n in (3, 4, 1))
-            with CaptureQueriesContext(connection) as queries:
-                Step.objects.filter(plan=1, position__gt=2).update(position=F("position") - 1)
-            (update,) = [one["sql"] for one in queries if one["sql"].startswith("UPDATE")]
-            with connection.cursor() as cursor:
-                cursor.execute(f"EXPLAIN {update}")
-                plan = dict(
-                    zip([one[0] for one in cursor.description], cursor.fetchone(), strict=True)
-                )
-            assert "PRIMARY" not in plan["possible_keys"]
+    @tag("mysql")
+    def test_shift_is_not_planned_by_primary_key(self):
+        Step.objects.bulk_create(Step(position=n) for n in (3, 4, 1))
+        with CaptureQueriesContext(connection) as queries:
+            Step.objects.filter(plan=1, position__gt=2).update(position=F("position") - 1)
+        (update,) = [one["sql"] for one in queries if one["sql"].startswith("UPDATE")]
+        with connection.cursor() as cursor:
+            cursor.execute(f"EXPLAIN {update}")
+            plan = dict(zip([one[0] for one in cursor.description], cursor.fetchone(), strict=True))
+        assert "PRIMARY" not in plan["possible_keys"]
 
     def test_a_failed_write_publishes_nothing(self):
         Card.objects.bulk_create([Card(slug="a", lane=1), Card(lane=1)])
@@ -344,18 +341,17 @@ class Relations(TestCase):
             with publishes("owner:1 card.updated"):
                 Board.objects.create(pk=900, team=Team.objects.create(owner=1))
 
-    if hasattr(app, "Post"):
-
-        def test_declared_database_cascades(self):
-            topic = app.Topic.objects.create(forum=app.Forum.objects.create())
-            first = app.Post.objects.create(author=1, topic=topic)
-            second = app.Post.objects.create(author=2, reply_to=first)
-            app.Post.objects.create(author=3, reply_to=second)
-            app.Post.objects.create(author=4, quotes=topic)
-            app.Post.objects.create(author=5)
-            deleted = [f"author:{author} post.deleted" for author in (1, 2, 3)]
-            with publishes(*deleted, "author:4 post.updated"):
-                topic.forum.delete()
+    @tag("db_cascade")
+    def test_declared_database_cascades(self):
+        topic = app.Topic.objects.create(forum=app.Forum.objects.create())
+        first = app.Post.objects.create(author=1, topic=topic)
+        second = app.Post.objects.create(author=2, reply_to=first)
+        app.Post.objects.create(author=3, reply_to=second)
+        app.Post.objects.create(author=4, quotes=topic)
+        app.Post.objects.create(author=5)
+        deleted = [f"author:{author} post.deleted" for author in (1, 2, 3)]
+        with publishes(*deleted, "author:4 post.updated"):
+            topic.forum.delete()
 
 
 class Values(TestCase):

@@ -11,7 +11,7 @@ from unittest.mock import patch
 from django.core.exceptions import ObjectDoesNotExist
 from django.db import DatabaseError, IntegrityError, connection, connections, transaction
 from django.db.models import F
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase, TransactionTestCase, tag
 
 from tidegate.testing import capture_published
 from writes.models import Board, Bug, Card, Comment, Epic, Folder, Label, Seat, Team
@@ -292,66 +292,68 @@ class ConcurrentWrites(TransactionTestCase):
         channels = [name for name in shown if name.startswith(("lane", "owner"))]
         return {(name, *row) for name in channels for row in shown[name].items()}, stored
 
-    if connection.vendor != "sqlite":  # which has one writer at a time
+    @tag("postgresql", "mysql")  # SQLite has one writer at a time
+    def test_a_row_that_starts_to_match(self):
+        Card.objects.bulk_create([Card(lane=1, points=1), Card(lane=2)])
 
-        def test_a_row_that_starts_to_match(self):
-            Card.objects.bulk_create([Card(lane=1, points=1), Card(lane=2)])
+        def join_in():
+            Card.objects.filter(lane=2).update(points=1)
 
-            def join_in():
-                Card.objects.filter(lane=2).update(points=1)
+        with (
+            capture_published() as events,
+            collect_misses() as misses,
+            self.before_statement("UPDATE", join_in),
+        ):
+            count = Card.objects.filter(points=1).update(points=5)
+        written = {f"lane:{card.lane}" for card in Card.objects.filter(points=5)}
+        notified = {event.channel for event in events if event.data["points"] == 5}
+        expected = ({"lane:1"}, {"race"}) if connection.vendor == "mysql" else (written, set())
+        assert (notified, misses) == expected
+        assert count == len(written)
 
-            with (
-                capture_published() as events,
-                collect_misses() as misses,
-                self.before_statement("UPDATE", join_in),
-            ):
-                count = Card.objects.filter(points=1).update(points=5)
-            written = {f"lane:{card.lane}" for card in Card.objects.filter(points=5)}
-            notified = {event.channel for event in events if event.data["points"] == 5}
-            expected = ({"lane:1"}, {"race"}) if connection.vendor == "mysql" else (written, set())
-            assert (notified, misses) == expected
-            assert count == len(written)
+    @tag("postgresql", "mysql")
+    def test_a_row_that_starts_to_conflict(self):
+        with (
+            capture_published() as events,
+            collect_misses() as misses,
+            self.before_statement("INSERT", lambda: Card.objects.create(slug="a", lane=1)),
+        ):
+            upsert([Card(slug="a", lane=2)], "lane")
+        theirs, *ours = (f"{event.channel} {event.type}" for event in events)
+        assert theirs == "lane:1 card.created"
+        if connection.vendor == "mysql":
+            assert (ours, misses) == (["lane:2 card.created"], {"race"})
+        else:
+            assert (ours, misses) == (["lane:1 card.updated", "lane:2 card.updated"], set())
 
-        def test_a_row_that_starts_to_conflict(self):
-            with (
-                capture_published() as events,
-                collect_misses() as misses,
-                self.before_statement("INSERT", lambda: Card.objects.create(slug="a", lane=1)),
-            ):
-                upsert([Card(slug="a", lane=2)], "lane")
-            theirs, *ours = (f"{event.channel} {event.type}" for event in events)
-            assert theirs == "lane:1 card.created"
-            if connection.vendor == "mysql":
-                assert (ours, misses) == (["lane:2 card.created"], {"race"})
-            else:
-                assert (ours, misses) == (["lane:1 card.updated", "lane:2 card.updated"], set())
+    @tag("postgresql", "mysql")
+    def test_sorted_upserts_do_not_deadlock(self):
+        slugs = [f"{n:02}" for n in range(30)]
+        Card.objects.bulk_create(Card(slug=slug) for slug in slugs)
 
-        def test_sorted_upserts_do_not_deadlock(self):
-            slugs = [f"{n:02}" for n in range(30)]
-            Card.objects.bulk_create(Card(slug=slug) for slug in slugs)
+        def write_many(seed):
+            sample = random.Random(seed).sample
+            for _ in range(15):
+                upsert([Card(slug=slug) for slug in sorted(sample(slugs, 10))], "lane")
 
-            def write_many(seed):
-                sample = random.Random(seed).sample
-                for _ in range(15):
-                    upsert([Card(slug=slug) for slug in sorted(sample(slugs, 10))], "lane")
+        for join in [start_thread(write_many, seed) for seed in range(4)]:
+            join()
+        assert Card.objects.count() == len(slugs)
 
-            for join in [start_thread(write_many, seed) for seed in range(4)]:
-                join()
-            assert Card.objects.count() == len(slugs)
+    @tag("postgresql", "mysql")
+    def test_other_rows_stay_unlocked(self):
+        board = create_board(1)
+        card, _ = (Card.objects.create(board=board, lane=lane) for lane in (1, 2))
 
-        def test_other_rows_stay_unlocked(self):
-            board = create_board(1)
-            card, _ = (Card.objects.create(board=board, lane=lane) for lane in (1, 2))
+        def write_others():
+            Team.objects.update(owner=2)
+            board.save()
+            assert Card.objects.filter(lane=2).update(points=2) == 1
+            if connection.vendor == "postgresql":
+                Comment.objects.create(card=card)  # its foreign key shares the card's lock
 
-            def write_others():
-                Team.objects.update(owner=2)
-                board.save()
-                assert Card.objects.filter(lane=2).update(points=2) == 1
-                if connection.vendor == "postgresql":
-                    Comment.objects.create(card=card)  # its foreign key shares the card's lock
-
-            # MariaDB's own UPDATE locks the rows of a subquery.
-            joined = {} if connection.vendor == "mysql" else {"board__team__owner": 1}
-            with transaction.atomic():
-                Card.objects.filter(**joined, lane=1).update(points=1)
-                start_thread(write_others)()
+        # MariaDB's own UPDATE locks the rows of a subquery.
+        joined = {} if connection.vendor == "mysql" else {"board__team__owner": 1}
+        with transaction.atomic():
+            Card.objects.filter(**joined, lane=1).update(points=1)
+            start_thread(write_others)()
