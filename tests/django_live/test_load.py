@@ -2,6 +2,7 @@
 
 import re
 from contextlib import ExitStack
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -35,6 +36,34 @@ def test_a_burst_of_streams_fits_a_small_database(postgres, tmp_path, monkeypatc
         for stream in streams:
             read_until(stream, b"stream_open", TIMEOUT)
         assert "too many connections" not in url.output
+
+
+OWN_VIEW = """
+import asyncio
+from django.db import transaction
+from django.http import HttpResponse
+barriers = {}
+
+@transaction.non_atomic_requests
+async def meet(request, count):
+    await barriers.setdefault(count, asyncio.Barrier(count)).wait()
+    return HttpResponse("data: met", content_type="text/event-stream")
+
+urlpatterns.append(path("meet/<int:count>", meet))
+"""
+
+
+def test_the_applications_own_streams_take_no_turns(create_project):
+    """With turns, the last requests would be refused before all are in the view."""
+    project = create_project("sqlite")
+    project.set_up()
+    with Path("urls.py").open("a") as urls:
+        urls.write(OWN_VIEW)
+    with project.serve("asgi") as url, log_in(url, "ada") as ada, ExitStack() as stack:
+        for count in 1, 80:
+            path = f"/meet/{count}"
+            for stream in [stack.enter_context(connect(url, ada, path)) for _ in range(count)]:
+                read_until(stream, b"data: met", TIMEOUT)
 
 
 @pytest.mark.parametrize(

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack
-from functools import partial
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
 from django.core import asgi
+from django.urls import resolve
 
 from tidegate.django.runtime import get_runtime
+from tidegate.django.streaming import OWN_STREAM
 from tidegate.integrations.django import StreamMiddleware
 from tidegate.live.routes import wait_for_login_turn
+from tidegate.live.streams import note_request_start
 from tidegate.stream.responses import accepts_event_stream
 
 # isort: split
@@ -32,20 +35,49 @@ def get_asgi_application() -> ASGIApp:
     lifespan = Starlette(
         lifespan=lambda _: get_runtime(asyncio.get_running_loop()).service.lifespan()
     )
-    return StreamMiddleware(partial(_limit_logins, asgi.get_asgi_application()), lifespan)
+    return StreamMiddleware(_LoginLimiter(asgi.get_asgi_application()), lifespan)
 
 
-async def _limit_logins(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
-    """Let a few stream requests into Django at a time, because each opens a database connection."""
-    accept = [value for name, value in scope["headers"] if name == b"accept"]
-    if scope.get("method") != "GET" or not accepts_event_stream(accept):
-        return await app(scope, receive, send)
-    with ExitStack() as turn:
+class _LoginLimiter:
+    """Lets a few stream requests into Django at a time, because each opens a database connection.
 
-        async def end_turn_and_send(message: Message) -> None:
-            turn.close()
-            await send(message)
+    Any view can return a Tidegate stream. A route that has answered without one is the
+    application's own, and is exempt until it returns one.
+    """
 
-        refusal = await wait_for_login_turn(scope, turn, _MAX_LOGINS)
-        turn.callback(asyncio.get_running_loop().call_later(_TURN_SECONDS, turn.close).cancel)
-        return await (refusal or app)(scope, receive, end_turn_and_send)
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+        self._is_exempt: dict[str | None, bool] = {}  # by URL pattern, once it has answered
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        accept = [value for name, value in scope["headers"] if name == b"accept"]
+        if scope.get("method") != "GET" or not accepts_event_stream(accept):
+            return await self._app(scope, receive, send)
+        with ExitStack() as turn:
+
+            async def end_turn_and_send(message: Message) -> None:
+                if message.get("status") == HTTPStatus.OK and (route := _find_route(scope)):
+                    never_ours = self._is_exempt.get(route, True)
+                    self._is_exempt[route] = never_ours and OWN_STREAM not in scope
+                turn.close()
+                await send(message)
+
+            refusal = None
+            if self._needs_turn(scope):
+                refusal = await wait_for_login_turn(scope, turn, _MAX_LOGINS)
+                seconds = _TURN_SECONDS if self._needs_turn(scope) else 0
+                turn.callback(asyncio.get_running_loop().call_later(seconds, turn.close).cancel)
+            else:
+                note_request_start(scope)
+            return await (refusal or self._app)(scope, receive, end_turn_and_send)
+
+    def _needs_turn(self, scope: Scope) -> bool:
+        # Before the first answer, resolving could import the URLconf on the event loop.
+        return not (any(self._is_exempt.values()) and self._is_exempt.get(_find_route(scope)))
+
+
+def _find_route(scope: Scope) -> str | None:
+    try:
+        return "/" + str(resolve(scope["path"].removeprefix(scope.get("root_path", ""))).route)
+    except Exception:  # noqa: BLE001 - a middleware's URLconf, or a converter that runs a query
+        return None

@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 
 
 _LOG: Final = logging.getLogger("tidegate.live")
+OWN_STREAM: Final = "tidegate.own_stream"
+"""The ASGI scope has this key once a view has opened a Tidegate stream."""
+
 _TIMEOUT: Final = 120.0
 """Longer than a start, a heartbeat interval and the write timeout."""
 
@@ -49,6 +52,8 @@ def open_stream(
     is_asgi = hasattr(request, "scope")
     runtime = get_runtime(async_to_sync(_get_loop)() if is_asgi else None)
     scope = request.scope if can_defer(request) else _build_scope(request)
+    if is_asgi:
+        request.scope[OWN_STREAM] = True
     scope.pop(STARTED, None)
     if authorized_at is not None:
         scope[STARTED] = authorized_at
