@@ -120,7 +120,7 @@ class LiveChecks(DeploymentChecks):
     async def _check_buffering(self) -> Finding:
         self._cursor, opening = await self._read_opening()
         self._polls = opening.poll
-        count = len(opening.channels.keys() - {"tidegate-idle"})
+        count = sum(name.partition(":")[0] != "tidegate-idle" for name in opening.channels)
         how = "The server is WSGI, so pages poll" if self._polls else "The stream opens at once"
         return Finding("ok", f"{how}. This login has {count} channel{'s' * (count != 1)}.")
 
