@@ -15,6 +15,7 @@ from tidegate.live.operations import check_broker_is_shared, submit_in_test, sub
 from tidegate.live.outbox import Outbox
 from tidegate.live.runtime import Runtime
 from tidegate.live.service import LiveService
+from tidegate.live.sqlite import protect_database
 from tidegate.live.streams import note_request_start
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ class Binding:
         self._lock = threading.Lock()
         self.outbox = Outbox(engine, self._url, read_outbox_config(options))
         self.use_schema(schema)
+        protect_database(engine)
 
     def use_schema(self, schema: str | None) -> None:
         """Replace the service with one for the tables in `schema`."""

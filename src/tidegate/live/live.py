@@ -27,6 +27,7 @@ from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.binding import Binding
 from tidegate.live.routes import add_routes, find_router
 from tidegate.live.schema import add_tables, create_with_any_metadata
+from tidegate.live.sqlite import listen_to_sqlite
 from tidegate.queries.declaration import Query, query
 from tidegate.queries.sqlalchemy import listen_to_connections
 
@@ -111,6 +112,7 @@ class Live:
             )
         self._schema = schema
         listen_to_statements()
+        listen_to_sqlite()
         if metadata is None:
             create_with_any_metadata(self._get_outbox(), schema)
         else:

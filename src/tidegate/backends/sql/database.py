@@ -39,6 +39,7 @@ from tidegate.backends.sql.drivers import (
 )
 from tidegate.backends.sql.pool import is_read_only, watch_connection, watch_engine
 from tidegate.backends.sql.sqlite_file import follow_file
+from tidegate.backends.sql.sqlite_gate import GatedWriter
 from tidegate.backends.sql.watchdog import PROBE_TIMEOUT, SILENT, Watchdog
 
 if TYPE_CHECKING:
@@ -136,6 +137,7 @@ class Database:
         self._options = engine_options
         self._engine: AsyncEngine | None = None
         self._opening: dict[Any, asyncio.TimerHandle] = {}
+        self._sqlite_writer = GatedWriter()
         self._watchdog = Watchdog(
             str(self), self.dialect, lambda sql: asyncio.run(self._probe(sql))
         )
@@ -243,10 +245,7 @@ class Database:
     @asynccontextmanager
     async def begin(self) -> AsyncIterator[AsyncConnection]:
         """Like `connect`, in a write transaction that commits on success."""
-        async with self.connect() as connection, connection.begin():
-            if self.dialect == "sqlite":
-                # Upgrading a read lock later would fail at once instead of waiting.
-                await connection.exec_driver_sql("BEGIN IMMEDIATE")
+        async with self.connect() as connection, self._begin_on(connection):
             yield connection
 
     def now(self, offset: float = 0.0) -> sa.ColumnElement[datetime]:
@@ -272,6 +271,11 @@ class Database:
         return EventTablesMissing(
             f"Tidegate's tables are missing in {self}.", self.migration_advice
         )
+
+    def _begin_on(self, connection: AsyncConnection) -> AbstractAsyncContextManager[object]:
+        if self.dialect == "sqlite":
+            return self._sqlite_writer.begin(connection, self.name)
+        return connection.begin()
 
     def _abort(self, connection: Any) -> None:
         """Close a DBAPI connection's socket without waiting for the server."""

@@ -3,42 +3,82 @@
 Test suites do that while the relay runs. Such a connection finds the new database's journal by its
 name, but looks for the writer's lock on the old file. So even a read takes the journal for that of
 a crashed process and deletes it, and the application's commit fails with "disk I/O error".
+
+A transaction that is already running cannot be stopped, and its commit deletes the journal by name
+too. So new connections in this process, the application's included, wait until it has ended.
 """
 
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Any, Final
 
 import sqlalchemy as sa
 
-_IDENTITY: Final = "tidegate.file"  # a key of a pooled connection's `info`
+FILE: Final = "tidegate.file"  # a key of a pooled connection's `record_info`
+_in_use: Final[set[OpenedFile]] = set()
 
 
-def identify_file(path: str | os.PathLike[str]) -> tuple[int, int] | None:
-    """Return the device and inode, or `None` if the file is missing."""
-    try:
-        found = os.stat(path)  # noqa: PTH116 - also takes a string
-    except OSError:
-        return None
-    return found.st_dev, found.st_ino
+class OpenedFile:
+    """The file that a connection leads to. Create it before connecting."""
+
+    def __init__(self, path: str) -> None:
+        self.path, self.identity, self.pid = path, _identify_file(path), os.getpid()
+
+    def is_old(self) -> bool:
+        """Return whether the path has since lost its file, or got another."""
+        return _identify_file(self.path) != self.identity
+
+    def acquire(self) -> bool:
+        """Return whether the connection may be used. If so, call `release` afterwards."""
+        _in_use.add(self)  # first, so that whoever replaces the file after the check sees it
+        if is_old := self.is_old():
+            self.release()
+        return not is_old
+
+    def release(self) -> None:
+        """End a use."""
+        _in_use.discard(self)
+
+
+def is_old_file_in_use(path: str) -> bool:
+    """Return whether this process is still working on an earlier file of this absolute path."""
+    own = (file for file in _in_use.copy() if file.path == path and file.pid == os.getpid())
+    return any(file.is_old() for file in own)
 
 
 def follow_file(engine: sa.Engine, path: str) -> None:
     """Make a pool reconnect when its file is replaced, and never create a deleted one again."""
-    opened = False
+    existed = False
 
     @sa.event.listens_for(engine, "do_connect")
-    def require_file(*_: object) -> None:
-        if opened and identify_file(path) is None:
+    def identify(_dialect: object, record: Any, *_: object) -> None:
+        nonlocal existed
+        release(None, record)
+        file = record.record_info[FILE] = OpenedFile(path)
+        if existed and file.identity is None:
             raise FileNotFoundError("the file was deleted")
-
-    @sa.event.listens_for(engine, "connect", insert=True)
-    def identify(_connection: object, record: Any) -> None:
-        nonlocal opened
-        opened, record.info[_IDENTITY] = True, identify_file(path)
+        if is_old_file_in_use(path):
+            raise OSError("the file was replaced")
+        existed = file.identity is not None
 
     @sa.event.listens_for(engine, "checkout")
-    def check(_connection: object, record: Any, _proxy: object) -> None:
-        if record.info[_IDENTITY] != identify_file(path):
+    def acquire(_connection: object, record: Any, _proxy: object) -> None:
+        if not record.record_info[FILE].acquire():
             raise sa.exc.DisconnectionError
+
+    @sa.event.listens_for(engine, "checkin")
+    def release(_connection: object, record: Any) -> None:
+        if file := record.record_info.get(FILE):
+            file.release()
+
+    sa.event.listen(engine, "detach", release)  # a connection that was never returned
+
+
+def _identify_file(path: str) -> tuple[int, int] | None:
+    try:
+        found = Path(path).stat()
+    except OSError:
+        return None
+    return found.st_dev, found.st_ino

@@ -279,7 +279,8 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     @unit_of_work
     async def _insert(self, rows: list[dict[str, Any]]) -> None:
-        async with self._database.begin() as connection:
+        # Not `begin`, which on SQLite would wait for a transaction that the caller has open.
+        async with self._database.connect() as connection, connection.begin():
             await connection.execute(self._writer.insert, rows)
             if self._writer.notifier is not None and connection.sync_connection is not None:
                 self._writer.notifier.after_release(connection.sync_connection)

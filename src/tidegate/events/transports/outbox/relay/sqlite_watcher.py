@@ -14,7 +14,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidegate.backends.sql.sqlite_file import identify_file
+from tidegate.backends.sql.sqlite_file import OpenedFile, is_old_file_in_use
 from tidegate.forking import ForkGuard
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class SqliteWatcher:
         self._intervals: SimpleQueue[float | None] = SimpleQueue()  # its changes, for the thread
         self._stopped = asyncio.Event()
         self._connection: sqlite3.Connection | None = None
-        self._identity: tuple[int, int] | None = None  # of the connection's file
+        self._file = OpenedFile(path)  # the connection's
         self._version = None  # the connection's `data_version` of `summary`
         threading.Thread(target=self._run, name="tidegate sqlite watcher", daemon=True).start()
 
@@ -71,7 +71,7 @@ class SqliteWatcher:
         guard, interval = ForkGuard(self._path), None
         while interval != _STOP and not self._loop.is_closed():
             with guard.lock, suppress(sqlite3.Error):
-                self._poll(self._connect())
+                self._poll_current_file()
             with suppress(Empty):
                 interval = self._intervals.get(timeout=interval)
         with guard.lock:
@@ -79,14 +79,20 @@ class SqliteWatcher:
             guard.remove()
         self._call_on_loop(self._stopped.set)
 
-    def _connect(self) -> sqlite3.Connection:
-        """Return a connection to the file that is at the path now; see ``sqlite_file.py``."""
-        identity = identify_file(self._path)
-        if self._connection is None or identity != self._identity:
+    def _poll_current_file(self) -> None:
+        """Poll the file that is at the path now; see ``sqlite_file.py``."""
+        if not self._file.acquire():
             self._disconnect()
-            uri = f"{self._path.as_uri()}?mode=rw"
-            self._connection, self._identity = sqlite3.connect(uri, timeout=0, uri=True), identity
-        return self._connection
+            if not is_old_file_in_use(self._file.path):
+                self._file = OpenedFile(self._file.path)  # for the next poll
+            return
+        try:
+            if self._connection is None:
+                uri = f"{self._path.as_uri()}?mode=rw"
+                self._connection = sqlite3.connect(uri, timeout=0, uri=True)
+            self._poll(self._connection)
+        finally:
+            self._file.release()
 
     def _disconnect(self) -> None:
         if self._connection is not None:

@@ -1,0 +1,122 @@
+"""Keeps the relay's SQLite writes out of the application's deferred transactions.
+
+A transaction that starts with a plain ``BEGIN`` and reads cannot wait for the write lock. If
+another connection writes meanwhile, its own write fails with "database is locked". An application
+with one writer never sees that error until the relay becomes the second.
+
+So such a transaction holds a shared lock on a file beside the database, the gate, and the relay
+writes under an exclusive one. The gate is advisory: each side waits briefly, then goes on without.
+The first deferred transaction creates the file, so other applications have none. Nor has Windows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sqlite3
+import sys
+import time
+import weakref
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate.backends.sql.drivers import CONNECT_TIMEOUT
+
+if sys.platform != "win32":
+    import fcntl
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from sqlalchemy.ext.asyncio import AsyncConnection
+
+_WAIT_SECONDS: Final = 2.0
+_RETRY_SECONDS: Final = 0.005
+
+
+class Gate:
+    """One use of a database's gate. Raises `OSError` if the file cannot be opened."""
+
+    def __init__(self, database: str, *, create: bool = False) -> None:
+        if sys.platform == "win32":
+            raise OSError("Windows has no shared file locks")
+        flags = os.O_RDONLY | (os.O_CREAT if create else 0)
+        self._file: int = os.open(f"{database}-tidegate-gate", flags, 0o644)
+        self._finalize: Any = weakref.finalize(self, _close_file, self._file, os.getpid())
+
+    def try_lock(self, *, exclusive: bool) -> bool:
+        """Return whether the caller may proceed. On a file system without locks, it always may."""
+        try:
+            if sys.platform != "win32":
+                mode = fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH
+                fcntl.flock(self._file, mode | fcntl.LOCK_NB)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
+        return True
+
+    def unlock(self) -> None:
+        """Release the lock, if this object holds it."""
+        _unlock_file(self._file)
+
+    def close(self) -> None:
+        """Unlock and close the file. Garbage collection does that too."""
+        self._finalize()
+
+
+class GatedWriter:
+    """The relay's side of the gate."""
+
+    # Set when a wait times out, until the gate is free again. Otherwise one transaction that stays
+    # open would delay every event.
+    _timed_out = False
+
+    @asynccontextmanager
+    async def begin(self, connection: AsyncConnection, database: str) -> AsyncIterator[None]:
+        """Run a write transaction, between the application's deferred ones if possible."""
+        with ExitStack() as stack:
+            try:
+                gate = stack.enter_context(closing(Gate(database)))
+            except OSError:
+                gate = None
+            async with connection.begin():
+                if gate is None or not await self._begin_inside(gate, connection):
+                    # Upgrading a read lock later would fail at once instead of waiting.
+                    await connection.exec_driver_sql("BEGIN IMMEDIATE")
+                yield
+
+    async def _begin_inside(self, gate: Gate, connection: AsyncConnection) -> bool:
+        deadline = time.monotonic() + _WAIT_SECONDS
+        while True:
+            if gate.try_lock(exclusive=True):
+                self._timed_out = False
+                if await _try_begin(connection):
+                    return True
+                gate.unlock()  # readers must not wait with us for another writer
+            if self._timed_out or time.monotonic() >= deadline:
+                self._timed_out = True
+                return False
+            await asyncio.sleep(_RETRY_SECONDS)
+
+
+async def _try_begin(connection: AsyncConnection) -> bool:
+    """Take SQLite's write lock if it is free, and return whether it was."""
+    driver: Any = (await connection.get_raw_connection()).driver_connection
+    try:
+        await driver.executescript("PRAGMA busy_timeout = 0; BEGIN IMMEDIATE")
+    except sqlite3.Error:
+        return False  # if it is not about the lock, the ordinary BEGIN reports it
+    finally:
+        await driver.execute_fetchall(f"PRAGMA busy_timeout = {CONNECT_TIMEOUT * 1000}")
+    return True
+
+
+def _unlock_file(file: int) -> None:
+    if sys.platform != "win32":
+        with suppress(OSError):
+            fcntl.flock(file, fcntl.LOCK_UN)
+
+
+def _close_file(file: int, owner: int) -> None:
+    if os.getpid() == owner:
+        _unlock_file(file)  # a forked process's copy of the descriptor would keep the lock
+    os.close(file)

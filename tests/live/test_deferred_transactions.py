@@ -1,0 +1,102 @@
+"""On SQLite, the relay's writes do not fail a transaction that reads before it writes."""
+
+import asyncio
+import sys
+from contextlib import asynccontextmanager
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from tests.live.helpers import on_sqlite
+from tidegate.live.service import LiveService
+
+pytestmark = [on_sqlite, pytest.mark.slow]
+
+
+def send_own_begin(engine, statement="BEGIN"):
+    """Apply SQLAlchemy's recipe for working savepoints."""
+    sa.event.listen(engine, "connect", lambda one, _: setattr(one, "isolation_level", None))
+    sa.event.listen(engine, "begin", lambda one: one.exec_driver_sql(statement))
+
+
+def set_journal_mode(engine, mode):
+    with engine.connect() as connection:
+        connection.exec_driver_sql(f"PRAGMA journal_mode = {mode}")
+    engine.dispose()
+
+
+@asynccontextmanager
+async def expect_events(database_url, count):
+    service = LiveService(database_url)
+    async with service.lifespan(), service.gateway.subscribe("user:1") as events:
+        assert (await anext(events)).type == "stream_open"
+        yield
+        async with asyncio.timeout(60):
+            received = [(await anext(events)).type for _ in range(count)]
+        assert received == ["item.created"] * count
+
+
+@pytest.fixture
+def long_waits(monkeypatch):
+    """On a busy machine, either side could give up waiting."""
+    monkeypatch.setattr("tidegate.live.sqlite._GATE_WAIT_SECONDS", 20)
+    monkeypatch.setattr("tidegate.backends.sql.sqlite_gate._WAIT_SECONDS", 20)
+
+
+@pytest.mark.parametrize("mode", ["DELETE", "WAL"])
+async def test_read_then_write(live, engine, models, database_url, mode, long_waits):
+    set_journal_mode(engine, mode)
+    send_own_begin(engine)
+    with engine.begin() as connection:
+        connection.execute(sa.select(models.User)).all()
+    async with expect_events(database_url, 20):
+        for number in range(20):
+            with engine.begin() as connection:
+                assert len(connection.execute(sa.select(models.Item)).all()) == number
+                await asyncio.sleep(0.05)  # the relay has the previous event to record
+                connection.execute(sa.insert(models.Item).values(owner_id=1))
+            await asyncio.sleep(number / 1000)
+
+
+@pytest.mark.parametrize(
+    "sender", ["event", "driver"] if sys.version_info >= (3, 12) else ["event"]
+)
+async def test_async_engine(live, engine, models, database_url, sender, long_waits):
+    other = create_async_engine(
+        engine.url.set(drivername="sqlite+aiosqlite"),
+        poolclass=sa.NullPool,
+        connect_args={"autocommit": False} if sender == "driver" else {},
+    )
+    if sender == "event":
+        send_own_begin(other.sync_engine)
+    async with other.begin() as connection:
+        await connection.execute(sa.select(models.User))
+    async with expect_events(database_url, 20):
+        for number in range(20):
+            async with other.begin() as connection:
+                await connection.execute(sa.select(models.Item))
+                await asyncio.sleep(0.05)
+                await connection.execute(sa.insert(models.Item).values(owner_id=1))
+            await asyncio.sleep(number / 1000)
+
+
+async def test_open_transaction_does_not_stop_events(live, engine, models, database_url):
+    set_journal_mode(engine, "WAL")
+    send_own_begin(engine)
+    with engine.begin() as reader:
+        reader.execute(sa.select(models.Item)).all()
+        async with expect_events(database_url, 1):
+            with engine.begin() as writer:
+                writer.execute(sa.insert(models.Item).values(owner_id=1))
+
+
+@pytest.mark.parametrize("begin", [None, "BEGIN IMMEDIATE", "BEGIN"])
+def test_only_deferred_transactions_create_a_file(live, engine, models, tmp_path, begin):
+    if begin:
+        send_own_begin(engine, begin)
+    with engine.begin() as connection:
+        connection.execute(sa.select(models.Item)).all()
+        connection.execute(sa.update(models.Item).values(owner_id=2))
+        connection.execute(sa.select(models.Item)).all()
+    assert any(tmp_path.glob("*-tidegate-gate")) == (begin == "BEGIN")
