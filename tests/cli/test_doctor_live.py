@@ -44,7 +44,7 @@ def create_app(folder, *, tables=True):
 
     @live.channels(app, "/live")
     def channels(user: str | None = Cookie(None)):
-        return user and [f"user:{user}"]
+        return [] if user == "guest" else user and [f"user:{user}"]
 
     return app
 
@@ -60,6 +60,8 @@ def test_a_working_application_passes(doctor, tmp_path):
             findings = doctor(f"{url}{path}", "--header", "Cookie: user=ada")
             assert findings["resume"]["status"] == "ok"
         assert "--cookie" in doctor(f"{url}/live")["connection"]["fix"]
+        findings = doctor(f"{url}/live", "--cookie", "user=guest")
+        assert "has 0 channels" in findings["buffering"]["detail"]
 
 
 def test_a_lost_cursor_and_cors_without_credentials_fail(doctor, tmp_path):

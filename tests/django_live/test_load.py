@@ -59,10 +59,10 @@ def test_the_applications_own_streams_take_no_turns(create_project):
     project.set_up()
     with Path("urls.py").open("a") as urls:
         urls.write(OWN_VIEW)
-    with project.serve("asgi") as url, log_in(url, "ada") as ada, ExitStack() as stack:
+    with project.serve("tidegate") as url, log_in(url, "ada") as ada, ExitStack() as stack:
         for count in 1, 80:
-            path = f"/meet/{count}"
-            for stream in [stack.enter_context(connect(url, ada, path)) for _ in range(count)]:
+            request = url, ada, f"/meet/{count}", "Accept: text/event-stream"
+            for stream in [stack.enter_context(connect(*request)) for _ in range(count)]:
                 read_until(stream, b"data: met", TIMEOUT)
 
 
