@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+import threading
 from contextlib import asynccontextmanager
 
 import pytest
@@ -79,6 +80,45 @@ async def test_async_engine(live, engine, models, database_url, sender, long_wai
                 await asyncio.sleep(0.05)
                 await connection.execute(sa.insert(models.Item).values(owner_id=1))
             await asyncio.sleep(number / 1000)
+
+
+async def test_back_to_back_transactions_let_events_out(
+    live, engine, models, database_url, long_waits
+):
+    set_journal_mode(engine, "WAL")
+    sa.event.listen(engine, "connect", lambda one, _: one.execute("PRAGMA synchronous = OFF"))
+    send_own_begin(engine)
+    engine.connect().begin().connection.close()  # creates the gate before the relay starts
+    stop = threading.Event()
+
+    def write():
+        while not stop.is_set():
+            with engine.begin() as connection:
+                connection.execute(sa.select(models.Item)).all()
+                stop.wait(0.3)
+                connection.execute(sa.insert(models.Item).values(owner_id=1))
+
+    writing = asyncio.create_task(asyncio.to_thread(write))
+    try:
+        async with expect_events(database_url, 5):
+            pass
+    finally:
+        stop.set()
+        await writing
+
+
+async def test_begin_listener_for_all_engines(live, engine, database_url, long_waits):
+    def begin(connection):
+        connection.exec_driver_sql("BEGIN")
+
+    sa.event.listen(sa.Engine, "begin", begin)
+    try:
+        engine.connect().begin().connection.close()  # creates the gate before the relay starts
+        async with expect_events(database_url, 1):
+            with engine.begin() as connection:
+                live.publish(connection, "user:1", "item.created")
+    finally:
+        sa.event.remove(sa.Engine, "begin", begin)
 
 
 async def test_open_transaction_does_not_stop_events(live, engine, models, database_url):

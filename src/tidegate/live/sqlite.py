@@ -22,6 +22,7 @@ from tidegate.live.engines import MEMORY, describe_engine
 _GATE_WAIT_SECONDS: Final = 1.0
 _OLD_FILE_WAIT_SECONDS: Final = 5.0
 _RETRY_SECONDS: Final = 0.001
+_YIELD_SECONDS: Final = 0.015  # three of the relay's attempts
 _BEGINS_DEFERRED: Final = re.compile(
     r"\s*(SAVEPOINT\b|BEGIN\b(?!\s+(IMMEDIATE|EXCLUSIVE)))", re.IGNORECASE
 )
@@ -44,6 +45,7 @@ def listen_to_sqlite() -> None:
         sa.event.listen(sa.Engine, "commit", _leave_gate)
         sa.event.listen(sa.Engine, "rollback", _leave_gate)
         sa.event.listen(sa.Engine, "before_cursor_execute", _before_statement)
+        sa.event.listen(sa.Engine, "handle_error", _on_error)
         sa.event.listen(sa.Pool, "connect", _wait_for_old_file, insert=True)
 
 
@@ -61,7 +63,7 @@ def _before_statement(connection: sa.Connection, _cursor: object, sql: str, *_: 
     else:
         _leave_gate(connection)  # SQLAlchemy does not notice a COMMIT in raw SQL
         begins = bool(_BEGINS_DEFERRED.match(sql))
-    if begins:
+    if begins and not _is_tidegates(connection.connection):
         _gates[connection] = _enter_gate(connection)
 
 
@@ -73,17 +75,32 @@ def _enter_gate(connection: sa.Connection) -> Gate | None:
     except OSError:
         return None
     deadline = time.monotonic() + _GATE_WAIT_SECONDS
+    if gate.is_requested():  # back-to-back transactions would leave the relay no gap
+        _sleep(connection, _YIELD_SECONDS)
     while not gate.try_lock(exclusive=False) and time.monotonic() < deadline:
-        if connection.dialect.is_async:
-            await_only(asyncio.sleep(_RETRY_SECONDS))
-        else:
-            time.sleep(_RETRY_SECONDS)
+        _sleep(connection, _RETRY_SECONDS)
     return gate
+
+
+def _sleep(connection: sa.Connection, seconds: float) -> None:
+    if connection.dialect.is_async:
+        await_only(asyncio.sleep(seconds))
+    else:
+        time.sleep(seconds)
+
+
+def _on_error(context: Any) -> None:
+    if context.is_disconnect and context.connection:  # a cancelled BEGIN gets no rollback
+        _leave_gate(context.connection)
 
 
 def _leave_gate(connection: sa.Connection) -> None:
     if gate := _gates.pop(connection, None):
         gate.close()
+
+
+def _is_tidegates(pooled: Any) -> bool:
+    return FILE in (pooled.record_info or ())
 
 
 def _list_live_paths() -> set[str]:
@@ -94,15 +111,18 @@ def _list_live_paths() -> set[str]:
 
 def _get_settings(engine: sa.Engine) -> _Settings:
     if (found := _settings.get(engine.pool)) is None:
-        path = describe_engine(engine).database or MEMORY
-        driver_begins = (read_connect_args(engine) or {}).get("autocommit") is False
+        try:
+            path = describe_engine(engine).database or MEMORY
+            driver_begins = (read_connect_args(engine) or {}).get("autocommit") is False
+        except Exception:  # noqa: BLE001 - an engine that cannot be inspected works without a gate
+            path, driver_begins = MEMORY, False
         found = _settings[engine.pool] = _Settings(path, driver_begins)
     return found
 
 
 def _wait_for_old_file(_connection: object, record: Any) -> None:
     """Blocking is safe: the relay's SQLite work does not need the application's event loop."""
-    if FILE in record.record_info:  # one of Tidegate's own
+    if _is_tidegates(record):
         return
     deadline = time.monotonic() + _OLD_FILE_WAIT_SECONDS
     while any(map(is_old_file_in_use, _list_live_paths())) and time.monotonic() < deadline:

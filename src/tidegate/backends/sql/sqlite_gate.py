@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
 _WAIT_SECONDS: Final = 2.0
+_NO_WAIT_SECONDS: Final = 30.0
 _RETRY_SECONDS: Final = 0.005
 
 
@@ -54,6 +55,18 @@ class Gate:
             return not isinstance(error, BlockingIOError)
         return True
 
+    def request(self) -> None:
+        """Signal through the file's modification time that the relay is waiting."""
+        with suppress(OSError):
+            os.utime(self._file)
+
+    def is_requested(self) -> bool:
+        """Return whether the relay has just been waiting."""
+        try:
+            return abs(time.time() - os.fstat(self._file).st_mtime) < 10 * _RETRY_SECONDS
+        except OSError:
+            return False
+
     def unlock(self) -> None:
         """Release the lock, if this object holds it."""
         _unlock_file(self._file)
@@ -66,9 +79,9 @@ class Gate:
 class GatedWriter:
     """The relay's side of the gate."""
 
-    # Set when a wait times out, until the gate is free again. Otherwise one transaction that stays
-    # open would delay every event.
-    _timed_out = False
+    # Monotonic. After a timeout, the relay does not wait again until then, or until it finds the
+    # gate free. Otherwise one transaction that stays open would delay every event.
+    _no_wait_until = 0.0
 
     @asynccontextmanager
     async def begin(self, connection: AsyncConnection, database: str) -> AsyncIterator[None]:
@@ -79,28 +92,32 @@ class GatedWriter:
             except OSError:
                 gate = None
             async with connection.begin():
-                if gate is None or not await self._begin_inside(gate, connection):
+                driver: Any = (await connection.get_raw_connection()).driver_connection
+                if driver.in_transaction:  # the application sends BEGIN for all engines
+                    await driver.rollback()
+                if gate is None or not await self._begin_inside(gate, driver):
                     # Upgrading a read lock later would fail at once instead of waiting.
                     await connection.exec_driver_sql("BEGIN IMMEDIATE")
                 yield
 
-    async def _begin_inside(self, gate: Gate, connection: AsyncConnection) -> bool:
+    async def _begin_inside(self, gate: Gate, driver: Any) -> bool:
         deadline = time.monotonic() + _WAIT_SECONDS
         while True:
             if gate.try_lock(exclusive=True):
-                self._timed_out = False
-                if await _try_begin(connection):
+                self._no_wait_until = 0.0
+                if await _try_begin(driver):
                     return True
                 gate.unlock()  # readers must not wait with us for another writer
-            if self._timed_out or time.monotonic() >= deadline:
-                self._timed_out = True
+            if (now := time.monotonic()) >= deadline:
+                self._no_wait_until = now + _NO_WAIT_SECONDS
+            if now < self._no_wait_until:
                 return False
+            gate.request()
             await asyncio.sleep(_RETRY_SECONDS)
 
 
-async def _try_begin(connection: AsyncConnection) -> bool:
+async def _try_begin(driver: Any) -> bool:
     """Take SQLite's write lock if it is free, and return whether it was."""
-    driver: Any = (await connection.get_raw_connection()).driver_connection
     try:
         await driver.executescript("PRAGMA busy_timeout = 0; BEGIN IMMEDIATE")
     except sqlite3.Error:
