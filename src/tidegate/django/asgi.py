@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack
+from functools import cache, partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
@@ -21,6 +22,8 @@ from tidegate.stream.responses import accepts_event_stream
 from starlette.applications import Starlette
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 __all__ = ["get_asgi_application"]
@@ -53,27 +56,28 @@ class _LoginLimiter:
         accept = [value for name, value in scope["headers"] if name == b"accept"]
         if scope.get("method") != "GET" or not accepts_event_stream(accept):
             return await self._app(scope, receive, send)
+        find_route = cache(partial(_find_route, scope))
         with ExitStack() as turn:
 
             async def end_turn_and_send(message: Message) -> None:
-                if message.get("status") == HTTPStatus.OK and (route := _find_route(scope)):
+                if message.get("status") == HTTPStatus.OK and (route := find_route()):
                     never_ours = self._is_exempt.get(route, True)
                     self._is_exempt[route] = never_ours and OWN_STREAM not in scope
                 turn.close()
                 await send(message)
 
             refusal = None
-            if self._needs_turn(scope):
+            if self._needs_turn(find_route):
                 refusal = await wait_for_login_turn(scope, turn, _MAX_LOGINS)
-                seconds = _TURN_SECONDS if self._needs_turn(scope) else 0
+                seconds = _TURN_SECONDS if self._needs_turn(find_route) else 0
                 turn.callback(asyncio.get_running_loop().call_later(seconds, turn.close).cancel)
             else:
                 note_request_start(scope)
             return await (refusal or self._app)(scope, receive, end_turn_and_send)
 
-    def _needs_turn(self, scope: Scope) -> bool:
+    def _needs_turn(self, find_route: Callable[[], str | None]) -> bool:
         # Before the first answer, resolving could import the URLconf on the event loop.
-        return not (any(self._is_exempt.values()) and self._is_exempt.get(_find_route(scope)))
+        return not (any(self._is_exempt.values()) and self._is_exempt.get(find_route()))
 
 
 def _find_route(scope: Scope) -> str | None:
