@@ -76,10 +76,11 @@ test-orms: ## run the write tests on the newest Django and on SQLAlchemy 2.0
 	@scripts/bootstrap.sh databases orms
 	PYTHONHASHSEED=$(SEED_NUMBER) .venv/orms/bin/python $(PYTEST) $(QUICK_AND_SLOW) $(WRITE_TESTS) $(ARGS)
 
+# Here the workers share files, because each file of tests/capture would occupy one for an hour.
 .PHONY: test-long
 test-long: venv-backends ## run the full-size randomized, load and soak tests
 	@scripts/bootstrap.sh mysql
-	$(SEEDED_PY) $(PYTEST) -m "long or hypothesis" --hypothesis-profile=long --timeout=600 $(ARGS)
+	$(SEEDED_PY) $(PYTEST) --dist worksteal -m "long or hypothesis" --hypothesis-profile=long --timeout=600 $(ARGS)
 
 .PHONY: test-minimum
 test-minimum: venv-databases

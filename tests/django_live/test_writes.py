@@ -2,6 +2,7 @@
 
 The tests are in extras/writes. Django's runner runs the selected ones in one process per database,
 and each is reported here. A test with ``@tag`` runs only where one of its tags applies.
+Tests are found in the source, so none may be inherited or generated.
 """
 
 import ast

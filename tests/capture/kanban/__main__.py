@@ -1,5 +1,6 @@
 """Runs one Django twin. Reads its pickled job from stdin, and writes its programs to stdout."""
 
+import gc
 import pickle
 import sys
 from contextlib import closing
@@ -55,4 +56,5 @@ def main(url, driver, job, watched):
         return record(DjangoTwin(database.vendor, job, watched), database)
 
 
+gc.set_threshold(50_000)  # as in tests/conftest.py
 pickle.dump(main(*pickle.load(sys.stdin.buffer)), sys.stdout.buffer)

@@ -12,7 +12,9 @@ class ReportingRunner(DiscoverRunner):
         """Write each test's id and tracebacks to report.json."""
         report = {test.id(): [] for test in iter_test_cases(suite)}
         result = super().run_suite(suite, **options)
-        for test, traceback in result.errors + result.failures + result.skipped:
+        not_passed = result.errors + result.failures + result.skipped + result.expectedFailures
+        not_passed += [(test, "unexpected success") for test in result.unexpectedSuccesses]
+        for test, traceback in not_passed:
             name = getattr(test, "test_case", test).id()  # a subtest counts for its test
             # A failure outside any test, as in setUpClass, counts for all.
             for affected in [name] if name in report else report:
