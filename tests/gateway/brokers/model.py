@@ -69,6 +69,8 @@ class ModelChannel:
 class StoreMachine(RuleBasedStateMachine):
     """Give `make` in a subclass: it returns a store with the methods of `MemoryStore`."""
 
+    keeping_is_use = False  # whether a sweep restarts the lifetime of the channels in `keep`
+
     def make(self):
         raise NotImplementedError
 
@@ -280,5 +282,7 @@ class StoreMachine(RuleBasedStateMachine):
             assert any(self.store.sweep(self.now, keep=keep) for _ in range(100)), "no end"
         for name, channel in list(self.channels.items()):
             channel.keys = {k: v for k, v in channel.keys.items() if self.now < v[0]}
+            if name in keep and self.keeping_is_use:
+                channel.used = max(channel.used, self.now)
             if self.now - channel.used > 5 * DAY and name not in keep:
                 del self.channels[name]

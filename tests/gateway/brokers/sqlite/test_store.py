@@ -54,6 +54,8 @@ class Transacted:
 
 
 class SqliteMachine(StoreMachine):
+    keeping_is_use = True  # other processes that share the file do not know `keep`
+
     def make(self):
         self.folder = tempfile.TemporaryDirectory()
         return Transacted(Path(self.folder.name) / "history.db")
