@@ -26,6 +26,19 @@ def test_each_write_once(create_database):
     test_twins_agree(create_database, "sqlite", "pysqlite", Job(seed=3))
 
 
+@pytest.mark.parametrize(
+    ("driver", "scenario", "write"),
+    [
+        ("asyncpg", "row_security", "write_insert_many"),  # hidden rows, and no row count
+        ("psycopg", "row_security", "write_update_all"),  # rows that the update hides
+        ("psycopg", "soft_delete", "write_delete_parent"),  # a trigger keeps a cascade's rows
+    ],
+)
+def test_rare_combinations(create_database, driver, scenario, write):
+    job = Job(scenario, seed=2, rounds=20, only=(write,))
+    test_twins_agree(create_database, "postgres", driver, job)
+
+
 def test_unwatched_twins_lack_only_events(create_database):
     first, second = (
         run_twin(create_database("sqlite"), "pysqlite", Job(), watched=False) for _ in range(2)

@@ -42,6 +42,7 @@ class Job(NamedTuple):
     seed: int = 1
     rounds: int = 1  # how often each write runs
     size: int = 0  # if set, the only program consists of the bulk writes, with this many rows
+    only: tuple = ()  # if set, the names of the writes to run
 
 
 class Failure(NamedTuple):
@@ -88,7 +89,7 @@ class Twin:
         job = self.job
         if job.size:
             return [[Step(name, "commit", name) for name in self.list_writes("bulk_")]]
-        names = self.list_writes("write_", *["keyed_"] * (job.scenario == "plain"))
+        names = job.only or self.list_writes("write_", *["keyed_"] * (job.scenario == "plain"))
         random, steps = Random(job.seed), []
         for name in names:
             modes = random.sample(MODES[:3], 3) + MODES[3:]

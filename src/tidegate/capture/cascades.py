@@ -28,6 +28,7 @@ class Suspects(NamedTuple):
     parents: list[Key]
     rows: list[Row]
     follows_key: bool  # ON UPDATE CASCADE, which may change their own keys
+    may_be_kept: bool  # a trigger may mark them as deleted, in a column that is not compared
 
     def compare(self, new_parents: list[Row]) -> tuple[list[Row], list[Row]]:
         """Return the old and the new versions of those that have changed."""
@@ -41,6 +42,8 @@ class Suspects(NamedTuple):
             current += read(
                 table, columns, hop.columns, map(hop.table.pick(hop.target), new_parents)
             )
+        if self.may_be_kept:
+            return self.rows, current
         width = len(table.routing)
         before, after = ({row[:size]: row for row in rows} for rows in (self.rows, current))
         same = {key for key in after if key in before and before[key][:width] == after[key][:width]}
@@ -96,6 +99,7 @@ def read_cascades(
         suffix = " FOR UPDATE" if database.reads_snapshots() else ""
         if children := database.read(child, columns, hop.columns, keys, suffix):
             follows_key = is_cascade and not is_gone and rows is parents
-            found.append(Suspects(database, hop, links, keys, children, follows_key))
+            may_be_kept = deletes and "delete" in facts.before_triggers
+            found.append(Suspects(database, hop, links, keys, children, follows_key, may_be_kept))
             pending += [(one, children, deletes) for one in further]
     return found

@@ -275,5 +275,8 @@ class Changes:
             by_key = {row[: len(table.key)]: row for row in found}
             for values, name, key in fields:
                 source, row = watch.sources[name], by_key.get(key)
+                if row is None and self.database.get_facts(table).has_row_security:
+                    values.pop(name, None)  # the write has hidden the row; omit the field
+                    continue
                 stored = table.pick((source.column,))(row or ())
                 values[name] = self._decode(source, stored[0]) if stored else _Unreadable("")

@@ -228,6 +228,9 @@ class Lookup:
         found = database.read(table, self._columns, [*map(Column.stored, names)], given)
         if identity is None:
             found += self._read_generated(len(rows) - len(given), lastrowid)
+        facts = database.get_facts(table)
+        if rowcount < 0 and (facts.has_row_security or not facts.is_plain):
+            rowcount = len(rows) - len(before or ())  # a policy or a view may hide new rows
         if write.conflict is Conflict.FAIL:
             new = [*{row[:size]: row for row in found}.values()] if table.primary_key else found
             is_uncounted = rowcount < 0 and len(given) < len(rows)

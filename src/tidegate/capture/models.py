@@ -193,7 +193,8 @@ class ChangeSet:
         prefix, summarized = self._events.name, set()
         for tag, channel, (action, row, names) in self._changes:
             if (count := self._counts[channel]) <= self._limit:
-                event = LiveEvent(channel, f"{prefix}.{action}", {one: row[one] for one in names})
+                data = {name: row[name] for name in names if name in row}
+                event = LiveEvent(channel, f"{prefix}.{action}", data)
             elif channel in summarized:
                 continue
             else:
