@@ -32,7 +32,7 @@ class OpenedFile:
 
     def acquire(self) -> bool:
         """Return whether the connection may be used. If so, call `release` afterwards."""
-        _in_use.add(self)  # first, so that whoever replaces the file after the check sees it
+        _in_use.add(self)  # before the check, so that a connection to a newer file waits
         if is_old := self.is_old():
             self.release()
         return not is_old
