@@ -24,7 +24,7 @@ from tidegate.events.middleware import Middleware
 from tidegate.events.transports import LiveTransport
 
 RELAYS = "SELECT id FROM tidegate_outbox_relay"
-EXPIRE = "UPDATE tidegate_outbox_relay SET expires_at = '2000-01-01 00:00:00.000000' WHERE id = "
+EXPIRE = "UPDATE tidegate_outbox_relay SET expires_at = '2000-01-01 00:00:00.000000'"
 # Any row lock on a table comes with one of these two table locks.
 AUDIT = """
 CREATE TABLE writes (statement text, fenced boolean);
@@ -71,9 +71,12 @@ async def check_takeover(url, build_bus, error=None):
         await eventually(lambda: stale.reached)
         ((lease,),) = await sql(url, RELAYS)
         async with build_bus(fresh) as second:
+            ((rival,),) = await sql(url, f"{RELAYS} WHERE id != '{lease}'")
             # Also wait for the first relay's new lease, which must not cover the old send.
             for pause in pauses():
-                await sql(url, f"{EXPIRE}'{lease}'")
+                # That lease can win the slots back before the second relay has claimed them.
+                if not fresh.reached:
+                    await sql(url, f"{EXPIRE} WHERE id != '{rival}'")
                 await asyncio.sleep(pause)
                 if fresh.reached and len(set(await sql(url, RELAYS)) - {(lease,)}) == 2:
                     break
