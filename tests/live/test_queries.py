@@ -147,6 +147,35 @@ def test_nothing_of_a_caller_stays(engine):
                 assert engine.pool.checkedout() == 0
 
 
+@on_postgres
+@pytest.mark.parametrize(
+    ("statement", "is_replaced"),
+    [
+        ("-- the tenant\nSET search_path = north", True),
+        ("/* one */ /* two; three */ SET search_path = north", True),
+        ("SET LOCAL work_mem = '8MB'; SET search_path = north", True),
+        ("SET localization.tenant = north", True),
+        ("SELECT 1, set_config('search_path', 'north', false)", True),
+        ("SELECT * FROM set_config('search_path', 'north', false)", True),
+        ("SELECT set_config('search_path', 'north', false), set_config('a.b', 'c', true)", True),
+        ("SELECT set_config('search_path', current_setting('role', true), false)", True),
+        ("SELECT set_config('a.b', CAST((1) AS text), true), set_config('a.c', 'd', TRUE)", False),
+        ("SET LOCAL search_path = north; SET TRANSACTION READ ONLY", False),
+    ],
+)
+def test_a_connection_with_a_requests_settings_is_replaced(engine, statement, is_replaced):
+    def read(key):
+        with engine.connect() as connection:
+            return connection.scalar(sa.func.pg_backend_pid().select())
+
+    with serve(engine, read) as site:
+        with engine.begin() as connection:
+            connection.exec_driver_sql(statement)
+        used = read(1)
+        with read_stream(f"{site.url}/1") as frames:
+            assert (receive(frames) != used) == is_replaced
+
+
 @on_sqlite
 @pytest.mark.parametrize("is_decorated", [False, True])
 def test_an_async_function_runs_in_the_servers_loop_and_spares_its_session(engine, is_decorated):
@@ -218,17 +247,40 @@ def test_a_thread_that_timed_out_keeps_its_slot(engine):
 
 
 @on_sqlite
-def test_an_async_function_is_cancelled_at_the_timeout(engine):
-    delays = [TIMEOUT]
+@pytest.mark.parametrize("is_decorated", [False, True])
+def test_an_async_function_is_cancelled_at_the_timeout(engine, is_decorated):
+    delays = [2 * TIMEOUT]
 
     async def read(key):
         await asyncio.sleep(delays.pop() if delays else 0)
 
+    def decorated(key):
+        return read(key)
+
     with (
-        serve(engine, read, queries={"timeout": 0.2}) as site,
+        serve(engine, decorated if is_decorated else read, queries={"timeout": 0.2}) as site,
         read_stream(f"{site.url}/1") as frames,
     ):
         assert [receive(frames), receive(frames)] == ["query_failed", None]
+
+
+@on_sqlite
+def test_an_async_function_is_cancelled_under_flask(engine):
+    metadata, cancelled = sa.MetaData(), threading.Event()
+    live = Live(engine, metadata=metadata, queries={"timeout": 0.2})
+    metadata.create_all(engine)
+
+    @live.query("news")
+    async def read():
+        try:
+            await asyncio.sleep(2 * TIMEOUT)
+        finally:
+            cancelled.set()
+
+    live.channels(app := flask.Flask("site"))(read.bind)
+    wait_until(lambda: "query_failed" in app.test_client().get("/live").text, TIMEOUT)
+    live.close()
+    assert cancelled.wait(TIMEOUT)
 
 
 @on_sqlite
@@ -275,6 +327,8 @@ def test_arguments_are_compared_by_type_and_value(models):
     for value in models.User(id=1), [1], ({},):
         with pytest.raises(TypeError, match="primary key"):
             read.bind(1, value)
+    with pytest.raises(TypeError, match="never be updated"):
+        read.bind((1, 2))
     for arguments, advice in ((None,), "never be updated"), ((1, "x" * 9000), "Pass a key"):
         with pytest.raises(ValueError, match=advice):
             read.bind(*arguments)

@@ -66,6 +66,7 @@ class Query(Protocol[_P, _R_co]):
 
         Raises:
             TypeError: the arguments do not fit the function, or one is neither scalar nor a tuple.
+                A channel's field must be scalar.
             ValueError: the arguments are too long, or name no channel.
         """
 
@@ -135,6 +136,12 @@ def _bind(
             f"A query's arguments may have {_MAX_ARGUMENT_CHARS} characters. Pass a key instead of "
             "the data, and limit the length of what clients send."
         )
+    for used in (name for template in templates for name in template.fields):
+        if isinstance(bound.arguments[used], tuple):
+            raise TypeError(
+                f"The channel's field {{{used}}} is a tuple, so the query would never be updated. "
+                "A template names one channel: use one that has the events of all these values."
+            )
     names = [name for template in templates if (name := template.fill(bound.arguments))]
     if not names:
         raise ValueError(

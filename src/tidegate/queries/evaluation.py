@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from contextvars import Context
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import sqlalchemy as sa
@@ -33,8 +34,12 @@ class Scopes(NamedTuple):
     to_async: Callable[[Callable[[object], bytes]], Callable[[object], Awaitable[bytes]]] | None
 
 
-def start_evaluation(query: BoundQuery, scopes: Scopes) -> asyncio.Future[bytes]:
-    """Return the future JSON of a result. It is a task if the function can be cancelled."""
+def start_evaluation(query: BoundQuery, scopes: Scopes, seconds: float) -> asyncio.Future[bytes]:
+    """Return the future JSON of a result.
+
+    It is a task if the caller can cancel the function. Otherwise a thread runs it, and cancels a
+    coroutine that it returns after ``seconds``.
+    """
     loop = asyncio.get_running_loop()
     if query.is_async and query.app_context is None:
         return loop.create_task(_run_in_loop(query.call, scopes), context=Context())
@@ -43,7 +48,7 @@ def start_evaluation(query: BoundQuery, scopes: Scopes) -> asyncio.Future[bytes]
 
     def run() -> None:
         try:
-            future.set_result(_run_in_thread(query, scopes, loop))
+            future.set_result(_run_in_thread(query, scopes, loop, seconds))
         except BaseException as cause:  # noqa: BLE001 - logged by the task that awaits it
             # An asyncio future cannot hold a StopIteration, and a SystemExit would stop the loop.
             error = RuntimeError(f"{query.name} raised {type(cause).__name__}")
@@ -64,14 +69,17 @@ async def _run_in_loop(call: Callable[[], Awaitable[object]], scopes: Scopes) ->
         raise RuntimeError("the function tried to exit") from error
 
 
-def _run_in_thread(query: BoundQuery, scopes: Scopes, loop: asyncio.AbstractEventLoop) -> bytes:
+def _run_in_thread(
+    query: BoundQuery, scopes: Scopes, loop: asyncio.AbstractEventLoop, seconds: float
+) -> bytes:
     with scopes.in_thread(), (query.app_context or nullcontext)():
         if not inspect.isawaitable(result := query.call()):
             return _encode(result)
+        wait = partial(asyncio.wait_for, result, seconds)
         if query.app_context is not None:  # a loop of its own, as for Flask's async views
-            return _encode(asyncio.run(asyncio.wait_for(result, None)))
+            return _encode(asyncio.run(wait()))
         # An async function behind a plain decorator. Its connections belong to the server's loop.
-        return asyncio.run_coroutine_threadsafe(_run_in_loop(lambda: result, scopes), loop).result()
+        return asyncio.run_coroutine_threadsafe(_run_in_loop(wait, scopes), loop).result()
 
 
 def _encode(result: object) -> bytes:

@@ -312,7 +312,7 @@ class SharedResult:
 
     async def _evaluate(self) -> bytes:
         timeout = self._results.limits.timeout
-        evaluation = start_evaluation(self.query, self._results.scopes)
+        evaluation = start_evaluation(self.query, self._results.scopes, timeout)
         try:
             await asyncio.wait([evaluation], timeout=timeout)
             if evaluation.cancelled():

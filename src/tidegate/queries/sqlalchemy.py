@@ -26,10 +26,11 @@ _sessions: Final[ContextVar[WeakSet[Session] | None]] = ContextVar("tidegate que
 
 _CHANGED_BY: Final = "tidegate.changed_by"
 _SETTING: Final = re.compile(
-    r"\s*(/\*.*?\*/\s*)?(SET\s+(?!LOCAL|TRANSACTION|CONSTRAINTS)\S|USE\s|CREATE\s+TEMP"
-    r"|SELECT\s+(pg_catalog\.)?set_config\b(?!.*,\s*true\s*\)))",
-    re.IGNORECASE | re.DOTALL,
+    r"""(?x) ; (?: \s | --.*\n | /\* (?: [^*] | \*(?!/) )* \*/ )*
+    (?: set \s+ (?! (?:local|transaction|constraints) \s ) \S | use\s | create \s+ temp )"""
 )
+_SET_CONFIG: Final = re.compile(r"""set_config"?\s*\(""")
+_LAST_FLAG: Final = re.compile(r",\s*(true|false)\s*\)")
 
 
 @contextmanager
@@ -71,8 +72,15 @@ def _note_session(session: Session, *_: object) -> None:
 def _note_setting(connection: sa.Connection, _: object, statement: object, *__: object) -> None:
     # SQLite has no such settings, and replacing a connection would delete a database in memory.
     is_server = connection.dialect.name != "sqlite"
-    if is_server and isinstance(statement, str) and _SETTING.match(statement):
+    if is_server and isinstance(statement, str) and _may_change_settings(statement):
         connection.info[_CHANGED_BY] = _sessions.get()
+
+
+def _may_change_settings(statement: str) -> bool:
+    """Return whether SQL may change a setting for longer than its transaction."""
+    text = f";{statement.lower()}"
+    calls = _SET_CONFIG.split(text)[1:]  # each is local if its last argument is true
+    return bool(_SETTING.search(text)) or any({*_LAST_FLAG.findall(c)} != {"true"} for c in calls)
 
 
 def _check_settings(_: object, record: Any, __: object) -> None:
