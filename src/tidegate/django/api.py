@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import connections
@@ -12,6 +13,7 @@ from django.template.response import SimpleTemplateResponse
 from msgspec.structs import replace
 
 from tidegate.django.users import identify_user
+from tidegate.gateway.reauthorization import STARTED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -33,20 +35,23 @@ def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
     # Imported here, because every management command imports the views that import this module.
     from tidegate.django.views import refuse, respond  # noqa: PLC0415
     from tidegate.live.grants import to_grant  # noqa: PLC0415
-    from tidegate.live.streams import STARTED  # noqa: PLC0415
 
     if channels is None:
         return refuse(403, "access_denied", "no permission to read live updates")
     plain = getattr(request, "_request", request)
     started = getattr(plain, "scope", plain.META).get(STARTED, time.monotonic())
 
-    def open_now() -> Any:
+    def build_grant() -> Grant:
         grant = to_grant(channels)
-        if grant.user is None:
-            grant = replace(grant, user=identify_user(request))
-        return respond(plain, grant, {}, authorized_at=started)
+        return replace(grant, user=identify_user(request)) if grant.user is None else grant
 
-    return open_now() if _may_block() else _ResponseAfterView(open_now)
+    open_stream = partial(respond, plain, headers={}, authorized_at=started)
+    if _is_in_event_loop():  # which must neither query nor wait
+        return _ResponseAfterView(lambda: open_stream(build_grant()))
+    grant = build_grant()  # now, because lazy channels may depend on the view's tenant
+    if any(one.in_atomic_block for one in connections.all(initialized_only=True)):
+        return _ResponseAfterView(lambda: open_stream(grant))  # waiting would hold its locks
+    return open_stream(grant)
 
 
 def get_gateway() -> HostedGateway:
@@ -91,10 +96,9 @@ class _ResponseAfterView(SimpleTemplateResponse):  # type: ignore[misc]
         return response
 
 
-def _may_block() -> bool:
-    """Waiting would stall an event loop, or hold a transaction's locks."""
+def _is_in_event_loop() -> bool:
     try:
         asyncio.get_running_loop()
     except RuntimeError:
-        return not any(one.in_atomic_block for one in connections.all(initialized_only=True))
-    return False
+        return False
+    return True

@@ -16,6 +16,7 @@ from tidegate.django.checks import check_project
 from tidegate.django.databases import prepare_databases
 from tidegate.django.schema import keep_tables_current
 from tidegate.django.unwatched import start_refresh
+from tidegate.gateway.reauthorization import note_request_start
 
 _TAGS: Final = "tidegate.django.templatetags.tidegate"
 
@@ -35,6 +36,7 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
         checks.register(check_project, "tidegate")
         pre_migrate.connect(keep_tables_current, sender=self)
         request_started.connect(_import_writer)
+        request_started.connect(note_request_start)
         request_started.connect(start_refresh)
         for engine in conf.settings.TEMPLATES:
             if engine.get("BACKEND") == "django.template.backends.django.DjangoTemplates":

@@ -7,14 +7,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from django.apps import apps
-from django.core.signals import request_started, setting_changed
+from django.core.signals import setting_changed
 from django.db import connections
 
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.service import ProjectService
 from tidegate.live.operations import check_broker_is_shared, submit_in_test, submit_to_runtime
 from tidegate.live.runtime import Runtime
-from tidegate.live.streams import note_request_start
 
 if TYPE_CHECKING:
     import asyncio
@@ -52,7 +51,6 @@ def get_runtime(
         service = get_service()
         if _process.runtime is None or (loop and service.spare_runtime is _process.runtime):
             _process.runtime = Runtime(service, loop)
-            request_started.connect(note_request_start)
             if loop is None:
                 service.spare_runtime = _process.runtime
                 setting_changed.connect(_stop_after_live_server)

@@ -12,9 +12,9 @@ from django.db import connections
 from django.http import HttpResponse, StreamingHttpResponse
 
 from tidegate.django.runtime import get_runtime
+from tidegate.gateway.reauthorization import STARTED
 from tidegate.integrations.django import DeferredResponse, can_defer
 from tidegate.live.polling import respond_to_poll
-from tidegate.live.streams import STARTED
 
 # isort: split
 # After the modules that name the extra to install if Starlette is missing.

@@ -10,22 +10,38 @@ That leaves the events that are stored after a request was authorized and before
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 if TYPE_CHECKING:
+    from collections.abc import MutableMapping
+
     from tidegate.gateway.brokers.base import Publication, PublishRequest
 
 
 REAUTHORIZE: Final = "tidegate-reauthorize"
 """The name of the header, and the key in ``_meta``."""
 
+STARTED: Final = "tidegate.started"
+"""In a request's ASGI scope or WSGI environment: a monotonic time before its authorization."""
+
 _ENCODED: Final = f'"{REAUTHORIZE}":true'.encode()
 
 
 class _Payload(msgspec.Struct):
     meta: dict[str, Any] = msgspec.field(default={}, name="_meta")
+
+
+def note_request_start(
+    environ: MutableMapping[str, Any] | None = None,
+    scope: MutableMapping[str, Any] | None = None,
+    **_: object,
+) -> None:
+    """Set `STARTED`. This also receives Django's ``request_started``."""
+    if (request := environ or scope) is not None:
+        request[STARTED] = time.monotonic()
 
 
 def read_meta(event: Publication | PublishRequest) -> dict[str, Any]:

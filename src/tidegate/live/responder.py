@@ -15,11 +15,12 @@ from starlette.responses import Response
 from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
 from tidegate.gateway.audience import encode_audiences
 from tidegate.gateway.polling import Polled, poll_channels
+from tidegate.gateway.reauthorization import STARTED
 from tidegate.gateway.streams import denial
 from tidegate.live.grants import Selection, select_channels
 from tidegate.live.poll_meter import PollMeter
 from tidegate.live.shares import ShareSlot, StreamShares
-from tidegate.live.streams import STARTED, AuthorizedSource
+from tidegate.live.streams import AuthorizedSource
 from tidegate.queries.polling import encode_result, split_cursor
 from tidegate.stream import EventStream, refuse
 from tidegate.stream.event_stream import asks_for_poll, raw_cursor_of

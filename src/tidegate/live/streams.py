@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.gaps import GAP
-from tidegate.gateway.reauthorization import read_meta, reauthorizes
+from tidegate.gateway.reauthorization import STARTED, note_request_start, read_meta, reauthorizes
 from tidegate.gateway.streams import StreamSubscription, denial
 from tidegate.queries.feed import QueryFeed
 from tidegate.queries.polling import split_cursor
 from tidegate.stream.opening import OpeningRefused
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, MutableMapping
+    from collections.abc import Iterable
 
     from tidegate.gateway import Gateway
     from tidegate.gateway.subscription.follower import FollowerSource
@@ -24,24 +24,12 @@ if TYPE_CHECKING:
     from tidegate.queries.results import Results
     from tidegate.stream.opening import Opened
 
-
-STARTED: Final = "tidegate.started"
-"""In a request's ASGI scope or WSGI environment: a monotonic time before its authorization."""
+__all__ = ["STARTED", "AuthorizedSource", "note_request_start"]
 
 _OPEN_SECONDS: Final = 8.0
 _MAX_CHECKED_EVENTS: Final = 256
 _MAX_CLOCK_SKEW_MS: Final = 1000
 """An event further in the future is ignored, because it would end every attempt until then."""
-
-
-def note_request_start(
-    environ: MutableMapping[str, Any] | None = None,
-    scope: MutableMapping[str, Any] | None = None,
-    **_: object,
-) -> None:
-    """Set `STARTED`. This also receives Django's ``request_started``."""
-    if (request := environ or scope) is not None:
-        request[STARTED] = time.monotonic()
 
 
 class AuthorizedSource(StreamSubscription):

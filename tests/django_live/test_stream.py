@@ -1,0 +1,51 @@
+"""`stream` in a project's own views."""
+
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.django_live.project import TIMEOUT
+
+pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
+
+VIEWS = """
+from django.utils import translation
+from tidegate.django import get_gateway, stream
+
+def news(request):
+    with translation.override("de"):  # like a tenant that the view selects
+        return stream(request, (f"news:{translation.get_language()}" for _ in range(1)))
+
+def leave(request):
+    get_gateway().sync.publish("user:1", "left", reauthorize=True)
+    get_gateway().sync.publish("user:1", "said")
+    get_gateway().sync.channel("user:1")
+    return stream(request, ["user:1"])
+
+urlpatterns[:0] = [path("news", news), path("leave", leave)]
+"""
+
+
+@pytest.fixture
+def url(create_project):
+    project = create_project("sqlite")
+    project.set_up()
+    with Path("urls.py").open("a") as urls:
+        urls.write(VIEWS)
+    with project.serve("runserver") as url:
+        yield url
+
+
+def read_first_frame(url):
+    with httpx.stream("GET", url, timeout=TIMEOUT) as response:
+        assert response.status_code == 200
+        return next((line for line in response.iter_lines() if line.startswith("data:")), None)
+
+
+def test_lazy_channels_are_read_inside_an_atomic_view(url):
+    assert '"news:de"' in read_first_frame(f"{url}/news")
+
+
+def test_an_event_during_the_authorization_of_the_first_stream_counts(url):
+    assert read_first_frame(f"{url}/leave") is None
