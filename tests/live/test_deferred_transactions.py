@@ -1,9 +1,13 @@
 """On SQLite, the relay's writes do not fail a transaction that reads before it writes."""
 
 import asyncio
+import fcntl
+import os
 import sys
 import threading
+import time
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
@@ -140,3 +144,69 @@ def test_only_deferred_transactions_create_a_file(live, engine, models, tmp_path
         connection.execute(sa.update(models.Item).values(owner_id=2))
         connection.execute(sa.select(models.Item)).all()
     assert any(tmp_path.glob("*-tidegate-gate")) == (begin == "BEGIN")
+
+
+async def test_transaction_after_a_long_write(live, engine, models, database_url, monkeypatch):
+    monkeypatch.setattr("tidegate.live.sqlite._GATE_WAIT_SECONDS", 20)
+    monkeypatch.setattr("tidegate.live.sqlite._YIELD_SECONDS", 0)
+    monkeypatch.setattr("tidegate.backends.sql.sqlite_gate._WAIT_SECONDS", 1)
+    set_journal_mode(engine, "WAL")
+    send_own_begin(engine)
+    engine.connect().begin().connection.close()  # creates the gate before the relay starts
+
+    def write(*, before=0.0, after=0.0):
+        with engine.begin() as connection:
+            connection.execute(sa.select(models.Item)).all()
+            time.sleep(before)
+            connection.execute(sa.insert(models.Item).values(owner_id=1))
+            time.sleep(after)
+
+    def import_batches():
+        write()
+        write(after=2)  # the relay has the previous event to record, and stops waiting
+        monkeypatch.setattr("tidegate.live.sqlite._YIELD_SECONDS", 0.2)  # for a busy machine
+        write(before=0.3)
+
+    async with expect_events(database_url, 3):
+        await asyncio.to_thread(import_batches)
+
+
+@pytest.mark.parametrize("mode", [0o600, 0o664])
+def test_gate_has_the_databases_owner_and_permissions(live, engine, mode):
+    database = Path(engine.url.database)
+    database.chmod(mode)
+    if os.geteuid() == 0:
+        os.chown(database, 4321, 4322)
+    send_own_begin(engine)
+    with engine.begin():
+        gate, model = Path(f"{database}-tidegate-gate").stat(), database.stat()
+    assert (gate.st_mode, gate.st_uid, gate.st_gid) == (model.st_mode, model.st_uid, model.st_gid)
+
+
+def test_frozen_relay_stops_delaying_reads(live, engine, models, monkeypatch):
+    def read():
+        with engine.begin() as connection:
+            connection.execute(sa.select(models.Item)).all()
+
+    send_own_begin(engine)
+    read()
+    with Path(f"{engine.url.database}-tidegate-gate").open() as gate:
+        fcntl.flock(gate, fcntl.LOCK_EX)
+        read()
+        monkeypatch.setattr("tidegate.live.sqlite._GATE_WAIT_SECONDS", 60)
+        reader = threading.Thread(target=read)
+        reader.start()
+        reader.join(30)
+        waits = reader.is_alive()
+    reader.join()
+    assert not waits
+
+
+if sys.version_info >= (3, 12):
+
+    def test_autocommit_set_by_a_listener(live, engine, models, tmp_path):
+        engine.dispose()
+        sa.event.listen(engine, "connect", lambda one, _: setattr(one, "autocommit", False))
+        with engine.begin() as connection:
+            connection.execute(sa.select(models.Item)).all()
+        assert any(tmp_path.glob("*-tidegate-gate"))

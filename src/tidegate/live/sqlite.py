@@ -20,6 +20,7 @@ from tidegate.backends.sql.sqlite_gate import Gate
 from tidegate.live.engines import MEMORY, describe_engine
 
 _GATE_WAIT_SECONDS: Final = 1.0
+_FROZEN_SECONDS: Final = 3.0
 _OLD_FILE_WAIT_SECONDS: Final = 5.0
 _RETRY_SECONDS: Final = 0.001
 _YIELD_SECONDS: Final = 0.015  # three of the relay's attempts
@@ -37,6 +38,8 @@ _settings: Final[WeakKeyDictionary[sa.Pool, _Settings]] = WeakKeyDictionary()
 _live_engines: Final[WeakKeyDictionary[sa.Engine, str]] = WeakKeyDictionary()  # with their paths
 # The connections that are in a deferred transaction. `None` if their database has no gate.
 _gates: Final[WeakKeyDictionary[sa.Connection, Gate | None]] = WeakKeyDictionary()
+# By path, the first timeout since the gate was last free. A frozen relay must not delay every read.
+_timed_out_at: Final[dict[str, float]] = {}
 
 
 def listen_to_sqlite() -> None:
@@ -58,8 +61,12 @@ def protect_database(engine: sa.Engine) -> None:
 def _before_statement(connection: sa.Connection, _cursor: object, sql: str, *_: object) -> None:
     if connection.dialect.name != "sqlite":
         return
-    if getattr(connection.connection.driver_connection, "in_transaction", False):
-        begins = connection not in _gates and _get_settings(connection.engine).driver_begins
+    driver = connection.connection.driver_connection
+    if getattr(driver, "in_transaction", False):
+        begins = connection not in _gates and (
+            getattr(driver, "autocommit", None) is False  # a listener may have set it
+            or _get_settings(connection.engine).driver_begins  # aiosqlite hides the attribute
+        )
     else:
         _leave_gate(connection)  # SQLAlchemy does not notice a COMMIT in raw SQL
         begins = bool(_BEGINS_DEFERRED.match(sql))
@@ -77,8 +84,13 @@ def _enter_gate(connection: sa.Connection) -> Gate | None:
     deadline = time.monotonic() + _GATE_WAIT_SECONDS
     if gate.is_requested():  # back-to-back transactions would leave the relay no gap
         _sleep(connection, _YIELD_SECONDS)
-    while not gate.try_lock(exclusive=False) and time.monotonic() < deadline:
+    while not gate.try_lock(exclusive=False):
+        now = time.monotonic()
+        if now >= deadline or now > _timed_out_at.get(path, now) + _FROZEN_SECONDS:
+            _timed_out_at.setdefault(path, now)
+            return gate
         _sleep(connection, _RETRY_SECONDS)
+    _timed_out_at.pop(path, None)
     return gate
 
 

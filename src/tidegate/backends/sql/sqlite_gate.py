@@ -18,6 +18,7 @@ import sys
 import time
 import weakref
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.backends.sql.drivers import CONNECT_TIMEOUT
@@ -41,8 +42,10 @@ class Gate:
     def __init__(self, database: str, *, create: bool = False) -> None:
         if sys.platform == "win32":
             raise OSError("Windows has no shared file locks")
-        flags = os.O_RDONLY | (os.O_CREAT if create else 0)
-        self._file: int = os.open(f"{database}-tidegate-gate", flags, 0o644)
+        path = f"{database}-tidegate-gate"
+        if create and not os.access(path, os.F_OK):
+            _create_file(path, database)
+        self._file: int = os.open(path, os.O_RDONLY)
         self._finalize: Any = weakref.finalize(self, _close_file, self._file, os.getpid())
 
     def try_lock(self, *, exclusive: bool) -> bool:
@@ -82,6 +85,7 @@ class GatedWriter:
     # Monotonic. After a timeout, the relay does not wait again until then, or until it finds the
     # gate free. Otherwise one transaction that stays open would delay every event.
     _no_wait_until = 0.0
+    _free_at = 0.0  # when one transaction last found the gate free, which restarts all waits
 
     @asynccontextmanager
     async def begin(self, connection: AsyncConnection, database: str) -> AsyncIterator[None]:
@@ -95,36 +99,54 @@ class GatedWriter:
                 driver: Any = (await connection.get_raw_connection()).driver_connection
                 if driver.in_transaction:  # the application sends BEGIN for all engines
                     await driver.rollback()
-                if gate is None or not await self._begin_inside(gate, driver):
+                if gate is None:
                     # Upgrading a read lock later would fail at once instead of waiting.
                     await connection.exec_driver_sql("BEGIN IMMEDIATE")
+                else:
+                    await self._begin_inside(gate, driver)
                 yield
 
-    async def _begin_inside(self, gate: Gate, driver: Any) -> bool:
-        deadline = time.monotonic() + _WAIT_SECONDS
+    async def _begin_inside(self, gate: Gate, driver: Any) -> None:
+        """Poll for the write lock. SQLite's own wait would end inside the next transaction."""
+        started = time.monotonic()
         while True:
-            if gate.try_lock(exclusive=True):
-                self._no_wait_until = 0.0
-                if await _try_begin(driver):
-                    return True
-                gate.unlock()  # readers must not wait with us for another writer
-            if (now := time.monotonic()) >= deadline:
+            now = time.monotonic()
+            if is_inside := gate.try_lock(exclusive=True):
+                self._no_wait_until, self._free_at = 0.0, now
+            elif now >= max(started, self._free_at) + _WAIT_SECONDS:
                 self._no_wait_until = now + _NO_WAIT_SECONDS
-            if now < self._no_wait_until:
-                return False
+            if is_inside or now < self._no_wait_until:
+                try:
+                    await _begin_at_once(driver)
+                except sqlite3.Error as error:
+                    is_busy = getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
+                    if not is_busy or now >= started + _WAIT_SECONDS + CONNECT_TIMEOUT:
+                        raise OSError(str(error)) from error
+                else:
+                    return
+                gate.unlock()  # readers must not wait with us for another writer
             gate.request()
             await asyncio.sleep(_RETRY_SECONDS)
 
 
-async def _try_begin(driver: Any) -> bool:
-    """Take SQLite's write lock if it is free, and return whether it was."""
+async def _begin_at_once(driver: Any) -> None:
     try:
         await driver.executescript("PRAGMA busy_timeout = 0; BEGIN IMMEDIATE")
-    except sqlite3.Error:
-        return False  # if it is not about the lock, the ordinary BEGIN reports it
     finally:
         await driver.execute_fetchall(f"PRAGMA busy_timeout = {CONNECT_TIMEOUT * 1000}")
-    return True
+
+
+def _create_file(path: str, database: str) -> None:
+    """Copy the database's owner and permissions, so that root's script locks no server out."""
+    model = Path(database).stat()
+    with suppress(OSError):  # another process was faster, or this user may not set the group
+        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            if sys.platform != "win32":
+                os.fchmod(file, model.st_mode & 0o666)
+                os.fchown(file, -1 if os.geteuid() else model.st_uid, model.st_gid)
+        finally:
+            os.close(file)
 
 
 def _unlock_file(file: int) -> None:
