@@ -231,6 +231,42 @@ def test_a_failure_is_logged_and_retried(engine, caplog, value, logged):
 
 
 @on_sqlite
+def test_the_logs_headline_has_the_functions_exception(engine, caplog):
+    with serve(engine, lambda key: {}["title"]) as site, read_stream(f"{site.url}/1") as frames:
+        assert receive(frames) == "query_failed"
+    assert any(one.endswith("is retried: KeyError('title')") for one in caplog.messages)
+
+
+@on_sqlite
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("ending", ["raises", "not_json", "succeeds"])
+def test_unread_rows_leave_no_lock(engine, ending, is_async):
+    results = []  # keeps them from the garbage collector, as a traceback does
+
+    def read(key):
+        with engine.connect() as connection:
+            results.append(rows := connection.exec_driver_sql("SELECT id FROM notes"))
+        if ending == "raises":
+            raise ValueError("before reading")
+        return rows if ending == "not_json" else next(rows).id
+
+    async def read_async(key):
+        return read(key)
+
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE notes (id integer)")
+        connection.exec_driver_sql("INSERT INTO notes VALUES (1), (2), (3)")
+    with serve(engine, read_async if is_async else read) as site:
+        with read_stream(f"{site.url}/1") as frames:
+            assert receive(frames) == (1 if ending == "succeeds" else "query_failed")
+        # Without WAL, a leftover read lock blocks the first write. With it, the second fails.
+        with engine.connect() as first, engine.connect() as second:
+            for connection in first, second, first:
+                connection.exec_driver_sql("INSERT INTO notes VALUES (4)")
+                connection.commit()
+
+
+@on_sqlite
 def test_a_thread_that_timed_out_keeps_its_slot(engine):
     release = threading.Event()
 
@@ -314,6 +350,29 @@ def test_polls_share_a_result_and_carry_it_once(engine):
             assert [receive(frames) for _ in range(3)] == ["replay_complete"] * 2 + [1]
 
 
+@on_sqlite
+@pytest.mark.parametrize(
+    ("choose", "message"),
+    [
+        (lambda query: [query], r"list_posts is not bound.*list_posts\.bind"),
+        (lambda query: [query(1)], r"got a list.*\.bind"),
+        (lambda query: query(1), r"got a dict.*\.bind"),
+        (lambda query: [query.bind()], r"list_posts\.bind\(\): missing .* 'key'"),
+    ],
+    ids=["unbound", "called", "returned", "no_arguments"],
+)
+def test_a_wrongly_bound_query_is_explained(live, choose, message):
+    @live.query("list:{key}")
+    def list_posts(key):
+        return [{"id": key}]
+
+    app = flask.Flask("site")
+    app.testing = True
+    live.channels(app)(lambda: choose(list_posts))
+    with pytest.raises((TypeError, ValueError), match=message):
+        app.test_client().get("/live")
+
+
 def test_arguments_are_compared_by_type_and_value(models):
     @Live.query("list:{key}")
     def read(key, option=None, factory=dict):
@@ -332,9 +391,8 @@ def test_arguments_are_compared_by_type_and_value(models):
     for arguments, advice in ((None,), "never be updated"), ((1, "x" * 9000), "Pass a key"):
         with pytest.raises(ValueError, match=advice):
             read.bind(*arguments)
-    for chosen in [read], [read.bind(1), read.bind(2)]:
-        with pytest.raises(ValueError, match="one query"):
-            select_channels(to_grant(chosen))
+    with pytest.raises(ValueError, match="one query"):
+        select_channels(to_grant([read.bind(1), read.bind(2)]))
     with pytest.raises(ConfigError, match="not a parameter"):
         Live.query("list:{other}")(read)
     with pytest.raises(ConfigError, match="max_bytes"):

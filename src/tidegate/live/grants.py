@@ -65,11 +65,13 @@ def select_channels(grant: Grant) -> Selection:
     Raises:
         InvalidChannelName: a name is invalid.
         OpeningDenied: there are more than a cursor can hold.
-        ValueError: there are several queries, or one is not bound.
+        ValueError: there are several queries, or one is not bound or was called.
     """
     given: tuple[Any, ...] = grant.subscribe
+    for one in given:
+        _check_bound(one)
     queries = {one for one in given if isinstance(one, BoundQuery)}
-    if len(queries) > 1 or any(map(callable, given)):
+    if len(queries) > 1:
         raise ValueError(
             "A stream can have one query, as in [list_lots.bind(auction_id)]. Return several "
             "lists from one function, or add a route for each."
@@ -87,6 +89,20 @@ def select_channels(grant: Grant) -> Selection:
     tags = checked_tags(grant.tags) if grant.tags else None
     listed = (*names | dict.fromkeys(query.channels),) if query else sent
     return Selection(StreamRequest(channels=sent or (IDLE_CHANNEL,), tags=tags), query, listed)
+
+
+def _check_bound(entry: object) -> None:
+    if isinstance(entry, Iterable) and not isinstance(entry, str | bytes):
+        raise ValueError(  # noqa: TRY004 - like any other invalid name
+            f"A stream got a {type(entry).__name__} in place of a channel's name. If that is a "
+            "query's result, bind the query instead of calling it, as in "
+            "[list_lots.bind(auction_id)]."
+        )
+    if callable(entry):
+        name = getattr(entry, "__name__", "query")
+        raise ValueError(  # noqa: TRY004
+            f"The query {name} is not bound. Pass its arguments to bind, as in [{name}.bind(...)]."
+        )
 
 
 def _to_tuple(names: Iterable[Any] | BoundQuery) -> tuple[Any, ...]:

@@ -47,7 +47,7 @@ class BoundQuery:
     @property
     def name(self) -> str:
         """The function's name, for logs."""
-        return getattr(self.function, "__qualname__", type(self.function).__name__)
+        return _get_name(self.function)
 
     @property
     def is_async(self) -> bool:
@@ -122,7 +122,12 @@ def _bind(
     *args: Any,
     **kwargs: Any,
 ) -> BoundQuery:
-    bound = signature.bind(*args, **kwargs)
+    try:
+        bound = signature.bind(*args, **kwargs)
+    except TypeError as error:
+        raise TypeError(
+            f"{_get_name(function)}.bind(): {error}. Pass the arguments of the query's function."
+        ) from None
     bound.apply_defaults()
     given = tuple(
         (name, tuple(sorted(value.items())) if parameter.kind is parameter.VAR_KEYWORD else value)
@@ -150,6 +155,10 @@ def _bind(
         )
     channels = tuple(dict.fromkeys(map(encode_channel, names)))
     return BoundQuery(function, arguments, partial(function, *args, **kwargs), channels)
+
+
+def _get_name(function: object) -> str:
+    return getattr(function, "__qualname__", type(function).__name__)
 
 
 def _is_comparable(value: object) -> bool:

@@ -34,6 +34,10 @@ class Scopes(NamedTuple):
     to_async: Callable[[Callable[[object], bytes]], Callable[[object], Awaitable[bytes]]] | None
 
 
+class ThreadFailure(Exception):
+    """Carries what an evaluation's thread raised, as its ``__cause__``."""
+
+
 def start_evaluation(query: BoundQuery, scopes: Scopes, seconds: float) -> asyncio.Future[bytes]:
     """Return the future JSON of a result.
 
@@ -51,7 +55,7 @@ def start_evaluation(query: BoundQuery, scopes: Scopes, seconds: float) -> async
             future.set_result(_run_in_thread(query, scopes, loop, seconds))
         except BaseException as cause:  # noqa: BLE001 - logged by the task that awaits it
             # An asyncio future cannot hold a StopIteration, and a SystemExit would stop the loop.
-            error = RuntimeError(f"{query.name} raised {type(cause).__name__}")
+            error = ThreadFailure()
             error.__cause__ = cause
             future.set_exception(error)
 

@@ -25,7 +25,7 @@ import msgspec
 from tidegate.gateway.audience import AudienceFrame
 from tidegate.gateway.frames import ControlFrame
 from tidegate.gateway.subscription.stream_request import StreamRequest
-from tidegate.queries.evaluation import start_evaluation
+from tidegate.queries.evaluation import ThreadFailure, start_evaluation
 from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
@@ -151,6 +151,8 @@ class Results:
         """Log a failure, but not for each of a function's thousand bindings."""
         if time.monotonic() - self._logged.get(query.name, -math.inf) > _LOG_SECONDS:
             self._logged[query.name] = time.monotonic()
+            if isinstance(error, ThreadFailure):
+                error = error.__cause__ or error
             trace = None if isinstance(error, _LimitExceeded) else error
             _LOG.error("The query %s failed and is retried: %r", query.name, error, exc_info=trace)
 

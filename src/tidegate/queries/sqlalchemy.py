@@ -7,11 +7,13 @@ the search path, is replaced before the other gets it. All other connections are
 from __future__ import annotations
 
 import re
-from contextlib import asynccontextmanager, contextmanager
+import sqlite3
+import threading
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_session
@@ -23,6 +25,9 @@ if TYPE_CHECKING:
 
 _sessions: Final[ContextVar[WeakSet[Session] | None]] = ContextVar("tidegate query", default=None)
 """The sessions that the current evaluation has begun. The set also identifies that evaluation."""
+
+_cursors: Final[ContextVar[WeakKeyDictionary[sqlite3.Cursor, int]]] = ContextVar("tidegate cursors")
+"""The SQLite cursors that the current evaluation has executed, each with its thread's id."""
 
 _CHANGED_BY: Final = "tidegate.changed_by"
 _SETTING: Final = re.compile(
@@ -38,7 +43,8 @@ def close_sessions() -> Iterator[None]:
     """Close the sessions that a thread leaves open, because no request removes a scoped one."""
     _sessions.set(used := WeakSet[Session]())
     try:
-        yield
+        with _close_cursors():
+            yield
     finally:
         for session in list(used):
             if async_session(session) is None:
@@ -50,10 +56,25 @@ async def close_async_sessions() -> AsyncIterator[None]:
     """Likewise in the event loop. A sync session there may be in use by a request or a thread."""
     _sessions.set(used := WeakSet[Session]())
     try:
-        yield
+        with _close_cursors():
+            yield
     finally:
         for session in filter(None, [*map(async_session, used)]):
             await session.close()
+
+
+@contextmanager
+def _close_cursors() -> Iterator[None]:
+    """Close SQLite's cursors. One with unread rows keeps its read lock even after a rollback."""
+    _cursors.set(used := WeakKeyDictionary[sqlite3.Cursor, int]())
+    try:
+        yield
+    finally:
+        for reference in used.keyrefs():
+            # A thread that the function has started may still be reading its own.
+            if (cursor := reference()) and used[cursor] == threading.get_ident():
+                with suppress(sqlite3.ProgrammingError):  # its connection is closed
+                    cursor.close()
 
 
 @cache
@@ -61,12 +82,18 @@ def listen_to_connections() -> None:
     """Start the tracking. Call it when a query is declared, so that it sees every request."""
     sa.event.listen(Session, "after_begin", _note_session)
     sa.event.listen(sa.Engine, "before_cursor_execute", _note_setting)
+    sa.event.listen(sa.Engine, "before_cursor_execute", _note_cursor)
     sa.event.listen(sa.Pool, "checkout", _check_settings)
 
 
 def _note_session(session: Session, *_: object) -> None:
     if (used := _sessions.get()) is not None:
         used.add(session)
+
+
+def _note_cursor(_: object, cursor: object, *__: object) -> None:
+    if isinstance(cursor, sqlite3.Cursor) and (used := _cursors.get(None)) is not None:
+        used[cursor] = threading.get_ident()
 
 
 def _note_setting(connection: sa.Connection, _: object, statement: object, *__: object) -> None:
