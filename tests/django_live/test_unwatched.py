@@ -31,10 +31,13 @@ logging.basicConfig(filename="server.log")
 MIGRATION_MODULES = {"catalog": None}
 TIDEGATE = {"UNWATCHED": ["catalog.Country"]}
 """
-ADVICE = """:
-  catalog_review: @broadcasts("user:{book.borrower_id}") on catalog.Review
-  catalog_review_tags: @broadcasts("user:{book.borrower_id}") on catalog.Review
-  catalog_tag: @broadcasts("catalog.tag") on catalog.Tag  # and add this channel to the page
+REVIEW = """@broadcasts("user:{book.borrower_id}") on catalog.Review  \
+# rows without book.borrower_id are not announced; if the page shows them, add a second template"""
+ADVICE = f""":
+  catalog_review: {REVIEW}
+  catalog_review_tags: {REVIEW}
+  catalog_tag: @broadcasts("catalog.tag") on catalog.Tag  \
+# and wrap the page's block in {{% live "catalog.tag" %}}...{{% endlive %}}
 If"""
 
 
@@ -89,3 +92,36 @@ for ignored in Tag, "catalog.Tag", "catalog_tag":
     assert ADVICE in output
     assert 'auth_user: @broadcasts("user:{id}") on auth.User' in output
     assert "nothing watches" not in Path("server.log").read_text()
+
+
+def test_another_apps_model_is_watched_from_ready(project):
+    Path("accounts").mkdir()
+    Path("accounts/__init__.py").touch()
+    Path("accounts/apps.py").write_text(
+        """
+from django.apps import AppConfig
+
+class Accounts(AppConfig):
+    name = "accounts"
+
+    def ready(self):
+        from django.contrib.auth.models import User
+        from tidegate.django import broadcasts
+
+        broadcasts("auth.user", ignore=["last_login"])(User)
+"""
+    )
+    project.configure('INSTALLED_APPS = [*INSTALLED_APPS, "accounts"]')
+    output = project.execute(
+        SET_UP
+        + """
+from django.test import Client
+from tidegate.testing import capture_published
+
+with capture_published() as events:
+    assert Client().login(username="ada", password="password")
+    User.objects.filter(username="ada").update(first_name="Ada")
+print([event[:2] for event in events])
+"""
+    )
+    assert "[('auth.user', 'user.updated')]" in output

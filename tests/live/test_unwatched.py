@@ -63,10 +63,27 @@ def test_refresh_logs_the_missing_lines_once(site, caplog):
         ("Label", "label:{@schema}"),
         ("Team", "team:{@schema}:{id}"),
     ]
+    assert re.findall("# (.*)", message) == [
+        'and add channel_name("label", SCHEMA) to the list that your live.channels function returns'
+    ]
     for name, template in lines:
         site.live.watch(site.models[name], template)
     with assert_watched():
         assert site.client.get("/").status_code == 200
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("watched", "suggested", "key"),
+    [("user:{id}", "user:{owner_id}", "owner_id"), ("user:{name}", "user:{owner.name}", "owner")],
+)
+def test_suggestion_warns_of_a_nullable_key(engine, models, watched, suggested, key):
+    models.User.name = sa.Column(sa.String(50), nullable=False)
+    Live(engine).watch(models.User, watched)
+    models.Base.metadata.create_all(engine)
+    with pytest.raises(AssertionError) as failure, assert_watched(), Session(engine) as session:
+        session.get(models.Item, 1)
+    assert f'"{suggested}")  # rows without {key} are not announced; if' in str(failure.value)
 
 
 def test_assert_watched_sees_joins_and_raw_sql_in_any_thread(live, engine, models):

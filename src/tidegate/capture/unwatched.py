@@ -29,6 +29,7 @@ class Model:
         label: its name for the user.
         columns: by attribute, the column that it finally refers to, or else its own.
         key: the same for its primary key.
+        nullable: the attributes whose columns may be null.
         parents: its many-to-one relations by attribute.
         templates: those with which it is watched.
     """
@@ -36,6 +37,7 @@ class Model:
     label: str
     columns: dict[str, object]
     key: object
+    nullable: set[str]
     parents: dict[str, Parent] = field(default_factory=dict)
     templates: list[ChannelTemplate] = field(default_factory=list)
 
@@ -58,6 +60,9 @@ class Models(Protocol):
 
     def format_watch(self, model: Model, template: str) -> str:
         """Return the code that watches a model."""
+
+    def format_follow(self, prefix: str, fields: list[str]) -> str:
+        """Return how a page follows the channel with this prefix and these tenant fields."""
 
 
 def parse_tables(given: Any) -> set[str]:
@@ -118,15 +123,32 @@ def log_unwatched(recorder: Recorder, path: str, logged: set[str], setting: str)
 def _suggest_watch(models: Models, model: Model, watched: list[Model]) -> str:
     known = [(other, template) for other in watched for template in other.templates]
     for other, template in sorted(known, key=lambda pair: not pair[1].paths):
-        paths = {path: _translate_path(path, other, model) for path in template.paths}
+        paths = {path: _translate_path(path, other, model) or "" for path in template.paths}
         if all(paths.values()):
             names = [f"{{{paths.get(name, name)}}}" for name in template.fields]
-            return models.format_watch(model, "{}".join(template.literals).format(*names))
+            line = models.format_watch(model, "{}".join(template.literals).format(*names))
+            if keys := [key for path in paths.values() if (key := _find_nullable(model, path))]:
+                line += (
+                    f"  # rows without {' or '.join(dict.fromkeys(keys))} are not announced; "
+                    "if the page shows them, add a second template"
+                )
+            return line
     # No foreign key leads to a known channel, as from a tag. The model needs one of its own.
     used = {name for _, template in known for name in template.fields}
-    tenant = "".join(f":{{{name}}}" for name in (DATABASE, SCHEMA) if name in used)
-    line = models.format_watch(model, model.label.lower() + tenant)
-    return f"{line}  # and add this channel to the page"
+    prefix = model.label.lower()
+    tenant: list[str] = [name for name in (DATABASE, SCHEMA) if name in used]
+    line = models.format_watch(model, prefix + "".join(f":{{{name}}}" for name in tenant))
+    return f"{line}  # and {models.format_follow(prefix, tenant)}"
+
+
+def _find_nullable(model: Model, path: str) -> str | None:
+    """Return a path up to its first step that may be null, if it has one."""
+    *relations, last = path.split(".")
+    for length, name in enumerate(relations, 1):
+        model, is_optional = model.parents[name]
+        if is_optional:
+            return ".".join(relations[:length])
+    return path if last in model.nullable else None
 
 
 def _translate_path(path: str, watched: Model, model: Model) -> str | None:

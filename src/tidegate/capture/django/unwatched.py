@@ -60,6 +60,11 @@ class DjangoModels:
         """Return the decorator, and the model that needs it."""
         return f'@broadcasts("{template}") on {model.label}'
 
+    def format_follow(self, prefix: str, fields: list[str]) -> str:
+        """Return the block to add. More arguments to an existing tag would name another channel."""
+        arguments = " ".join([f'"{prefix}"', *(name.lstrip("@").upper() for name in fields)])
+        return f"wrap the page's block in {{% live {arguments} %}}...{{% endlive %}}"
+
 
 def _list_models() -> list[Any]:
     return [one for one in apps.get_models(include_auto_created=True) if not one._meta.proxy]
@@ -71,7 +76,8 @@ def _describe(model: Any) -> Model:
     fields = {one.attname: one for one in meta.concrete_fields}
     fields |= {one.name: one for one in meta.concrete_fields} | {"pk": meta.pk}
     columns = {name: _follow_keys(one) for name, one in fields.items()}
-    return Model(meta.label, columns, columns["pk"])
+    nullable = {name for name, one in fields.items() if one.null}
+    return Model(meta.label, columns, columns["pk"], nullable)
 
 
 def _follow_keys(field: Any) -> object:

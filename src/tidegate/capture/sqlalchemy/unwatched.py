@@ -86,6 +86,12 @@ class SqlalchemyModels:
         """Return the call of `Live.watch`."""
         return f'live.watch({model.label}, "{template}")'
 
+    def format_follow(self, prefix: str, fields: list[str]) -> str:
+        """Return the name to add to the result of the channels function."""
+        arguments = ", ".join([f'"{prefix}"', *(name.lstrip("@").upper() for name in fields)])
+        channel = f"channel_name({arguments})" if fields else arguments
+        return f"add {channel} to the list that your live.channels function returns"
+
 
 def _list_metadata(mappers: Iterable[Mapper[Any]]) -> set[sa.MetaData]:
     return {
@@ -104,7 +110,8 @@ def _is_watched_on(connection: sa.Connection, mappers: Iterable[Mapper[Any]]) ->
 
 def _describe(mapper: Mapper[Any]) -> Model:
     columns = {name: _follow_keys(column) for name, column in mapper.columns.items()}
-    return Model(mapper.class_.__name__, columns, _follow_keys(mapper.primary_key[0]))
+    nullable = {name for name, one in mapper.columns.items() if getattr(one, "nullable", False)}
+    return Model(mapper.class_.__name__, columns, _follow_keys(mapper.primary_key[0]), nullable)
 
 
 def _follow_keys(column: Any) -> object:
