@@ -314,7 +314,10 @@ export class Connection {
     const isPage = status === 200 || (status === 404 && /^text\//i.test(contentType));
     const temporary = isPage && !response.redirected && this.proxyRetries-- > 0;
     if (status === 200) {
-      const message = `${this.#url.pathname} returned "${contentType}", not an event stream.`;
+      const problem = response.redirected
+        ? "was redirected, probably to a login page"
+        : `returned "${contentType}", not an event stream`;
+      const message = `${this.#url.pathname} ${problem}.`;
       throw new TidegateError("invalid_stream", message, !temporary, status);
     }
     const body = await response.json().catch(() => null);

@@ -100,6 +100,12 @@ test("each outage gets 20 retries of a proxy's page, and 5xx uses none", async (
 });
 
 const toLogin = (response) => response.writeHead(302, { Location: "/login" }).end();
+test("a redirect to a page is reported as a probable login page", (t) =>
+  assert.rejects(consume(t, [toLogin, maintenance]), {
+    code: "invalid_stream",
+    message: /was redirected, probably to a login page/,
+  }));
+
 for (const [name, responses, status] of [
   ["a 404 page before the stream has opened", [noBackend], 404],
   ["a JSON 404 after a reconnect", [open("0"), reply(404, "application/json", "{}")], 404],

@@ -129,8 +129,9 @@ def test_missing_or_ambiguous_route(live, app):
     with pytest.raises(ConfigError, match="no route"):
         render(app, BLOCK, "/")
     live.channels(app, "/news")(lambda: ["news"])
-    with pytest.raises(ConfigError, match="/root/news, /root/red/live"):
+    with pytest.raises(ConfigError, match="/root/news, /root/red/live") as failure:
         render(app, BLOCK)
+    assert 'url="' not in str(failure.value)  # either may be a query's route
 
 
 def test_add_templates_needs_an_environment(live, app):

@@ -113,8 +113,8 @@ def _find_request(context: Context) -> tuple[Any, Any] | None:
 def _choose_route(urls: set[str]) -> str:
     if len(urls) > 1:
         raise ConfigError(
-            f"{{% live %}} could follow any of {', '.join(sorted(urls))}. Choose one, as in "
-            f'{{% live url="{min(urls)}" %}}.'
+            f"{{% live %}} could follow any of {', '.join(sorted(urls))}. Pass url= to the tag, "
+            "with the route whose channels announce changes to this block."
         )
     if not urls:
         raise ConfigError(
