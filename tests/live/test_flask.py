@@ -238,6 +238,16 @@ def test_after_a_timeout_no_poll_waits_for_the_broker(build_site, database_url, 
 
 @on_sqlite
 @pytest.mark.slow
+def test_a_slow_failure_is_not_called_a_timeout(build_site, database_url, caplog):
+    broker, client, behind = start_behind(build_site, database_url)
+    broker.stuck, broker.seconds = "heads", 0.5
+    client.get("/ada/live", headers=behind)
+    wait_until(lambda: "Live updates are unavailable. Polls are refused" in caplog.text, TIMEOUT)
+    assert "are unavailable" in client.get("/ada/live").json["error"]
+
+
+@on_sqlite
+@pytest.mark.slow
 def test_one_stuck_history_does_not_refuse_others_for_ever(build_site, database_url, monkeypatch):
     monkeypatch.setattr("tidegate.live.polling._EXACT_CHECKS", 1)
     broker, client, behind = start_behind(build_site, database_url)

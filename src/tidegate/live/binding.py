@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.config.live import read_outbox_config
+from tidegate.gateway.reauthorization import note_request_start
 from tidegate.live.engines import MEMORY, build_engine_url, describe_engine
 from tidegate.live.operations import check_broker_is_shared, submit_in_test, submit_to_runtime
 from tidegate.live.outbox import Outbox
 from tidegate.live.runtime import Runtime
 from tidegate.live.service import LiveService
 from tidegate.live.sqlite import protect_database
-from tidegate.live.streams import note_request_start
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

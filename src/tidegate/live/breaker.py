@@ -56,7 +56,7 @@ async def _repeat(check: Callable[[int], Awaitable[object]]) -> None:
             await check(attempt)
             break
         if not attempt:  # the first success often ends a slow start, which is no fault
-            _LOG.warning("Live updates do not respond in time. Polls are refused until they do.")
+            _LOG.warning("Live updates are unavailable. Polls are refused until they recover.")
         await asyncio.sleep(_PAUSE)
     if attempt:
-        _LOG.info("Live updates respond again.")
+        _LOG.info("Live updates have recovered.")

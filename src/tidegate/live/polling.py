@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl
 
 from tidegate.channel.frames import stream_error
 from tidegate.errors import TidegateError
+from tidegate.gateway.reauthorization import STARTED
 from tidegate.live.grants import select_channels
 from tidegate.live.logs import enable_loggers
 from tidegate.live.poll_meter import MIN_INTERVAL
@@ -21,12 +22,10 @@ from tidegate.live.responder import (
     NO_STORE,
     POLL_HEADERS,
     POLL_TIMEOUT,
-    TIMED_OUT,
     Responder,
     check_expiry,
     describe_failure,
 )
-from tidegate.live.streams import STARTED
 from tidegate.serialization import dump_json
 from tidegate.stream.cursor import given_cursor, read_query_cursor
 from tidegate.stream.frames import control_bytes, retry_bytes
@@ -67,7 +66,7 @@ def respond_to_poll(
 ) -> PollResponse:
     """Return what the request's cursor has missed, or a refusal. Blocks for about 2 s at most.
 
-    After a timeout, polls are refused at once until a background check succeeds.
+    After a timeout or a slow failure, polls are refused at once until a background check succeeds.
 
     Args:
         get_runtime: starts the process's thread if necessary.
@@ -87,7 +86,7 @@ def respond_to_poll(
     responder: Responder = runtime.service.responder
     refuse = partial(_refuse, environ, responder.meter.interval)
     if runtime.breaker.is_open:
-        return refuse(TIMED_OUT)
+        return refuse("live updates are unavailable; see the server's log")
     poll, cursor = partial(responder.poll, grant, selection), _read_cursor(environ)
     started, polling = time.monotonic(), runtime.submit(poll(cursor))
     try:

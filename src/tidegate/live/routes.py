@@ -19,10 +19,10 @@ from starlette.routing import Mount, NoMatchFound, Router
 
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant
+from tidegate.gateway.reauthorization import note_request_start
 from tidegate.live.blocks import PageRequest
 from tidegate.live.grants import to_grant
 from tidegate.live.service import serve_client
-from tidegate.live.streams import note_request_start
 from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.responses import deny, refuse
 from tidegate.web import build_blocks_route, build_patch_route

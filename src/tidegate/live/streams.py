@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.gaps import GAP
-from tidegate.gateway.reauthorization import STARTED, note_request_start, read_meta, reauthorizes
+from tidegate.gateway.reauthorization import read_meta, reauthorizes
 from tidegate.gateway.streams import StreamSubscription, denial
 from tidegate.queries.feed import QueryFeed
 from tidegate.queries.polling import split_cursor
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from tidegate.queries.results import Results
     from tidegate.stream.opening import Opened
 
-__all__ = ["STARTED", "AuthorizedSource", "note_request_start"]
-
 _OPEN_SECONDS: Final = 8.0
 _MAX_CHECKED_EVENTS: Final = 256
 _MAX_CLOCK_SKEW_MS: Final = 1000
@@ -40,7 +38,8 @@ class AuthorizedSource(StreamSubscription):
         request: the channels whose events the client receives.
         query: the query to follow in ``results``.
         results: the process's query results.
-        authorized_at: see `STARTED`. ``None`` if no event can change the authorization's outcome.
+        authorized_at: see `reauthorization.STARTED`. ``None`` if no event can change the
+            authorization's outcome.
     """
 
     def __init__(
