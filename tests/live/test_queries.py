@@ -355,8 +355,8 @@ def test_polls_share_a_result_and_carry_it_once(engine):
     ("choose", "message"),
     [
         (lambda query: [query], r"list_posts is not bound.*list_posts\.bind"),
-        (lambda query: [query(1)], r"got a list.*\.bind"),
-        (lambda query: query(1), r"got a dict.*\.bind"),
+        (lambda query: [query(1)], r"invalid channel name \[.*\n.*\.bind"),
+        (lambda query: query(1), r"invalid channel name \{.*\n.*\.bind"),
         (lambda query: [query.bind()], r"list_posts\.bind\(\): missing .* 'key'"),
     ],
     ids=["unbound", "called", "returned", "no_arguments"],

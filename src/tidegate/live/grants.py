@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from tidegate.capture.channels import encode_channel
+from tidegate.errors import InvalidChannelName
 from tidegate.gateway.access.grant import EVERYTHING, Grant
 from tidegate.gateway.cursor import MAX_SLOTS
 from tidegate.gateway.publishing import checked_tags
@@ -63,9 +64,9 @@ def select_channels(grant: Grant) -> Selection:
     """Return what a result of `to_grant` lets its client follow.
 
     Raises:
-        InvalidChannelName: a name is invalid.
+        InvalidChannelName: a name is invalid, or a query is not bound.
         OpeningDenied: there are more than a cursor can hold.
-        ValueError: there are several queries, or one is not bound or was called.
+        ValueError: there are several queries.
     """
     given: tuple[Any, ...] = grant.subscribe
     for one in given:
@@ -92,17 +93,19 @@ def select_channels(grant: Grant) -> Selection:
 
 
 def _check_bound(entry: object) -> None:
-    if isinstance(entry, Iterable) and not isinstance(entry, str | bytes):
-        raise ValueError(  # noqa: TRY004 - like any other invalid name
-            f"A stream got a {type(entry).__name__} in place of a channel's name. If that is a "
-            "query's result, bind the query instead of calling it, as in "
-            "[list_lots.bind(auction_id)]."
-        )
     if callable(entry):
         name = getattr(entry, "__name__", "query")
-        raise ValueError(  # noqa: TRY004
-            f"The query {name} is not bound. Pass its arguments to bind, as in [{name}.bind(...)]."
+        advice = f"The query {name} is not bound. Pass its arguments, as in [{name}.bind(...)]."
+    elif isinstance(entry, Iterable) and not isinstance(entry, str | bytes):
+        advice = (
+            "If that is a query's result, bind the query instead of calling it, as in "
+            "[list_lots.bind(auction_id)]."
         )
+    else:
+        return
+    error = InvalidChannelName(entry)
+    error.add_note(advice)
+    raise error
 
 
 def _to_tuple(names: Iterable[Any] | BoundQuery) -> tuple[Any, ...]:
