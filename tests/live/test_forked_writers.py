@@ -50,6 +50,28 @@ async def main():
 asyncio.run(main())
 """
 
+PARENT_STOPS = """
+started, stopped = os.pipe(), os.pipe()
+
+def insert_twice(connection):
+    insert(connection)
+    os.write(started[1], b".")
+    os.read(stopped[0], 1)
+    insert(connection)
+
+async def main():
+    async with service.lifespan(), service.gateway.subscribe("user:1") as events:
+        await anext(events)
+        await asyncio.sleep(0.5)  # the watcher has connected
+        pid = fork(insert_twice)
+        os.close(started[1])
+        await asyncio.to_thread(os.read, started[0], 1)
+    os.write(stopped[1], b".")
+    assert os.waitpid(pid, 0)[1] == 0
+
+asyncio.run(main())
+"""
+
 
 def run(script, database_url, mode):
     command = [sys.executable, "-c", SETUP + script, database_url, mode]
@@ -62,3 +84,10 @@ def run(script, database_url, mode):
 def test_child_of_a_busy_relay_is_not_locked_out(live, engine, database_url, mode):
     engine.dispose()
     run(BUSY_RELAY, database_url, mode)
+
+
+def test_childs_commits_survive_the_parents_stop(live, engine, database_url):
+    engine.dispose()
+    run(PARENT_STOPS, database_url, "WAL")
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT count(*) FROM users").scalar() == 4

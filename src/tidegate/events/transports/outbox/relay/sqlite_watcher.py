@@ -68,7 +68,7 @@ class SqliteWatcher:
         await self._stopped.wait()
 
     def _run(self) -> None:
-        guard, interval = ForkGuard(self._path), None
+        guard, interval = ForkGuard(self._path, self._disconnect), None
         while interval != _STOP and not self._loop.is_closed():
             with guard.lock, suppress(sqlite3.Error):
                 self._poll_current_file()
@@ -89,7 +89,9 @@ class SqliteWatcher:
         try:
             if self._connection is None:
                 uri = f"{self._path.as_uri()}?mode=rw"
-                self._connection = sqlite3.connect(uri, timeout=0, uri=True)
+                self._connection = sqlite3.connect(
+                    uri, timeout=0, uri=True, check_same_thread=False
+                )
             self._poll(self._connection)
         finally:
             self._file.release()
