@@ -1,5 +1,7 @@
 """The size of the relay's batches, reading ahead, and the batches that follow a crash."""
 
+import asyncio
+
 import pytest
 
 from tests.events.outbox.support import (
@@ -10,6 +12,7 @@ from tests.events.outbox.support import (
     postgres_only,
     run_program,
     servers_only,
+    sql,
     sqlite_only,
     sync_engine,
     to_channels,
@@ -102,6 +105,24 @@ async def test_custom_transport_gets_100_events_per_call(url):
         await bus.publish_batch(map(item, range(300)))
         await until_status(bus, backlog=0)
     assert list(map(len, sink.calls)) == [100] * 3
+
+
+@sqlite_only
+async def test_burst_on_sqlite_takes_few_relay_transactions(url):
+    """Each of them takes the only write lock. The trigger stands in for a slow disk."""
+    await sql(
+        url,
+        "CREATE TRIGGER slow AFTER DELETE ON tidegate_outbox BEGIN SELECT count(*) FROM ("
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 100000) "
+        "SELECT i FROM n); END",
+    )
+    async with make_bus(url, sink := Sink()) as bus:
+        for n in range(40):
+            await bus.publish(item(n))
+            await asyncio.sleep(0.015)
+        await until_status(bus, backlog=0)
+    assert sink.data == list(range(40))
+    assert len(sink.calls) <= 15
 
 
 @servers_only

@@ -3,7 +3,8 @@
 Each step ends in one of four states, which decides when the next one starts:
 
 - ``busy``: more rows may be waiting. Continue at once.
-- ``drained``: there were rows, but only a notification can mean more. Wait for a wake-up or a poll.
+- ``drained``: there were rows, and the batch had room for more. Wait for a wake-up or a poll.
+  On SQLite, rest instead: a transaction per row would compete with the application's writes.
 - ``idle``: there were none, or this relay may not send. Wait in the same way.
 - ``stalled``: the target or the database failed. Pause for up to two seconds.
 
@@ -247,6 +248,8 @@ class Lane:
                 if outcome == "stalled":
                     pause = min(_MAX_PAUSE, 0.1 + self._outage_seconds() / 2)
                     await wait_for_event(self._stop, pause)
+                elif outcome == "drained" and self._store.rest:
+                    await wait_for_event(self._stop, self._store.rest)
                 elif outcome != "busy":
                     await self._wait_for_rows(started)
 
@@ -304,7 +307,7 @@ class Lane:
         if not progress and not retried:
             return "stalled" if pending.rows else "idle"
         # Rows that were read ahead predate this step, and so say nothing of recent commits.
-        if more or due or ahead or not self._is_notified():
+        if more or due or ahead or not (self._is_notified() or self._store.rest):
             return "busy"
         if not self._holds.waiting:
             self._sender.drained()

@@ -55,6 +55,11 @@ _LOOKAHEAD_IDS: Final = 200_000
 _INSERT_SECONDS: Final = 5.0
 """The longest that MySQL is assumed to take from assigning an id to writing the row."""
 
+_REST_FACTOR: Final = 9
+"""On SQLite, small batches hold the application's only write lock for a tenth of the time."""
+
+_MAX_REST: Final = 0.5
+
 
 class Store:
     """Reads and updates a target's rows. Writes raise `LeaseLost` after a takeover.
@@ -63,6 +68,7 @@ class Store:
         lease_id: the registration under which its slots are held.
         active_poll: the most seconds between reads while there have been rows lately.
         reads_ahead: whether reading the next batch during a send saves time.
+        rest: the seconds to let rows collect after a small batch. It is zero except on SQLite.
     """
 
     active_poll = 0.1
@@ -81,6 +87,7 @@ class Store:
         self.target = target
         self._slots = self._encode_slots(frozenset())
         self.lease_id = ""
+        self.rest = 0.0
         self._database = database
         self._tables = tables
         self._writer = writer
@@ -210,6 +217,7 @@ class Store:
         """Store the states of items, complete the rows that no target needs, and add rows."""
         outbox = self._outbox
         done, changed = self._split(items)
+        started = time.monotonic()
         async with self._lease.fenced(self.lease_id) as connection:
             if effect is not None:
                 await effect(connection)
@@ -222,6 +230,8 @@ class Store:
             if new_rows:
                 await connection.execute(self._writer.insert, new_rows)
             await self._before_commit(connection, effect)
+        if self._database.dialect == "sqlite":
+            self.rest = min(_REST_FACTOR * (time.monotonic() - started), _MAX_REST)
 
     async def _before_commit(self, connection: AsyncConnection, effect: Effect | None) -> None:
         """Run the part of an effect that has to come last."""
