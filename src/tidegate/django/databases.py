@@ -118,9 +118,14 @@ def build_url(connection: Any) -> str:
     ).render_as_string(hide_password=False)
 
 
-def _list_usable() -> list[Any]:
+def list_connections() -> list[Any]:
+    """Like ``connections.all()``, without an alias that lacks its driver, as a rare one may."""
     found = []
     for alias in connections:
-        with suppress(ImproperlyConfigured):  # a rarely used alias may lack its driver
+        with suppress(ImproperlyConfigured, ImportError):
             found.append(connections[alias])
-    return [connection for connection in found if connection.vendor in VENDORS]
+    return found
+
+
+def _list_usable() -> list[Any]:
+    return [connection for connection in list_connections() if connection.vendor in VENDORS]

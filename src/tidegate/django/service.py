@@ -5,27 +5,24 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final
 
-from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django import conf
 from django.db import connections
 
 from tidegate.capture.django.warnings import list_collisions, list_unseen_cascades
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import build_url, is_test_database, list_aliases
+from tidegate.django.query_scopes import SCOPES
 from tidegate.errors import TidegateError
 from tidegate.events.bus import EventBus
 from tidegate.events.transports.live import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.live.service import LiveService
-from tidegate.queries.evaluation import Scopes
 from tidegate.stream.signals import chain_of_loop
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
-
     from tidegate.runs import Runs
 
 _LOG: Final = logging.getLogger("tidegate.live")
@@ -49,7 +46,7 @@ class ProjectService(LiveService):
         super().__init__(first, broker=broker, max_age=given.max_age, **options)
         self._secondary = {url: alias for url, alias in urls.items() if url != first}
         self._supervisor: asyncio.Task[None] | None = None
-        self.results.scopes = Scopes(_close_connections, _use_own_thread, sync_to_async)
+        self.results.scopes = SCOPES
 
     async def start(self) -> None:
         """Start in this event loop; see `LiveService.start`."""
@@ -118,35 +115,6 @@ class ProjectService(LiveService):
                         exc_info=not isinstance(error, TidegateError),
                     )
             await asyncio.sleep(_RETRY_SECONDS)
-
-
-def _bypass_pools() -> None:
-    """Give this thread new connections. A pooled one keeps the settings of earlier requests."""
-    for connection in connections.all():
-        if "pool" in (options := connection.settings_dict["OPTIONS"]):
-            connection.settings_dict = connection.settings_dict | {
-                "OPTIONS": options | {"pool": False}
-            }
-
-
-@contextmanager
-def _close_connections() -> Iterator[None]:
-    _bypass_pools()
-    try:
-        yield
-    finally:
-        connections.close_all()
-
-
-@asynccontextmanager
-async def _use_own_thread() -> AsyncIterator[None]:
-    """Without this, the ORM calls of all async queries would share one thread and connection."""
-    async with ThreadSensitiveContext():
-        await sync_to_async(_bypass_pools)()
-        try:
-            yield
-        finally:
-            await sync_to_async(connections.close_all)()
 
 
 def _log_hazards() -> None:
