@@ -185,9 +185,10 @@ class Database:
                 "A plain function that takes tx needs a synchronous database driver. "
                 f"Install {next(iter(drivers))}, or make the handler an async def."
             )
+        if self.dialect == "sqlite":  # a fork must find no idle connection; see forking.py
+            url = self.url.set(drivername="sqlite")
+            return sa.create_engine(url, poolclass=sa.NullPool, hide_parameters=True)
         options: dict[str, Any] = {"pool_size": 16, "max_overflow": -1, "hide_parameters": True}
-        if self.dialect == "sqlite":
-            return sa.create_engine(self.url.set(drivername="sqlite"), **options)
         url, arguments = self._connector.describe_sync(drivers[module])
         engine = sa.create_engine(url, connect_args=arguments, **options)
         watch_engine(engine, self._watchdog)
@@ -361,11 +362,12 @@ async def _borrow(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
     """Like ``engine.connect()``, which in SQLAlchemy 2.0 abandons its close if cancelled."""
     connection, pool = engine.connect(), engine.pool
     # A SQLite connection whose setup is cancelled stays open, and opening a file never takes long.
-    opens_file = engine.dialect.name == "sqlite" and (
-        not isinstance(pool, sa.QueuePool) or (not pool.checkedin() and pool.overflow() < 0)
+    # An idle connection opens it again after a fork.
+    may_open_file = engine.dialect.name == "sqlite" and (
+        not isinstance(pool, sa.QueuePool) or pool.checkedin() > 0 or pool.overflow() < 0
     )
     try:
-        await (_complete(connection.start()) if opens_file else connection.start())
+        await (_complete(connection.start()) if may_open_file else connection.start())
         yield connection
     finally:
         if connection.sync_connection is not None:

@@ -230,7 +230,7 @@ def connect(path: Path) -> sqlite3.Connection:
         timeout=_BUSY_SECONDS,
         isolation_level=None,
         cached_statements=256,
-        check_same_thread=False,  # a forked child closes it; see `ForkGuard`
+        check_same_thread=False,  # a thread that forks closes it; see `ForkGuard`
     )
 
 

@@ -6,7 +6,7 @@ import sqlite3
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.errors import BrokerUnavailable, ConfigError
+from tidegate.errors import BrokerUnavailable, ConfigError, GatewayError
 from tidegate.forking import ForkGuard, is_inherited
 from tidegate.gateway.brokers.sqlite.schema import FileLock, create_file, read_pragma
 from tidegate.gateway.brokers.sqlite.shared_files import lock_for_setup, require_local_disk
@@ -35,11 +35,12 @@ class SharedWriter(Writer):
 
     database: Path | None = None
     asleep = False
+    _closed_for_fork = False
     _payload_copies = 2  # one is in the log
 
     def open(self) -> None:
         """See `Writer.open`."""
-        self._guard = ForkGuard(self._path, lambda: self._store.close() if self._store else None)
+        self._guard = ForkGuard(self._path, self._close_for_fork)
         if is_inherited(self._path):
             raise ConfigError(
                 f"this process was forked while its parent used the history file {self._path}; "
@@ -58,12 +59,33 @@ class SharedWriter(Writer):
     def do(self, jobs: Sequence[Job]) -> list[Any]:
         """See `Writer.do`."""
         with self._guard.lock:
+            self._reopen_after_fork()
             return super().do(jobs)
 
     def idle(self) -> float:
         """See `Writer.idle`."""
+        if self.asleep:
+            return _UNTIL_NEXT_JOB
         with self._guard.lock:
-            return _UNTIL_NEXT_JOB if self.asleep else super().idle()
+            self._reopen_after_fork()
+            return super().idle()
+
+    def _close_for_fork(self) -> None:
+        """Keep the closed store in place, because the file stays `writable`."""
+        if self._store is not None:
+            self._store.close()
+            self._closed_for_fork = True
+
+    def _reopen_after_fork(self) -> None:
+        if self._closed_for_fork:
+            self._closed_for_fork = False
+            self._disconnect_if_lost()
+            if (closed := self._store) is not None:
+                try:
+                    # Starting over after each fork, a sweep might never reach the last channels.
+                    self._open_store().sweep_position = closed.sweep_position
+                except (sqlite3.Error, GatewayError, ValueError) as error:
+                    self._disconnect(str(error))
 
     def _open_store(self) -> SqliteStore:
         if self._identity is not None and not (self.database or self._path.parent).exists():
@@ -107,10 +129,11 @@ class SharedReader(Reader):
         self._on_entries = on_entries
         self._version: tuple[sqlite3.Connection, int] | None = None  # each counts on its own
         self._end: LogCursor | None = None  # as last reported
+        self._closed_for_fork = False
 
     def open(self) -> None:
         """See `Reader.open`."""
-        self._guard = ForkGuard(self._path, self._disconnect)
+        self._guard = ForkGuard(self._path, self._close_for_fork)
         with self._guard.lock:
             super().open()
 
@@ -127,11 +150,18 @@ class SharedReader(Reader):
 
     def idle(self) -> float:
         """Poll once. Errors are left to the next job, which reports them and reconnects."""
-        if (connection := self._connection) is not None:
-            with self._guard.lock, suppress(sqlite3.Error):
+        with self._guard.lock, suppress(sqlite3.Error):
+            if self._closed_for_fork and self._connection is None:
+                self._connect()
+            self._closed_for_fork = False
+            if (connection := self._connection) is not None:
                 version = connection, read_pragma(connection, "data_version")
                 if version != self._version and (end := read_log_end(connection)) != self._end:
                     self._end = end
                     self._on_entries()
                 self._version = version
         return self._interval()
+
+    def _close_for_fork(self) -> None:
+        self._disconnect()
+        self._closed_for_fork = True

@@ -89,7 +89,7 @@ class SqliteStore:
         self._events: list[tuple[Any, ...]] = []
         self._keys: dict[tuple[int, str], tuple[Any, ...]] = {}
         self._keys_added = 0
-        self._swept = 0
+        self.sweep_position = 0  # the id of the last channel that the current pass has checked
         self._isolated = False
 
     def begin(self, *, isolated: bool = False) -> None:
@@ -477,7 +477,7 @@ class SqliteStore:
         deleted_keys = self._delete_expired_keys(now, rows)
         found = self._connection.execute(
             f"SELECT name, {CHANNEL_COLUMNS} FROM channels WHERE id > ? ORDER BY id LIMIT ?",  # noqa: S608
-            (self._swept, limit),
+            (self.sweep_position, limit),
         ).fetchall()
         budget = rows
         for name, *row in found:
@@ -497,10 +497,10 @@ class SqliteStore:
             unused = now - channel.used - TOUCH_SECONDS
             if unused >= channel.keep and not channel.count and name not in keep:
                 self._drop(name, channel, unused)
-            self._swept = channel.id
+            self.sweep_position = channel.id
         if len(found) == limit:
             return False
-        self._swept = 0
+        self.sweep_position = 0
         return deleted_keys < rows
 
     def _drop(self, name: str, channel: ChannelRow, unused: float) -> None:

@@ -97,9 +97,7 @@ class Writer:
 
     def do(self, jobs: Sequence[Job]) -> list[Any]:
         """Call `work(store, now)` for each job, in one transaction if disk space allows."""
-        if self._store is not None and _is_lost(self._path, self._identity):
-            # Writes to an unlinked file would be lost when the process exits.
-            self._disconnect("it was removed, replaced or emptied")
+        self._disconnect_if_lost()
         if self._store is None and not self._try_reopen():
             return self._failed(jobs, certain=True)
         try:
@@ -206,6 +204,11 @@ class Writer:
             self._next_log = now + _LOG_SECONDS
             _logger.error("%s", problem)
         self._problem = problem
+
+    def _disconnect_if_lost(self) -> None:
+        if self._store is not None and _is_lost(self._path, self._identity):
+            # Writes to an unlinked file would be lost when the process exits.
+            self._disconnect("it was removed, replaced or emptied")
 
     def _disconnect(self, reason: str) -> None:
         self._log_failure(reason)
