@@ -59,7 +59,11 @@ SELECT CAST(json_build_object(
       SELECT attname FROM pg_attribute
       WHERE attrelid = c.oid AND attnum = ANY((CAST(indkey AS int2[]))[0 : indnkeyatts - 1])))
     FROM pg_index WHERE indrelid = c.oid AND indisunique AND indisvalid
-      AND indpred IS NULL AND indexprs IS NULL)
+      AND indpred IS NULL AND indexprs IS NULL),
+  'indexed', ARRAY(SELECT attname FROM pg_index
+    JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
+    JOIN pg_class i ON i.oid = indexrelid JOIN pg_am m ON m.oid = i.relam
+    WHERE indrelid = c.oid AND indisvalid AND indpred IS NULL AND amname = 'btree')
 ) AS text)
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relname = CAST(CAST(%s AS text) AS name) AND has_schema_privilege(n.oid, 'USAGE')
@@ -108,6 +112,7 @@ class Facts:
         after_triggers: those whose trigger may change a row after ``RETURNING`` has read it.
         before_triggers: those whose trigger may skip a row, or take a lock first.
         unique: PostgreSQL's unique indexes.
+        indexed: the first columns of its B-tree indexes.
         has_row_versions: whether PostgreSQL can return ``xmin`` and ``xmax``.
         has_old: whether ``RETURNING`` can read ``OLD``, as from PostgreSQL 18.
     """
@@ -123,6 +128,7 @@ class Facts:
     after_triggers: frozenset[str] = frozenset()
     before_triggers: frozenset[str] = frozenset()
     unique: tuple[frozenset[str], ...] = ()
+    indexed: frozenset[str] = frozenset()
     has_row_versions: bool = False
     has_old: bool = False
     ignores_case: bool = True
@@ -229,6 +235,7 @@ def _read_postgresql(database: _Connection, schema: str | None, name: str) -> Fa
         after_triggers=list_verbs(one for one in types if not one & _BEFORE),
         before_triggers=list_verbs(one for one in types if one & _BEFORE and one & _ROW),
         unique=() if is_inherited else tuple(map(frozenset, found["unique"] or ())),
+        indexed=frozenset(() if is_inherited else found["indexed"]),
         has_row_versions=found["readable"] and found["kind"] == "r" and not is_inherited,
         has_old=found["version"] >= 180_000,
         ignores_case=False,

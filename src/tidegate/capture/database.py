@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 
 VENDORS: Final = ("postgresql", "mysql", "sqlite")
 
+_FEW_KEYS: Final = 10
+"""On PostgreSQL, a lookup of more keys needs a subquery; see `_match_arrays`."""
+
 _CHUNK_VALUES: Final = 10_000
 """SQLite allows about 32,000 parameters."""
 
@@ -257,8 +260,10 @@ class Database(ABC):
                 continue
             names = [self.format_column(column, qualifier) for column in given]
             if self.vendor == "postgresql":
-                types = self.get_facts(table).readable
-                conditions = _match_arrays(names, [types.get(c.name) for c in given], group)
+                facts = self.get_facts(table)
+                types = [facts.readable.get(column.name) for column in given]
+                is_indexed = given[0].name in facts.indexed
+                conditions = _match_arrays(names, types, group, is_indexed=is_indexed)
             else:
                 conditions = _match_lists(names, group)
             for condition, parameters in conditions:
@@ -290,18 +295,28 @@ def _match_lists(names: list[str], keys: list[list[Any]]) -> Iterator[_Condition
 
 
 def _match_arrays(
-    names: list[str], types: list[str | None], keys: list[list[Any]]
+    names: list[str], types: list[str | None], keys: list[list[Any]], *, is_indexed: bool
 ) -> Iterator[_Condition]:
-    """Send each column as the text of an array, which every driver and column type accepts."""
+    """Send each column as the text of an array, which every driver and column type accepts.
+
+    With a plain ``= ANY``, a table scan parses that text again for every row, and then compares
+    the row with each key. So only a few keys may take that form.
+    """
     # A computed column has no known type, and a foreign key may be wider than its target.
     names = [n if kind else f"CAST({n} AS text)" for n, kind in zip(names, types, strict=True)]
     kinds = ["bigint" if kind in ("smallint", "integer") else kind or "text" for kind in types]
     arrays = [f"CAST(CAST(%s AS text) AS {kind.replace('%', '%%')}[])" for kind in kinds]
     texts = [_format_array(values) for values in zip(*keys, strict=True)]
-    if len(names) == 1:
-        yield f"{names[0]} = ANY({arrays[0]})", texts
-    else:
+    if len(names) > 1:
         yield f"({', '.join(names)}) IN (SELECT * FROM unnest({', '.join(arrays)}))", texts
+    elif len(keys) <= _FEW_KEYS:
+        yield f"{names[0]} = ANY({arrays[0]})", texts
+    elif is_indexed:
+        # The subquery runs once. It also hides the number of keys, so the planner takes the index
+        # even if its statistics say that the table is empty. A join would then be quadratic.
+        yield f"{names[0]} = ANY(ARRAY(SELECT unnest({arrays[0]})))", texts
+    else:  # the server hashes the keys for its scan
+        yield f"{names[0]} IN (SELECT unnest({arrays[0]}))", texts
 
 
 def _format_array(values: Iterable[Any]) -> str:
