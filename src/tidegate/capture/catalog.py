@@ -63,11 +63,18 @@ SELECT CAST(json_build_object(
   'indexed', ARRAY(SELECT attname FROM pg_index
     JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
     JOIN pg_class i ON i.oid = indexrelid JOIN pg_am m ON m.oid = i.relam
-    WHERE indrelid = c.oid AND indisvalid AND indpred IS NULL AND amname = 'btree')
+    WHERE indrelid = c.oid AND indisvalid AND indpred IS NULL AND amname = 'btree'
+      AND indcollation[0] = attcollation),
+  'in_any_index', ARRAY(SELECT attname FROM pg_index
+    JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY(CAST(indkey AS int2[]))
+    WHERE indrelid = c.oid)
 ) AS text)
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
 WHERE relname = CAST(CAST(%s AS text) AS name) AND has_schema_privilege(n.oid, 'USAGE')
   AND coalesce(nspname = CAST(%s AS text), pg_table_is_visible(c.oid))"""
+
+_NOT_LEAKPROOF: Final = ("numeric", "citext")
+"""Key types whose indexes PostgreSQL does not use under row security."""
 
 _MYSQL_NO_ACCESS: Final = re.compile(r"\((?:1044|1049|1142|1146),")
 """The errors for a table or database that is missing or forbidden."""
@@ -112,7 +119,8 @@ class Facts:
         after_triggers: those whose trigger may change a row after ``RETURNING`` has read it.
         before_triggers: those whose trigger may skip a row, or take a lock first.
         unique: PostgreSQL's unique indexes.
-        indexed: the first columns of its B-tree indexes.
+        has_index: true for a column that leads a usable B-tree index, and false for one that is
+            in no index. A column is absent if only PostgreSQL's planner can tell, as in a view.
         has_row_versions: whether PostgreSQL can return ``xmin`` and ``xmax``.
         has_old: whether ``RETURNING`` can read ``OLD``, as from PostgreSQL 18.
     """
@@ -128,7 +136,7 @@ class Facts:
     after_triggers: frozenset[str] = frozenset()
     before_triggers: frozenset[str] = frozenset()
     unique: tuple[frozenset[str], ...] = ()
-    indexed: frozenset[str] = frozenset()
+    has_index: Mapping[str, bool] = field(default_factory=dict)
     has_row_versions: bool = False
     has_old: bool = False
     ignores_case: bool = True
@@ -235,11 +243,25 @@ def _read_postgresql(database: _Connection, schema: str | None, name: str) -> Fa
         after_triggers=list_verbs(one for one in types if not one & _BEFORE),
         before_triggers=list_verbs(one for one in types if one & _BEFORE and one & _ROW),
         unique=() if is_inherited else tuple(map(frozenset, found["unique"] or ())),
-        indexed=frozenset(() if is_inherited else found["indexed"]),
+        has_index={} if is_inherited else _classify_columns(found),
         has_row_versions=found["readable"] and found["kind"] == "r" and not is_inherited,
         has_old=found["version"] >= 180_000,
         ignores_case=False,
     )
+
+
+def _classify_columns(found: Mapping[str, Any]) -> dict[str, bool]:
+    """Return `Facts.has_index`."""
+    has_index = {}
+    for name, kind in (found["columns"] or {}).items():
+        if found["row_security"] and kind in _NOT_LEAKPROOF:
+            has_index[name] = False
+        elif name in found["indexed"]:
+            has_index[name] = True
+        # A partition may have an index that its parent lacks.
+        elif found["kind"] == "r" and name not in found["in_any_index"]:
+            has_index[name] = False
+    return has_index
 
 
 def _read_mysql(database: _Connection, schema: str | None, name: str) -> Facts:

@@ -262,8 +262,8 @@ class Database(ABC):
             if self.vendor == "postgresql":
                 facts = self.get_facts(table)
                 types = [facts.readable.get(column.name) for column in given]
-                is_indexed = given[0].name in facts.indexed
-                conditions = _match_arrays(names, types, group, is_indexed=is_indexed)
+                has_index = facts.has_index.get(given[0].name)
+                conditions = _match_arrays(names, types, group, has_index=has_index)
             else:
                 conditions = _match_lists(names, group)
             for condition, parameters in conditions:
@@ -295,7 +295,7 @@ def _match_lists(names: list[str], keys: list[list[Any]]) -> Iterator[_Condition
 
 
 def _match_arrays(
-    names: list[str], types: list[str | None], keys: list[list[Any]], *, is_indexed: bool
+    names: list[str], types: list[str | None], keys: list[list[Any]], *, has_index: bool | None
 ) -> Iterator[_Condition]:
     """Send each column as the text of an array, which every driver and column type accepts.
 
@@ -311,12 +311,18 @@ def _match_arrays(
         yield f"({', '.join(names)}) IN (SELECT * FROM unnest({', '.join(arrays)}))", texts
     elif len(keys) <= _FEW_KEYS:
         yield f"{names[0]} = ANY({arrays[0]})", texts
-    elif is_indexed:
-        # The subquery runs once. It also hides the number of keys, so the planner takes the index
-        # even if its statistics say that the table is empty. A join would then be quadratic.
-        yield f"{names[0]} = ANY(ARRAY(SELECT unnest({arrays[0]})))", texts
-    else:  # the server hashes the keys for its scan
+    elif has_index is None:  # a join, which leaves the choice to the planner
         yield f"{names[0]} IN (SELECT unnest({arrays[0]}))", texts
+    else:
+        # A join is quadratic if the statistics say that the table is empty. IS TRUE prevents the
+        # join, and the inner SELECT hides the number of keys, so that they are always hashed.
+        hashed = f"({names[0]} IN (SELECT unnest((SELECT {arrays[0]})))) IS TRUE"
+        if has_index:
+            # Only ANY can use the index. The planner still scans a column with few distinct
+            # values, and then the hash rejects the other rows first.
+            yield f"{hashed} AND {names[0]} = ANY(ARRAY(SELECT unnest({arrays[0]})))", texts * 2
+        else:
+            yield hashed, texts
 
 
 def _format_array(values: Iterable[Any]) -> str:
