@@ -172,6 +172,10 @@ def record(twin, database):
             earlier = count_misses() if twin.is_watched else None
             with collect_warnings() as warnings:
                 twin.run(step)
+            if step.messages and twin.vendor == "mysql" and twin.job.scenario == "before_trigger":
+                # Once MySQL 8.4 has rejected a null in a table with a BEFORE trigger, it may also
+                # reject a valid UPDATE with a join, until it opens the table again.
+                database.run("FLUSH TABLES cards")
             step.tables = database.read_tables()
             after = list_shown_rows(step.tables)
             step.changed, before = {row[:3] for row in before ^ after}, after
