@@ -11,9 +11,9 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from contextlib import contextmanager
-from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, TidegateError
 from tidegate.health import describe_problem
 from tidegate.tasks import wait_for_event

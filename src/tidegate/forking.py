@@ -13,9 +13,10 @@ from __future__ import annotations
 import logging
 import os
 import threading
-import time
 from functools import cache
 from typing import TYPE_CHECKING, Final
+
+from tidegate.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -69,11 +70,11 @@ def _register_hooks() -> None:
 
 
 def _disconnect_all() -> None:
-    deadline, held = time.monotonic() + _WAIT_SECONDS, vars(_forking).setdefault("held", [])
+    deadline, held = monotonic() + _WAIT_SECONDS, vars(_forking).setdefault("held", [])
     for guard in _guards.copy():
         if guard.pid != os.getpid() or guard in held:
             continue
-        if guard.lock.acquire(timeout=max(0.0, deadline - time.monotonic())):
+        if guard.lock.acquire(timeout=max(0.0, deadline - monotonic())):
             held.append(guard)
             guard.disconnect()
         else:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from time import monotonic
 from typing import Final
 
 import msgspec
+
+from tidegate.clock import monotonic
 
 Problems = Mapping[str, str | None]
 """Why each part is failing, by its name. ``None`` for a part that works."""

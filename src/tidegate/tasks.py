@@ -8,6 +8,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.clock import keep_timers_running
 from tidegate.errors import TidegateError
 from tidegate.health import RecentError, describe_problem
 
@@ -37,6 +38,7 @@ class TaskOwner:
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str = "") -> asyncio.Task[None]:
         """Start a task that `cancel_tasks` cancels."""
+        keep_timers_running()
         task = asyncio.create_task(work, name=name or self._task_name)
         self.running.add(task)
         task.add_done_callback(self.running.discard)

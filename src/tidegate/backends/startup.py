@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, DatabaseUnavailable, TransportUnavailable
 
 if TYPE_CHECKING:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import re
-import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from tidegate.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -171,7 +172,7 @@ class Catalog:
 
     def get_facts(self, database: _Connection, table: Table, *, fresh: bool = False) -> Facts:
         """Return a table's facts. Unless they must be ``fresh``, recent ones are reused."""
-        schema, now = database.find_schema(table), time.monotonic()
+        schema, now = database.find_schema(table), monotonic()
         is_searched = schema is None and database.vendor != "sqlite"
         if is_searched and (self._switches_paths or table.is_per_schema):
             schema = database.search_schema(table)

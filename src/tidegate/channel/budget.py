@@ -6,12 +6,12 @@ import asyncio
 import logging
 import math
 import threading
-import time
 from contextlib import suppress
 from typing import Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 from tidegate.channel.options import checked_integer
+from tidegate.clock import monotonic
 
 _log = logging.getLogger("tidegate.channel")
 
@@ -111,8 +111,8 @@ class MemoryBudget:
             # Events are dropped whole, so a trim can free much more than was requested.
             if excess <= 0:
                 break
-        if time.monotonic() >= self._next_warning:
-            self._next_warning = time.monotonic() + _WARNING_SECONDS
+        if monotonic() >= self._next_warning:
+            self._next_warning = monotonic() + _WARNING_SECONDS
             _log.warning(
                 "in-memory history reached max_history_bytes (%d); dropping the oldest events of "
                 "the largest channels. Raise the limit to let clients resume from further back.",

@@ -7,13 +7,13 @@ import logging
 import signal
 import threading
 from contextlib import ExitStack, suppress
-from time import monotonic
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from tidegate.backends.startup import start_when_reachable
 from tidegate.cli.console import CommandFailed, write_line
+from tidegate.clock import monotonic
 
 if TYPE_CHECKING:
     from tidegate.events import EventBus

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
 from msgspec.structs import replace
 
+from tidegate.clock import keep_timers_running
 from tidegate.config import Config
 from tidegate.errors import (
     BusAlreadyStarted,
@@ -244,6 +245,7 @@ class EventBus:
             raise BusStopped if self._state == "stopping" else BusAlreadyStarted
         self._attachments.begin()
         self._state = "starting"
+        keep_timers_running()
         self._loop = asyncio.get_running_loop()
         self._thread = get_ident()
         begun: list[Transport] = []

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-from time import monotonic
 from typing import Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import DatabaseUnavailable, InboxInProgress, TidegateError
 from tidegate.health import Problems, RecentError
 

@@ -10,10 +10,11 @@ That leaves the events that are stored after a request was authorized and before
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+
+from tidegate.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import MutableMapping
@@ -41,7 +42,7 @@ def note_request_start(
 ) -> None:
     """Set `STARTED`. This also receives Django's ``request_started``."""
     if (request := environ or scope) is not None:
-        request[STARTED] = time.monotonic()
+        request[STARTED] = monotonic()
 
 
 def read_meta(event: Publication | PublishRequest) -> dict[str, Any]:

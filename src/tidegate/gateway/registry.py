@@ -9,6 +9,7 @@ import random
 import time
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.gateway.limits import Limits, StreamLimits
 from tidegate.stream.frames import jittered, retry_bytes, revoked_bytes
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
@@ -108,7 +109,7 @@ class StreamRegistry:
         *,
         retry_ms: int = 3000,
         clock: Callable[[], float] = time.time,
-        now: Callable[[], float] = time.monotonic,
+        now: Callable[[], float] = monotonic,
         rng: Callable[[], float] = random.random,
     ) -> None:
         self._limits = Limits(limits)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-import time
 import zlib
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from tidegate.checkpoints import Checkpoint
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.events.transports.outbox.relay.journal import Sent
 from tidegate.events.transports.outbox.relay.partitions import CheckpointValue
@@ -57,7 +57,7 @@ class HistoryFileGateway(HostedGateway):
             except _Unusable as error:
                 self._fallback_reason = str(error)
             self._broker = self.node.broker = broker = MemoryBroker()
-            self.node.losses = LossMonitor(broker, self.namespaces, self._clock, time.monotonic)
+            self.node.losses = LossMonitor(broker, self.namespaces, self._clock, monotonic)
         _LOG.warning(
             "History stays in memory, so only one process can serve live updates: %s. "
             'To accept that without this warning, set the broker to "memory:".',

@@ -8,12 +8,12 @@ import contextvars
 import logging
 import os
 import threading
-import time
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
+from tidegate.clock import monotonic
 from tidegate.live.breaker import PollBreaker
 
 if TYPE_CHECKING:
@@ -74,13 +74,14 @@ class Runtime(Generic[_Service]):
 
     def _run(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
-            self._watch_for_freeze(time.monotonic())
+            self.loop.time = monotonic  # type: ignore[method-assign]  # a test may freeze the clock
+            self._watch_for_freeze(monotonic())
             runner.run(self._stopping.wait())
             runner.run(self.service.stop())
 
     def _watch_for_freeze(self, due: float) -> None:
         """Warn once, because the timeouts that follow a freeze look like the database's fault."""
-        now = time.monotonic()
+        now = monotonic()
         if now - due < _FROZEN_SECONDS:
             self.loop.call_later(_TICK_SECONDS, self._watch_for_freeze, now + _TICK_SECONDS)
             return

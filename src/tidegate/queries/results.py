@@ -15,13 +15,13 @@ import hashlib
 import logging
 import math
 import random
-import time
 from collections import OrderedDict
 from contextvars import Context
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, Protocol
 
 import msgspec
 
+from tidegate.clock import monotonic
 from tidegate.gateway.audience import AudienceFrame
 from tidegate.gateway.frames import ControlFrame
 from tidegate.gateway.subscription.stream_request import StreamRequest
@@ -115,7 +115,7 @@ class Results:
 
     def find_for_poll(self, query: BoundQuery) -> SharedResult:
         """Return a query's result, and keep it for the next poll."""
-        now, polled = time.monotonic(), self._polled
+        now, polled = monotonic(), self._polled
         while (
             len(polled) >= _MAX_POLLED or now - next(iter(polled.values()), now) > _POLLED_SECONDS
         ):
@@ -149,8 +149,8 @@ class Results:
 
     def log_failure(self, query: BoundQuery, error: BaseException) -> None:
         """Log a failure, but not for each of a function's thousand bindings."""
-        if time.monotonic() - self._logged.get(query.name, -math.inf) > _LOG_SECONDS:
-            self._logged[query.name] = time.monotonic()
+        if monotonic() - self._logged.get(query.name, -math.inf) > _LOG_SECONDS:
+            self._logged[query.name] = monotonic()
             if isinstance(error, ThreadFailure):
                 error = error.__cause__ or error
             trace = None if isinstance(error, _LimitExceeded) else error
@@ -258,8 +258,8 @@ class SharedResult:
             self._note_change()
         needed = self.changes
         if self._cost < _QUICK and not self._failures and not self._results.slots.locked():
-            deadline = min(time.monotonic() + seconds, self._outdated_at + _POLL_WAIT)
-            while self.seen < needed and (left := deadline - time.monotonic()) > 0:
+            deadline = min(monotonic() + seconds, self._outdated_at + _POLL_WAIT)
+            while self.seen < needed and (left := deadline - monotonic()) > 0:
                 await wait_for_event(self._evaluated, left)
         return self.seen >= needed
 
@@ -267,7 +267,7 @@ class SharedResult:
 
     def _note_change(self) -> None:
         if self.seen == self.changes:
-            self._outdated_at = time.monotonic()
+            self._outdated_at = monotonic()
         self.changes += 1
         if self.task is None:
             # Not through the loop's factory: an eager task could end before it is assigned.
@@ -305,9 +305,9 @@ class SharedResult:
             ) from None
         try:
             if results.is_followed(self):
-                changes, now_ms, started = self.changes, results.node.now_ms(), time.monotonic()
+                changes, now_ms, started = self.changes, results.node.now_ms(), monotonic()
                 outcome = self._build_outcome(await self._evaluate())
-                self._cost, self.evaluated_ms = time.monotonic() - started, now_ms
+                self._cost, self.evaluated_ms = monotonic() - started, now_ms
                 self._publish(outcome, changes)
         finally:
             results.slots.release()

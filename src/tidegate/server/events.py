@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from tidegate.backends.startup import start_when_reachable
+from tidegate.clock import monotonic
 from tidegate.config import Config
 from tidegate.errors import ServeError
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import json
 import logging
-import time
 from collections import Counter
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Literal, TextIO
 
+from tidegate.clock import monotonic
 from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class RateLimitedHandler(logging.StreamHandler[TextIO]):
     """
 
     def __init__(
-        self, stream: TextIO | None = None, *, clock: Callable[[], float] = time.monotonic
+        self, stream: TextIO | None = None, *, clock: Callable[[], float] = monotonic
     ) -> None:
         super().__init__(stream)
         self._clock = clock

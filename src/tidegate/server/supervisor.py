@@ -12,6 +12,7 @@ from contextlib import suppress
 from multiprocessing.connection import wait
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import ServeError, TidegateError
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ class Supervisor:
                     continue
                 if not serving:
                     raise failure
-                if time.monotonic() >= worker.started_at + _RESTART_SECONDS:
+                if monotonic() >= worker.started_at + _RESTART_SECONDS:
                     _log.error("restarting worker %d: %s", index, failure)
                     self._restart(index)
             if not serving and all(worker.ready for worker in self._workers):
@@ -95,16 +96,16 @@ class Supervisor:
         try:
             self._workers[index] = _Worker(self._run_worker, index)
         except ServeError as error:  # out of memory or processes; the other workers keep serving
-            dead.failure, dead.started_at = error, time.monotonic()
+            dead.failure, dead.started_at = error, monotonic()
         else:
             dead.close()
 
     def _stop(self) -> None:
         for worker in self._workers:
             worker.process.terminate()
-        deadline = time.monotonic() + self._stop_seconds
+        deadline = monotonic() + self._stop_seconds
         while alive := [one.process.sentinel for one in self._workers if one.process.is_alive()]:
-            if self._signals > 1 or time.monotonic() >= deadline:
+            if self._signals > 1 or monotonic() >= deadline:
                 _log.warning("killing %d workers that have not finished draining", len(alive))
                 break
             wait(alive, _POLL_SECONDS)
@@ -118,7 +119,7 @@ class _Worker:
     def __init__(self, run: RunWorker, index: int) -> None:
         self.ready = False
         self.failure: TidegateError | None = None
-        self.started_at = time.monotonic()
+        self.started_at = monotonic()
         self._silent_polls = 0
         context = multiprocessing.get_context("fork")
         # Blocked until the child has dropped the supervisor's handlers, which would swallow them.
@@ -147,7 +148,7 @@ class _Worker:
         if code is not None:
             cause = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
             return self.failure or ServeError(f"{name} {cause}")
-        if not self.ready and time.monotonic() > self.started_at + start_seconds:
+        if not self.ready and monotonic() > self.started_at + start_seconds:
             self.failure = ServeError(f"{name} did not start within {start_seconds:g} s")
             self.process.kill()
         # Polls are counted, not seconds, so that resuming a paused container kills no worker.

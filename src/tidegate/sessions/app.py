@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import random
-import time
 import uuid
 from typing import TYPE_CHECKING, Final
 
 from tidegate.channel import history_budget
+from tidegate.clock import monotonic
 from tidegate.sessions.registry import SessionDiagnosticCallback, SessionRegistry, SnapshotProvider
 from tidegate.sessions.routes import Authorize, SessionRoutes, StreamArguments
 from tidegate.stream import Drain
@@ -85,7 +85,7 @@ class Sessions(SessionRegistry):
         stream_options: StreamArguments | None = None,
         visible: Callable[[Request, str], bool] | None = None,
         drain: Drain | None = None,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
         rng: Callable[[], float] = random.random,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:

@@ -12,10 +12,11 @@ import os
 import signal
 import socket
 import threading
-import time
 from multiprocessing import parent_process
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakKeyDictionary, ref
+
+from tidegate.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -125,7 +126,7 @@ class SignalChain:
         if self._over or loop is None or loop.is_closed():
             self._forward(number, frame)
             return
-        now = time.monotonic()
+        now = monotonic()
         if self._signalled_at is None:
             self._signalled_at = now
             loop.call_soon_threadsafe(self._begin, number, frame)

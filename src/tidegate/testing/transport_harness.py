@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from tidegate.clock import monotonic
 from tidegate.events.envelope import Envelope
 from tidegate.events.retry import Retry
 from tidegate.events.transports.base import Frame, SubscriptionSpec
@@ -93,9 +94,9 @@ class FrameReader:
 
     async def until(self, condition: Callable[[], object], what: str) -> None:
         """Poll until ``condition`` holds, or raise `TimeoutError`."""
-        deadline = time.monotonic() + self._patience
+        deadline = monotonic() + self._patience
         while not condition():
-            if time.monotonic() > deadline:
+            if monotonic() > deadline:
                 came = reprlib.repr(self.data)
                 raise TimeoutError(f"not within {self._patience:g} s: {what}; received {came}")
             await asyncio.sleep(0.002)

@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.extras import needs_extra
 from tidegate.tasks import Jobs

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import asynccontextmanager, suppress
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
@@ -14,6 +13,7 @@ from sqlalchemy.util import greenlet_spawn
 from tidegate.backends.postgres.listener import Listener
 from tidegate.backends.postgres.session import Session
 from tidegate.backends.sql.database import TIMEOUT, Database
+from tidegate.clock import monotonic
 from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:

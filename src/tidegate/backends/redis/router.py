@@ -12,7 +12,6 @@ import itertools
 import logging
 import os
 import re
-import time
 from collections import deque
 from contextlib import suppress
 from functools import lru_cache
@@ -23,6 +22,7 @@ from redis.crc import key_slot
 
 from tidegate.backends.redis.client import REDIS_ERRORS, describe_failure
 from tidegate.backends.redis.connection import NotSentError, PipelinedConnection
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.tasks import TaskOwner
 
@@ -285,7 +285,7 @@ class RedisRouter(TaskOwner):
     def _handle_failure(self, address: Address, error: Exception) -> asyncio.Task[None] | None:
         """Log a lost or demoted primary, and return the search for its successor, if any."""
         reason = describe_failure(self._url, error)
-        if (now := time.monotonic()) >= self._next_warning and not self._closed:
+        if (now := monotonic()) >= self._next_warning and not self._closed:
             self._next_warning = now + _WARNING_INTERVAL
             _log.warning("a call to Redis at %s:%d failed: %s", *address, reason)
         if self._url.topology == "standalone" or self._closed:

@@ -21,6 +21,8 @@ from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.clock import monotonic
+
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Container, Iterator, Sequence
@@ -73,7 +75,7 @@ class Watch:
         self._ticking = False
         self._traffic = b""
         self._only_if: Callable[[], bool] | None = None
-        self._opened_at = self._used_at = time.monotonic()
+        self._opened_at = self._used_at = monotonic()
         self._socket: tuple[int, int] | None = None
         if sys.platform != "win32":
             with suppress(AttributeError, OSError):
@@ -121,13 +123,13 @@ class Watch:
     def end(self, error: BaseException | None = None) -> None:
         """Expect nothing more. If the watchdog caused ``error``, add `SILENT` to its notes."""
         self.watchdog.waiting.discard(self)
-        self.ticks, self._used_at = 0, time.monotonic()
+        self.ticks, self._used_at = 0, monotonic()
         if error is not None and self.silent:
             error.add_note(SILENT)
 
     def needs_ping(self) -> bool:
         """Return whether an idle connection may have been closed. Sends nothing."""
-        if time.monotonic() - self._used_at > _PING_AFTER:
+        if monotonic() - self._used_at > _PING_AFTER:
             return True
         if self._socket is None:
             return False
@@ -239,7 +241,7 @@ class Watchdog:
 
     def replace_all(self) -> None:
         """Mark every open connection as `Watch.outdated`."""
-        self.failed_at = time.monotonic()
+        self.failed_at = monotonic()
 
     def close(self) -> None:
         """Stop trying to end abandoned sessions."""

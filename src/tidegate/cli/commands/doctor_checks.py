@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Final, Literal, NamedTuple
@@ -13,6 +12,7 @@ from urllib.parse import quote
 import httpx
 import msgspec
 
+from tidegate.clock import monotonic
 from tidegate.sse import Decoder
 
 if TYPE_CHECKING:
@@ -174,14 +174,14 @@ class DeploymentChecks:
     async def _check_buffering(self) -> Finding:
         async with self._open() as stream:
             await stream.read_until("stream_open")
-            started = time.monotonic()
+            started = monotonic()
             marker = await self._publish()
             try:
                 self._cursor = (await stream.read_until("doctor", marker)).id
             except httpx.ReadTimeout:
                 fix = f"Give all nodes the same --broker. {FIXES['buffering']}"
                 return Finding("fail", "The stream opened, but an event did not arrive.", fix)
-            elapsed = time.monotonic() - started
+            elapsed = monotonic() - started
         return Finding("ok", f"An event arrived {elapsed * 1000:.0f} ms after it was published.")
 
     async def _check_compression(self) -> Finding:
@@ -246,13 +246,13 @@ class DeploymentChecks:
         heartbeats = 0
         async with self._open(read_seconds=_CLIENT_STALL_SECONDS) as stream:
             await stream.read_until("stream_open")
-            started = time.monotonic()
+            started = monotonic()
             with suppress(TimeoutError, httpx.TransportError):
                 async with asyncio.timeout(self.idle) as deadline:
                     async for _ in stream.chunks:
                         heartbeats += 1
         if not deadline.expired():
-            elapsed = time.monotonic() - started
+            elapsed = monotonic() - started
             return Finding("fail", f"An idle stream closed or stalled after {elapsed:.0f} s.")
         if not heartbeats:
             fix = "Use an --idle above gateway.heartbeat (15 s by default)."

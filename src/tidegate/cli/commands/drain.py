@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from tidegate.cli.console import CommandFailed, write_line
+from tidegate.clock import monotonic
 from tidegate.extras import require_posix
 from tidegate.pid_file import RunningServer, running_servers
 
@@ -56,9 +57,9 @@ def drain(
             f"{server.url} is another user's process, {server.pid}; stop it as that user or as root"
         ) from None
     write_line(f"{server.url} is draining, for {server.seconds:g} s at most")
-    end = time.monotonic() + server.seconds
+    end = monotonic() + server.seconds
     while server.alive:
-        if time.monotonic() > end:
+        if monotonic() > end:
             raise CommandFailed(
                 f"{server.url} is still running after {server.seconds:g} s, as process "
                 f"{server.pid}; repeat this command to stop it immediately"

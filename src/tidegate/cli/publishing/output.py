@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-import time
 from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tidegate.cli.publishing.publisher import RejectedError, RetryableError, retry_delay
+from tidegate.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -168,7 +168,7 @@ class OutputSender:
         on_room: Callable[[], None],
         on_wait: Callable[[int, float, str], None],
         on_lost: Callable[[str], None],
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
         rng: Callable[[], float] = random.random,
     ) -> None:
         self._queue = queue

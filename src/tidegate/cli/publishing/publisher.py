@@ -25,6 +25,7 @@ from tidegate.client.http import (
     timeouts,
 )
 from tidegate.client.target import bearer, gateway_url
+from tidegate.clock import monotonic
 from tidegate.errors import ClientError, ItemRefused, PublishRefused
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ class TargetPublisher(ABC):
         self,
         patience: float = 0.0,
         *,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
         rng: Callable[[], float] = random.random,
     ) -> None:
         """Wait up to `patience` seconds for the target to be ready, creating a missing session.

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import InboxInProgress, InboxLockLost
 from tidegate.events.consumer import InboxUnavailable, Message
 from tidegate.events.dlq import deduplication_id

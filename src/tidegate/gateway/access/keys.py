@@ -10,7 +10,6 @@ import asyncio
 import base64
 import logging
 import re
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -32,6 +31,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509 import load_der_x509_certificate
 
+from tidegate.clock import monotonic
 from tidegate.config.secrets import looks_like_path, looks_like_url
 from tidegate.errors import AccessDenied, ConfigError
 from tidegate.gateway.access.fetch import FetchFailed
@@ -274,7 +274,7 @@ class KeySet:
 
     are_named = True
 
-    def __init__(self, fetcher: Fetcher, *, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, fetcher: Fetcher, *, now: Callable[[], float] = monotonic) -> None:
         self._fetcher = fetcher
         self._now = now
         self._keys: dict[str | None, list[Key]] = {}

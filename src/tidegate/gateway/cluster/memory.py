@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import time
 from collections import defaultdict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.gateway.cluster.base import Member, Membership, PresencePage
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ class MemoryController:
 
     async def heartbeat(self, node: NodeInfo, ttl: float) -> list[NodeInfo]:
         """See `Controller.heartbeat`."""
-        now = time.monotonic()
+        now = monotonic()
         self._nodes[node.id] = node, now + ttl
         return [info for info, expires in self._nodes.values() if expires > now]
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRequest
 from tidegate.gateway.brokers.postgres.tail import CHANNEL, NODE_JOINED

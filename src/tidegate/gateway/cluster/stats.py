@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import heapq
-import time
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tidegate.clock import monotonic
 from tidegate.health import Fault  # noqa: TC001 - msgspec reads the hints
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def read_stats(
         id=node_id,
         name=node.name,
         since=since,
-        clock=time.monotonic(),
+        clock=monotonic(),
         draining=draining,
         healthy=node.healthy,
         faults=tuple(node.health.faults()),

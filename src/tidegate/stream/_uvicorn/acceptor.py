@@ -8,9 +8,9 @@ import logging
 import os
 import select
 import socket
-import time
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.clock import monotonic
 from tidegate.stream._uvicorn.fast_protocol import FastProtocol
 from tidegate.stream._uvicorn.protocol import SEND_BUFFER
 from tidegate.stream.descriptors import FdBudget
@@ -57,7 +57,7 @@ class Acceptor:
         server: uvicorn.Server,
         fast_path: FastHandler,
         *,
-        now: Callable[[], float] = time.monotonic,
+        now: Callable[[], float] = monotonic,
         idle_timeout: float = FastProtocol.head_seconds,
         fd_budget: FdBudget | None = None,
     ) -> None:

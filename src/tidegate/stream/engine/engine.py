@@ -38,6 +38,7 @@ from weakref import WeakKeyDictionary, ref
 
 import msgspec
 
+from tidegate.clock import monotonic
 from tidegate.stream.engine.connection import BLOCKED_EVENTS, EVENTS, Connection, SocketGroup
 from tidegate.stream.engine.framing import framed
 from tidegate.stream.engine.group import Group, Member, Work
@@ -105,7 +106,7 @@ class Engine:
         self,
         loop: asyncio.AbstractEventLoop,
         *,
-        now: Callable[[], float] = time.monotonic,
+        now: Callable[[], float] = monotonic,
         clock: Callable[[], float] = time.time,
     ) -> None:
         # Weak, so that the entry in _engines does not keep its loop alive.

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import ShutdownTimeout
 from tidegate.testing.report import CheckSkipped
 
@@ -266,14 +266,14 @@ async def a_stop_ends_in_time(harness: TransportHarness) -> None:
     reader.gate.clear()
     await harness.publish(transport, harness.frame(event_type, 1))
     await reader.until(lambda: reader.running, "the call of the handler")
-    began = time.monotonic()
+    began = monotonic()
     named: tuple[str, ...] = ()
     try:
         await transport.stop(0.05)
     except ShutdownTimeout as error:
         named = error.handlers
     assert "reader" in named, f"ShutdownTimeout must name the running handler, but named {named}"
-    took = time.monotonic() - began
+    took = monotonic() - began
     assert took < harness.patience, f"stop took {took:.1f} s"
     await asyncio.sleep(0)
     assert not reader.running, "the handler was not cancelled"

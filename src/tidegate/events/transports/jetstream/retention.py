@@ -12,6 +12,7 @@ import msgspec
 
 from tidegate.backends.nats.connection import Outgoing
 from tidegate.backends.nats.jetstream import StoreFull, map_concurrently
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.events.transports.jetstream.dead_letters import fill_reserve
 from tidegate.events.transports.jetstream.store import read_floor
@@ -42,7 +43,7 @@ class Retention:
 
     async def run_due(self) -> None:
         """Run the jobs whose interval has passed."""
-        store, config, now = self._store, self._config, time.monotonic()
+        store, config, now = self._store, self._config, monotonic()
         if due := now >= self._trim_at:
             self._trim_at = now + _TRIM_INTERVAL
         if config.max_len_approx:

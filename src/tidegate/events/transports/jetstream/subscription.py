@@ -22,6 +22,7 @@ from tidegate.backends.nats.jetstream import (
     expire_after,
     map_concurrently,
 )
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, UnknownPayload
 from tidegate.events.codec import decode
 from tidegate.events.consumer import Message
@@ -210,16 +211,16 @@ class Subscription(GroupSubscription):
             return
         await self._submit_ready()
         interval = _RECHECK_SECONDS if self._waiting else _REFRESH_SECONDS
-        if time.monotonic() > self._refreshed_at + interval:
+        if monotonic() > self._refreshed_at + interval:
             await self._start_survey(await self._refresh())
             self._wakeup.set()
         await self._pull()
 
     async def _start_survey(self, info: Any) -> None:
         blocked = any(0 < one.blocker < one.seq for one in self._waiting.values())
-        if blocked and time.monotonic() > self._surveyed_at + _SURVEY_SECONDS:
+        if blocked and monotonic() > self._surveyed_at + _SURVEY_SECONDS:
             self._survey = Survey(info["delivered"]["stream_seq"], info["num_ack_pending"])
-            self._surveyed_at = time.monotonic()
+            self._surveyed_at = monotonic()
             request = msgspec.msgpack.encode((self._instance, self._survey.id, None))
             await self._connection.send(Outgoing(self._surveys, request))
 
@@ -240,7 +241,7 @@ class Subscription(GroupSubscription):
             self._wakeup.set()
 
     async def _pull(self) -> None:
-        demand, elapsed = self.consumer.demand(), time.monotonic() - self._pulled_at
+        demand, elapsed = self.consumer.demand(), monotonic() - self._pulled_at
         if not demand or (self._requested > 0 and elapsed < 2 * _PULL_SECONDS):
             return
         # Blocked workers keep pulling slowly: the message they wait for may need redelivery.
@@ -251,7 +252,7 @@ class Subscription(GroupSubscription):
         request |= {name: min(request[name], most) for name, most in self._pull_limits.items()}
         subject = f"$JS.API.CONSUMER.MSG.NEXT.{self._store.events.name}.{self._name}"
         await self._connection.send(Outgoing(subject, msgspec.json.encode(request)), self._inbox)
-        self._requested, self._pulled_at = request["batch"], time.monotonic()
+        self._requested, self._pulled_at = request["batch"], monotonic()
 
     async def _on_message(self, message: Incoming) -> None:
         self._wakeup.set()
@@ -388,7 +389,7 @@ class Subscription(GroupSubscription):
             self._stream_created = (await events.api("STREAM.INFO"))["created"]
             self._instance, self._order, self._requested = instance, KeyOrder(events), 0
         self._order.set_floor(read_floor(info))
-        self._ack_wait, self._refreshed_at = info["config"]["ack_wait"] / 1e9, time.monotonic()
+        self._ack_wait, self._refreshed_at = info["config"]["ack_wait"] / 1e9, monotonic()
         self._floor_time, self._floor_generation = info["ts"], generation
         limits = {"batch": "max_batch", "max_bytes": "max_bytes", "expires": "max_expires"}
         self._pull_limits = {

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
+
+from tidegate.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -67,7 +68,7 @@ class Notifier:
 
     def notify(self, connection: Any) -> None:
         """Notify through a DBAPI connection. This never commits an open transaction."""
-        now = time.monotonic()
+        now = monotonic()
         in_burst, self._burst_until = now < self._burst_until, now + QUIET_SECONDS
         if now < self._silent_until:
             return

@@ -8,11 +8,11 @@ crashes, lost replies and partitions that change hands.
 from __future__ import annotations
 
 import logging
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from tidegate.clock import monotonic
 from tidegate.errors import TransportUnavailable, UnknownPayload
 from tidegate.events.codec import decode, encode
 from tidegate.events.consumer import Message

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from time import monotonic
 from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
+from tidegate.clock import monotonic
 from tidegate.errors import BusStopped, TransportUnavailable
 from tidegate.events.patterns import Pattern, is_pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription

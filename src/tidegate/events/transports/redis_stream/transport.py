@@ -6,7 +6,6 @@ import asyncio
 import logging
 import math
 from collections import deque
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from msgspec.structs import asdict
@@ -14,6 +13,7 @@ from msgspec.structs import asdict
 from tidegate.backends.redis.client import RedisUrl
 from tidegate.backends.redis.limits import SAFE_BYTES
 from tidegate.checkpoints import Append, Checkpoint
+from tidegate.clock import monotonic
 from tidegate.config import load_config
 from tidegate.errors import (
     BusStopped,

@@ -19,6 +19,7 @@ from tidegate.backends.nats.jetstream import (
     expire_after,
     map_concurrently,
 )
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.nats.store import RENEWAL
 
@@ -64,7 +65,7 @@ class Retention:
         connection.repeat("NATS retention", self._check, lambda: self._pause, wait_first=True)
 
     async def _check(self) -> None:
-        started = time.monotonic()
+        started = monotonic()
         with suppress(BrokerUnavailable):  # also if another node has the lease
             if self._store.connection.full:
                 await self._sweep()
@@ -74,7 +75,7 @@ class Retention:
                     headers = expire_after(_SWEEP_INTERVAL) | {EXPECTED: "0"}
                     await self._stream.write(Outgoing(f"{self._stream.root}.sweep", b"", headers))
                 await self._sweep()
-        self._pause = min(_CHECK_INTERVAL + time.monotonic() - started, _LEASE_INTERVAL / 2)
+        self._pause = min(_CHECK_INTERVAL + monotonic() - started, _LEASE_INTERVAL / 2)
 
     async def _sweep(self) -> None:
         async for page in self._stream.page_subjects(f"{self._stream.root}.log.*"):

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.tasks import is_periodic
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:

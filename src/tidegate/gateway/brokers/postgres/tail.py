@@ -6,10 +6,10 @@ import asyncio
 import logging
 from collections import Counter, deque
 from contextlib import suppress
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.backends.postgres.listener import Subscription
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head
 from tidegate.gateway.brokers.postgres.rows import decode_event

@@ -8,9 +8,9 @@ import logging
 import sys
 from itertools import count
 from pathlib import Path
-from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import DatabaseUnavailable
 from tidegate.events.dispatch import finish
 from tidegate.events.envelope import DLQ_PREFIX

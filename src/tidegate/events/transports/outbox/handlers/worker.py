@@ -13,9 +13,9 @@ import math
 from collections import Counter
 from contextvars import copy_context
 from datetime import UTC, datetime
-from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import (
     BusStopped,
     EventBusError,

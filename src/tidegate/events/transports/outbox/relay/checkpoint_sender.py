@@ -38,13 +38,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-import time
 import zlib
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tidegate.clock import monotonic
 from tidegate.errors import Permanent, TransportUnavailable
 from tidegate.events.transports.outbox.relay.journal import Batch, Progress, RecordedPartition, Sent
 from tidegate.events.transports.outbox.relay.partitions import CheckpointValue, Partitions
@@ -132,7 +132,7 @@ class CheckpointSender(Sender):
 
     async def verify(self) -> None:
         """Compare the checkpoints with the journal after a failure and every second."""
-        started, journal = time.monotonic(), self._journal
+        started, journal = monotonic(), self._journal
         if journal is None or (started < self._verify_at and not self._partitions.failed):
             return
         verified, self._verified, self._verify_at = self._verified, False, 0.0
@@ -147,7 +147,7 @@ class CheckpointSender(Sender):
             elif first.absence:
                 await self._mark_absence(journal, first)
         self._verified, self._partitions.failed = True, False
-        now = time.monotonic()  # a silent partition makes each read slow
+        now = monotonic()  # a silent partition makes each read slow
         self._verify_at = now + _VERIFY_INTERVAL + min(2 * (now - started), self._timeout)
 
     async def is_intact(self) -> bool:
@@ -162,7 +162,7 @@ class CheckpointSender(Sender):
             self._verify_at = 0.0
             return False
         if found and self._verify_at:
-            self._verify_at = time.monotonic() + _TRUSTED_SECONDS
+            self._verify_at = monotonic() + _TRUSTED_SECONDS
         return True
 
     async def send(self, items: list[Item], frames: list[Frame]) -> Results:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
+
+from tidegate.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -110,5 +111,5 @@ class Claim:
         return self.shared and {one.role for one in rivals} - {"spare"} == {"standby"}
 
     def _defers_to(self, members: Sequence[Holder]) -> bool:
-        willing = self.spare or time.monotonic() < self.resigned_until
+        willing = self.spare or monotonic() < self.resigned_until
         return willing and any(not self.is_foreign(one.destination) for one in members)

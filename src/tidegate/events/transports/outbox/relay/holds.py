@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import heapq
-import time
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.events.transports.outbox.relay.sender import Item, order_keys
 from tidegate.events.transports.outbox.relay.store import CHUNK
 
@@ -56,14 +56,14 @@ class Holds:
 
     async def take_due(self, limit: int) -> list[Row]:
         """Return failed rows whose retry is due, after releasing rows that are no longer held."""
-        started = time.monotonic()
+        started = monotonic()
         if (self._failed or not self._loaded) and started >= self._scan_at:
             before = self._failed
             await self._scan(rebuild=not self._loaded)
             if before - self._failed:
                 await self._scan(rebuild=True)
             self._loaded = True
-            self._scan_at = started + _SCAN_INTERVAL + 4 * (time.monotonic() - started)
+            self._scan_at = started + _SCAN_INTERVAL + 4 * (monotonic() - started)
         ids, self._due = self._due[:limit], self._due[limit:]
         return await self._store.read_failed(ids) if ids else []
 

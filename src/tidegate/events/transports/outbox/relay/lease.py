@@ -14,7 +14,6 @@ from __future__ import annotations
 import logging
 import os
 import socket
-import time
 import uuid
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import sqlalchemy as sa
 
 from tidegate.activity import MAX_SLEEP
+from tidegate.clock import monotonic
 from tidegate.errors import DatabaseUnavailable
 from tidegate.events.sql.database import unit_of_work
 from tidegate.events.sql.tables import RELAY_VERSION
@@ -114,14 +114,14 @@ class Lease:
     @property
     def usable(self) -> bool:
         """Whether enough of the lease is left to start a send."""
-        return time.monotonic() < self._usable_until
+        return monotonic() < self._usable_until
 
     @unit_of_work
     async def renew(self) -> None:
         """Extend the lease, unless it has been taken over."""
         if not (lease_id := self.id):
             return
-        asked = time.monotonic()
+        asked = monotonic()
         if self._database.shared is None:
             async with self._transaction() as connection:
                 held = (await connection.execute(self._renewal, {"lease": lease_id})).rowcount
@@ -172,7 +172,7 @@ class Lease:
             await self.renew()
         if self.id and not self.usable:
             # If the database was unavailable, the other relays could not renew either.
-            self._lenient_until = time.monotonic() + self.seconds / 2
+            self._lenient_until = monotonic() + self.seconds / 2
         view = await self._read()
         if self.id not in view.live:
             if self.id:
@@ -309,7 +309,7 @@ class Lease:
 
     @unit_of_work
     async def _register(self) -> None:
-        self._usable_until, asked = 0.0, time.monotonic()
+        self._usable_until, asked = 0.0, monotonic()
         self.id = self._create_id()
         async with self._transaction() as connection:
             await self._prepare_tables(connection)
@@ -385,7 +385,7 @@ class Lease:
             return False
         elif host.endswith(_ASLEEP) and (lock is None or not lock.is_held()):
             condition = relay.c.host == host
-        elif expired and time.monotonic() >= self._lenient_until:
+        elif expired and monotonic() >= self._lenient_until:
             condition = relay.c.expires_at < self._database.now()
         else:
             return False

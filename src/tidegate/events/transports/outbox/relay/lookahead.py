@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.events.transports.outbox.relay.sender import order_keys
 from tidegate.events.transports.outbox.relay.sizing import is_full
 
@@ -45,14 +45,14 @@ class Lookahead:
         if not is_full(batch, limit):
             self._passed, self._search_at = [], 0.0
             return []
-        started = time.monotonic()
+        started = monotonic()
         if started < self._search_at or not (busy := _find_busy(batch)):
             return []
         busy += self._passed
         try:
             rows, keys = await self._store.read_past(busy, batch[-1].id, limit)
         finally:
-            self._search_at = started + (time.monotonic() - started) / _TIME_SHARE
+            self._search_at = started + (monotonic() - started) / _TIME_SHARE
         # Further backlogs can hide the quiet channels too, so the next searches skip them in turn.
         more = _find_busy(rows) if is_full(rows, limit) and len(busy) < _MAX_BUSY else []
         self._passed = self._passed + more if more else []

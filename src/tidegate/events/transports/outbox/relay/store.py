@@ -9,13 +9,13 @@ PostgreSQL's floor also passes open transactions, and drops again when they end.
 from __future__ import annotations
 
 import math
-import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 
 from tidegate.backends.sql.database import as_utc
+from tidegate.clock import monotonic
 from tidegate.events.sql.database import unit_of_work
 from tidegate.events.transports.outbox.row import (
     MIXED,
@@ -143,7 +143,7 @@ class Store:
         self._seen = 0  # the highest id that is known to have been assigned
         self._candidate: tuple[int, float] | None = None  # an id, and when it was seen
         self._sampled_at = -math.inf
-        self._rescan_at = time.monotonic() + _RESCAN_INTERVAL
+        self._rescan_at = monotonic() + _RESCAN_INTERVAL
 
     async def aclose(self) -> None:
         """Release connections that are held between batches."""
@@ -162,10 +162,10 @@ class Store:
         It skips the ids in ``sending``, in ascending order. Starting after the last of them instead
         would let later rows overtake a lower id that has committed meanwhile.
         """
-        now = time.monotonic()
+        now = monotonic()
         if now > self._rescan_at:
             await self._rescan()
-            self._rescan_at = now + max(_RESCAN_INTERVAL, (time.monotonic() - now) / _RESCAN_SHARE)
+            self._rescan_at = now + max(_RESCAN_INTERVAL, (monotonic() - now) / _RESCAN_SHARE)
         behind = self._seen - self._settled > SAMPLE_ROWS
         if now > self._sampled_at + (0.05 if behind else self._sample_interval()):
             self._sampled_at = now
@@ -217,7 +217,7 @@ class Store:
         """Store the states of items, complete the rows that no target needs, and add rows."""
         outbox = self._outbox
         done, changed = self._split(items)
-        started = time.monotonic()
+        started = monotonic()
         async with self._lease.fenced(self.lease_id) as connection:
             if effect is not None:
                 await effect(connection)
@@ -231,7 +231,7 @@ class Store:
                 await connection.execute(self._writer.insert, new_rows)
             await self._before_commit(connection, effect)
         if self._database.dialect == "sqlite":
-            self.rest = min(_REST_FACTOR * (time.monotonic() - started), _MAX_REST)
+            self.rest = min(_REST_FACTOR * (monotonic() - started), _MAX_REST)
 
     async def _before_commit(self, connection: AsyncConnection, effect: Effect | None) -> None:
         """Run the part of an effect that has to come last."""
@@ -297,7 +297,7 @@ class Store:
     async def _settle(self) -> None:
         """Raise `_settled`."""
         outbox, candidate = self._outbox, self._candidate
-        if candidate is not None and time.monotonic() < candidate[1] + _INSERT_SECONDS:
+        if candidate is not None and monotonic() < candidate[1] + _INSERT_SECONDS:
             return
         async with self._database.connect() as connection:
             if candidate is not None:
@@ -312,7 +312,7 @@ class Store:
             if self._database.dialect == "sqlite":  # it has one writer at a time
                 self._settled = last
             else:
-                self._candidate = last, time.monotonic()
+                self._candidate = last, monotonic()
 
     @unit_of_work
     async def _query(self, statement: Any, **values: Any) -> Any:
