@@ -1,8 +1,11 @@
 """Application data is encoded the same way by channels, the gateway and the bus."""
 
 import dataclasses
+import datetime as dt
 import json
+from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 import msgspec
 import numpy as np
@@ -10,9 +13,10 @@ import pydantic
 import pytest
 
 from tidegate import Channel
-from tidegate.events import RawEvent, event
+from tidegate.events import Envelope, RawEvent, codec, event
 from tidegate.events.declaration import declaration_of
 from tidegate.gateway.http.payloads import PublishBody
+from tidegate.serialization import dump_json
 from tidegate.stream.requests import BadInput, decoded
 
 
@@ -66,3 +70,33 @@ def test_a_request_body_may_have_a_bom_and_lone_surrogates(encoding):
 def test_a_request_body_in_a_legacy_encoding_is_rejected_with_the_cause():
     with pytest.raises(BadInput, match="not valid utf-8 at byte 3; send UTF-8"):
         decoded(msgspec.json.Decoder(), '"Zoë"'.encode("cp1252"))
+
+
+SCALARS = [
+    (dt.datetime, (2024, 3, 1, 12, 30, 5, 7, dt.UTC)),
+    (dt.datetime, (2024, 3, 1)),
+    (dt.date, (2024, 3, 1)),
+    (dt.time, (12, 30, 5, 7)),
+    (dt.timedelta, (-3, 5, 7)),
+    (Decimal, ("1.50",)),
+    (UUID, ("12345678123456781234567812345678",)),
+    (str, ("Zoë",)),
+    (int, (7,)),
+]
+
+
+@pytest.mark.parametrize(("base", "arguments"), SCALARS)
+def test_a_subclass_encodes_as_its_base(base, arguments):
+    overrides = dict.fromkeys(["__str__", "__repr__", "isoformat"], lambda *_: "other text")
+    value, plain = type("Custom", (base,), overrides)(*arguments), base(*arguments)
+    assert dump_json([value, {value: 1}]) == dump_json([plain, {plain: 1}])
+
+
+def test_an_envelope_accepts_subclasses():
+    def encode_with(text, time):
+        now = time(2024, 3, 1, tzinfo=dt.UTC)
+        headers = {text("a"): text("b")}
+        return codec.encode(Envelope(text("1"), text("t"), now, now, None, headers=headers), b"1")
+
+    subclasses = (type("Custom", (base,), {}) for base in (str, dt.datetime))
+    assert encode_with(*subclasses) == encode_with(str, dt.datetime)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import codecs
 import re
 import sys
+from decimal import Decimal
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,6 +18,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+_TIME_CLASSES: Final = ("datetime", "date", "time", "timedelta")
 # UTF-32 comes first: its little-endian mark starts with that of UTF-16.
 _BOMS: Final = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
@@ -32,7 +34,8 @@ _SURROGATE_ESCAPE: Final = re.compile(
 def dump_json(value: object, *, fallback: Callable[[Any], object] | None = None) -> bytes:
     """Encode `value` as compact UTF-8 JSON, with NaN and infinity as ``null``.
 
-    Accepts everything msgspec does, plus IP addresses, pydantic models and numpy values.
+    Accepts everything msgspec does, plus subclasses of its scalar types, IP addresses, pydantic
+    models and numpy values.
     `fallback` converts an object of any other type, or raises `TypeError`.
 
     Raises:
@@ -66,14 +69,57 @@ def repair_json(document: bytes) -> bytes:
     return _SURROGATE_ESCAPE.sub(lambda match: rb"\ufffd" if match[1] else match[0], utf8)
 
 
-def _convert(value: Any, fallback: Callable[[Any], object] | None = None) -> object:
-    """Convert an object that msgspec does not support, without importing its library."""
+def convert_to_base(value: Any) -> object:
+    """Convert an instance of a subclass, which msgspec rejects, to the standard scalar type.
+
+    Raises:
+        TypeError: the value is no string, number, date or time.
+    """
     if isinstance(value, str):
         return str.__str__(value)
     if isinstance(value, int):
         return int.__int__(value)
     if isinstance(value, float):
         return float.__float__(value)
+    if isinstance(value, Decimal):
+        return Decimal(value)
+    base = _find_time_class(type(value))
+    if base is None:
+        raise TypeError(f"objects of type {type(value).__name__} cannot be encoded as JSON")
+    if value != value:  # noqa: PLR0124 - pandas' NaT
+        return None
+    if base.__name__ == "datetime":
+        return base.combine(base.date(value), base.timetz(value))
+    if base.__name__ == "date":
+        return base.fromordinal(base.toordinal(value))
+    if base.__name__ == "time":
+        return base(value.hour, value.minute, value.second, value.microsecond, value.tzinfo)
+    return base.__pos__(value)  # a timedelta
+
+
+def decode_frozen_time(expected: Any, value: object) -> object:
+    """Decode a date or time whose annotation msgspec has resolved under a frozen clock.
+
+    freezegun's classes then stand in for the standard ones, and accept their instances.
+    """
+    base = _find_time_class(expected)
+    if base is not None and isinstance(decoded := msgspec.convert(value, base), expected):
+        return decoded
+    return value  # msgspec rejects it, unless it already has the expected type
+
+
+def _find_time_class(cls: Any) -> Any:
+    """Return a class's base in the module `datetime`, whose own names freezegun may replace."""
+    for base in getattr(cls, "__mro__", ()):
+        if base.__module__ == "datetime" and base.__name__ in _TIME_CLASSES:
+            return base
+    return None
+
+
+def _convert(value: Any, fallback: Callable[[Any], object] | None = None) -> object:
+    """Convert an object that msgspec does not support, without importing its library."""
+    if isinstance(value, str | int | float | Decimal) or _find_time_class(type(value)):
+        return convert_to_base(value)
     if isinstance(value, msgspec.Raw):
         return msgspec.json.decode(value)
     if type(value).__module__ == "ipaddress":  # from PostgreSQL's INET and CIDR columns

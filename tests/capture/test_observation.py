@@ -12,6 +12,7 @@ from tests.live.helpers import collect_misses, item, on_postgres, on_sqlite, tak
 from tests.live.test_statements import items, record_statements, run, with_returning
 from tests.support.servers import wait_until
 from tidegate import Live
+from tidegate.capture.frames import build_outbox_row
 from tidegate.capture.sqlalchemy.internals import check_internals
 from tidegate.errors import ConfigError, SchemaMismatch
 
@@ -43,6 +44,23 @@ def test_an_error_of_ours_is_reported_and_the_write_runs(
         assert (read_owners(engine), misses) == ([owner, owner], {("items", "error")})
     (warning,) = caplog.messages
     assert "'items'" in warning
+
+
+@on_sqlite
+@pytest.mark.parametrize("broken", ["changes.Changes._read_fields", "frames.build_outbox_row"])
+def test_an_event_that_cannot_be_built_is_sent_without_fields(engine, models, broken, monkeypatch):
+    def fail_with_title(first, *others):
+        if others or b"title" in first.body:
+            raise TypeError("a fault of ours")
+        return build_outbox_row(first)
+
+    Live(engine).watch(models.Item, "items", fields=["title"])
+    models.Base.metadata.create_all(engine)
+    monkeypatch.setattr(f"tidegate.capture.{broken}", fail_with_title)
+    with collect_misses() as misses, Session(engine) as session, session.begin():
+        session.add(models.Item(title="tea"))
+    assert (read_owners(engine), misses) == ([None], {("items", "error")})
+    assert take_events(engine) == [("items", "item.created", {"id": 1})]
 
 
 def test_a_missing_outbox_fails_the_write(engine, items):

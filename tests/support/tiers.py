@@ -25,6 +25,7 @@ SLOW = {
     "events/outbox",
     "gateway/brokers/test_postgres.py",
     "integration",
+    "libraries",
     "live/test_adoption.py",
     "live/test_cost.py",
     "live/test_examples.py",

@@ -6,6 +6,7 @@ import json
 import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Protocol
+from weakref import WeakKeyDictionary
 
 from tidegate.clock import monotonic
 
@@ -20,6 +21,7 @@ _MAX_AGE: Final = 10.0
 
 _MAX_ENTRIES: Final = 10_000
 _SCHEMA_CHANGE: Final = re.compile(r"(?i)\b(?:CREATE|ALTER|DROP|RENAME|GRANT|REVOKE)\s")
+_KEEPS_SCHEMA: Final = re.compile(r"(?i)\s*(?:SAVEPOINT|RELEASE|INSERT|UPDATE|DELETE)\s")
 _ROLE_CHANGE: Final = re.compile(
     r"""(?ix) \b SET \s+ (?:LOCAL\s+|SESSION\s+)* (?:"?ROLE|AUTHORIZATION)\b
     | \b set_config \s* \( \s* (?: [^'\s] | '(?:role|session_authorization)' )"""  # or a parameter
@@ -91,13 +93,14 @@ class _Connection(Protocol):
     """What the catalog needs of `database.Database`, which depends on it."""
 
     vendor: str
-    is_migrating: bool
+    has_stable_schema: bool
 
     @property
     def errors(self) -> tuple[type[Exception], ...]: ...
     @property
     def role(self) -> Row: ...
     def fetch_unlogged(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]: ...
+    def find_transaction(self) -> object | None: ...
     def find_schema(self, table: Table) -> str | None: ...
     def search_schema(self, table: Table) -> str | None: ...
     def quote(self, name: str) -> str: ...
@@ -156,11 +159,17 @@ class Facts:
 _MISSING: Final = Facts()
 
 
+_Entries = dict[tuple[Any, ...], tuple[float, Facts]]
+"""By role, schema and table name: when the facts expire, and the facts."""
+
+
 class Catalog:
     """Caches the facts of one engine or Django database, which all its connections share."""
 
     def __init__(self) -> None:
-        self._entries: dict[tuple[Any, ...], tuple[float, Facts]] = {}
+        self._entries: _Entries = {}
+        # A migration's changes are private until it commits, so each transaction has its own.
+        self._migration_entries: WeakKeyDictionary[Any, _Entries] = WeakKeyDictionary()
         # Set for good once the application has used SET ROLE. Its effect may end with any
         # transaction or savepoint, so from then on each write asks for the current role.
         self.switches_roles = False
@@ -179,8 +188,9 @@ class Catalog:
             if schema is None:
                 return _MISSING
         key = database.role if self.switches_roles else None, schema, table.name
-        expiry, facts = self._entries.get(key, (now, None))
-        if facts is None or expiry <= now or fresh or database.is_migrating:
+        entries = self._choose_entries(database)
+        expiry, facts = entries.get(key, (now, None))
+        if facts is None or expiry <= now or fresh:
             facts = read_facts(database, schema, table.name)
             if is_searched and facts.has_namesakes:  # `notice_sql` cannot see a driver's cursor
                 self._switches_paths = True
@@ -188,16 +198,35 @@ class Catalog:
             if is_off_path and database.search_schema(table):  # a hook has now set the path
                 self._switches_paths = True
                 return self.get_facts(database, table, fresh=fresh)
-            if len(self._entries) >= _MAX_ENTRIES:
-                self.clear()
+            if len(entries) >= _MAX_ENTRIES:
+                entries.clear()
             # A migration in another process may add a missing column at any moment.
-            if not database.is_migrating and facts.can_read(table.columns):
-                self._entries[key] = now + _MAX_AGE, facts
+            if facts.can_read(table.columns) or not database.has_stable_schema:
+                entries[key] = now + _MAX_AGE, facts
         return facts
+
+    def has_outbox(self, database: _Connection, schema: str | None) -> bool:
+        """Return whether Tidegate's tables exist yet. Migrations and fixtures may precede them."""
+        entries, now = self._choose_entries(database), monotonic()
+        key = "outbox", schema
+        expiry, facts = entries.get(key, (now, _MISSING))
+        if expiry <= now:
+            facts = read_facts(database, schema, "tidegate_outbox")
+            # On another tenant's search path, the answer may differ.
+            if facts.exists and not self._switches_paths:
+                entries[key] = now + _MAX_AGE, facts
+        return facts.exists
+
+    def _choose_entries(self, database: _Connection) -> _Entries:
+        if database.has_stable_schema:
+            return self._entries
+        transaction = database.find_transaction()
+        return {} if transaction is None else self._migration_entries.setdefault(transaction, {})
 
     def clear(self) -> None:
         """Forget all facts."""
         self._entries.clear()
+        self._migration_entries.clear()
 
     def notice_sql(self, sql: str) -> None:
         """Inspect a statement that the ORM did not generate for a write."""
@@ -207,6 +236,8 @@ class Catalog:
             self._switches_paths = True
         if _SCHEMA_CHANGE.search(sql):
             self.clear()
+        elif self._migration_entries and not _KEEPS_SCHEMA.match(sql):
+            self._migration_entries.clear()  # a procedure or a rollback can change the schema too
 
 
 def may_change_search_path(sql: str) -> bool:

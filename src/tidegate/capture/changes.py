@@ -134,9 +134,19 @@ class Changes:
         events: dict[object, Event] = {}  # a model and its subclass may be watched under one name
         for watch, links in by_watch.items():
             with self.database.fail_open(watch.table):
-                for one in self._build_events(watch, self._find_affected(watch, links), skips):
-                    events.setdefault((one.event.channel, one.event.type, one.frame.body), one)
+                affected = self._find_affected(watch, links)
+                for built in self._build_with_fallback(watch, affected, skips):
+                    identity = built.event.channel, built.event.type, built.frame.body
+                    events.setdefault(identity, built)
         return list(events.values())
+
+    def _build_with_fallback(
+        self, watch: Watch, affected: list[_Affected], skips: Callable[[Watch, Key], bool] | None
+    ) -> Iterable[Event]:
+        """Build a watch's events. If that fails, report it, and build them without fields."""
+        with self.database.fail_open(watch.table):
+            return list(self._build_events(watch, affected, skips, with_fields=True))
+        return self._build_events(watch, affected, skips, with_fields=False)
 
     def _find_affected(self, watch: Watch, links: dict[Link, dict[Key, bool]]) -> list[_Affected]:
         """Lead each link's rows back to the watched rows."""
@@ -164,19 +174,28 @@ class Changes:
         return [_Affected(old, new, is_written) for (old, new), is_written in found]
 
     def _build_events(
-        self, watch: Watch, affected: list[_Affected], skips: Callable[[Watch, Key], bool] | None
+        self,
+        watch: Watch,
+        affected: list[_Affected],
+        skips: Callable[[Watch, Key], bool] | None,
+        *,
+        with_fields: bool,
     ) -> Iterator[Event]:
         if not affected:
             return iter(())
         warn_about_shared_channels(self.database, watch)
         location = locate_rows(self.database, watch)
         changes = models.ChangeSet(watch.events, summarize=self.summarizes)
+        sources = watch.sources
+        if not with_fields:
+            routing = {*watch.events.keys, *watch.events.channel_fields}
+            sources = {name: source for name, source in sources.items() if name in routing}
         affected, surplus = self._set_surplus_aside(watch, affected)
         for version in OLD, NEW:
             self._load_paths(watch, [row for one in affected if (row := one[version])], version)  # type: ignore[misc]
         for index, (old_row, new_row, is_written) in enumerate(affected):
-            old = old_row and self._read_values(watch, old_row, OLD, location)
-            new = new_row and self._read_values(watch, new_row, NEW, location)
+            old = old_row and self._read_values(watch, sources, old_row, OLD, location)
+            new = new_row and self._read_values(watch, sources, new_row, NEW, location)
             if not (values := new or old):
                 continue
             key = tuple(values[name] for name in watch.events.keys)
@@ -186,8 +205,10 @@ class Changes:
             (changes.add_move if is_move else changes.add)(old or None, new or None, key)  # type: ignore[arg-type]
             if index in surplus:
                 changes.count(old or None, new or None, surplus[index], moved=is_move)
-        self._read_fields(watch, changes.list_sent_rows())
-        return (Event(watch, *built) for built in changes.build_frames())
+        if with_fields:
+            self._read_fields(watch, changes.list_sent_rows())
+        frames = changes.build_frames(with_fields=with_fields)
+        return (Event(watch, *built) for built in frames)
 
     def _set_surplus_aside(
         self, watch: Watch, affected: list[_Affected]
@@ -231,7 +252,7 @@ class Changes:
                     reached[hops] = [row for row in parents if row is not None]
 
     def _read_values(
-        self, watch: Watch, row: Row, version: int, location: _Values
+        self, watch: Watch, sources: Mapping[str, Source], row: Row, version: int, location: _Values
     ) -> _Values | None:
         """Return a row's values by name, or ``None`` if it belongs to another class."""
         if watch.discriminator is not None:
@@ -240,7 +261,7 @@ class Changes:
                 return None
         values = location | {
             name: self._read_value(watch.table, source, row, version)
-            for name, source in watch.sources.items()
+            for name, source in sources.items()
         }
         if "pk" in watch.events.needed and "pk" not in values:  # Django's composite key
             values["pk"] = tuple(values[name] for name in watch.events.keys)

@@ -65,6 +65,7 @@ class Database(ABC):
     Attributes:
         vendor: ``postgresql``, ``mysql`` or ``sqlite``.
         is_migrating: whether the schema may be older than the models, which is then no miss.
+        has_stable_schema: false in a migration, but true while a fixture is loaded.
     """
 
     errors: tuple[type[Exception], ...]
@@ -75,6 +76,7 @@ class Database(ABC):
 
     def __init__(self, vendor: str, catalog: Catalog, *, is_migrating: bool) -> None:
         self.vendor, self.catalog, self.is_migrating = vendor, catalog, is_migrating
+        self.has_stable_schema = not is_migrating
         self._facts: dict[Table, Facts] = {}
         self._has_write_lock = False
 
@@ -85,6 +87,10 @@ class Database(ABC):
     @abstractmethod
     def fetch_unlogged(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """Run a statement on the driver's cursor, so that tests which count queries are stable."""
+
+    @abstractmethod
+    def find_transaction(self) -> object | None:
+        """Return an object that stands for the current transaction, if there is one."""
 
     @abstractmethod
     def holds_locks(self) -> bool:

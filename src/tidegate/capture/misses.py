@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from collections import Counter
 from enum import Enum
@@ -59,7 +60,7 @@ def report_miss(table: str, cause: Cause, reported: set[str]) -> None:
             "metric capture_misses counts every miss.",
             table,
             cause.value,
-            exc_info=cause is Cause.ERROR,
+            exc_info=sys.exception() if cause is Cause.ERROR else None,
         )
 
 

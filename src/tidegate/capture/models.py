@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from tidegate.capture.channels import ChannelTemplate
-from tidegate.errors import ConfigError
+from tidegate.errors import ConfigError, PayloadTooLarge, UnknownPayload
 from tidegate.event_type import check_type
+from tidegate.serialization import convert_to_base
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -101,11 +102,9 @@ class ModelEvents:
 
     def encode(self, event: LiveEvent) -> tuple[LiveEvent, Frame]:
         """Build an event's frame, with the key alone if the row's values do not fit into one."""
-        from tidegate.capture.frames import build_frame  # noqa: PLC0415
-
         try:
-            return event, build_frame(event, reauthorize=self.reauthorize)
-        except Exception as error:  # noqa: BLE001 - a value may raise anything while it is encoded
+            return event, self._build_frame(event)
+        except (UnknownPayload, PayloadTooLarge) as error:
             if not self._warned:
                 self._warned = True
                 _LOG.warning(
@@ -115,7 +114,16 @@ class ModelEvents:
                     str(error).rstrip("."),
                 )
         event = event._replace(data={key: _make_encodable(event.data[key]) for key in self.keys})
-        return event, build_frame(event, reauthorize=self.reauthorize)
+        return event, self._build_frame(event)
+
+    def _build_frame(self, event: LiveEvent) -> Frame:
+        from tidegate.capture.frames import build_frame, build_outbox_row  # noqa: PLC0415
+
+        frame = build_frame(event, reauthorize=self.reauthorize)
+        build_outbox_row(
+            frame
+        )  # an error here is a miss, but in the insert it would fail the write
+        return frame
 
 
 class _Change(NamedTuple):
@@ -186,14 +194,15 @@ class ChangeSet:
             if self._counts[channel] <= self._limit and change.names is self._events.sent
         ]
 
-    def build_frames(self) -> Iterator[tuple[Any, LiveEvent, Frame]]:
+    def build_frames(self, *, with_fields: bool) -> Iterator[tuple[Any, LiveEvent, Frame]]:
         """Yield each event with its row's tag and its frame. No value of a row makes this fail."""
         from tidegate.capture.frames import LiveEvent  # noqa: PLC0415
 
         prefix, summarized = self._events.name, set()
         for tag, channel, (action, row, names) in self._changes:
             if (count := self._counts[channel]) <= self._limit:
-                data = {name: row[name] for name in names if name in row}
+                sent = names if with_fields else self._events.keys
+                data = {name: row[name] for name in sent if name in row}
                 event = LiveEvent(channel, f"{prefix}.{action}", data)
             elif channel in summarized:
                 continue
@@ -216,6 +225,6 @@ def _list_names(names: str | Iterable[str]) -> tuple[str, ...]:
 
 def _make_encodable(value: object) -> object:
     with suppress(Exception):
-        if len(msgspec.json.encode(value)) < 10_000:
+        if len(msgspec.json.encode(value, enc_hook=convert_to_base)) < 10_000:
             return value
     return str(value)[:10_000].encode(errors="replace").decode()

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.capture.cascades import Suspects, read_cascades
+from tidegate.capture.cursors import HidingCursor
 from tidegate.capture.database import freeze
 from tidegate.capture.graph import Column, is_assigned
 from tidegate.capture.locks import Lock, choose_lock
@@ -37,15 +38,12 @@ class _Old(Enum):
 
 
 class Observation:
-    """One execution of a statement. Call `prepare` before it, and `finish` after it.
-
-    Attributes:
-        returned: receives the values of the expressions that `prepare` returns.
-    """
+    """One execution of a statement. Call `prepare` before it, and `finish` after it."""
 
     def __init__(self, write: Write, changes: Changes) -> None:
         self.write, self.changes = write, changes
-        self.returned: list[Row] = []
+        self._returned: list[Row] = []  # the values of the expressions that `prepare` returns
+        self._cursors: list[HidingCursor] = []  # which collect those values
         self._database, self._table = changes.database, write.table
         self._is_ready = False  # set by `prepare`, unless the statement cannot be observed
         self._before: list[Row] | None = None  # from a query; None if there was none
@@ -71,6 +69,17 @@ class Observation:
             self._is_ready = True
         return expressions
 
+    def wrap_cursor(self, cursor: Any, appended: str) -> HidingCursor:
+        """Return the cursor on which to run the statement, given the SQL that was appended."""
+        if not isinstance(cursor, HidingCursor):
+            hiding = HidingCursor(cursor, appended, self._returned)
+        elif (hiding := cursor) in self._cursors:
+            return hiding
+        else:
+            hiding.collect_for(appended, self._returned)
+        self._cursors.append(hiding)
+        return hiding
+
     def finish(self, rowcount: int, lastrowid: int | None = None) -> None:
         """Add the written rows to the changes. A negative ``rowcount`` is unknown."""
         database, table = self._database, self._table
@@ -78,6 +87,11 @@ class Observation:
             if not self._is_ready:
                 if rowcount and not database.get_facts(table).can_read(table.routing):
                     database.report(table, Cause.PERMISSION)
+                return
+            if any(cursor.has_returned for cursor in self._cursors):
+                rowcount = len(self._returned)  # the caller's may be that of a hook's statement
+            elif any(cursor.has_written for cursor in self._cursors):
+                database.report(table, Cause.ERROR)  # a hook has kept the rows from us
                 return
             is_intercepted = self.write.verb in self._facts.triggers or not self._facts.is_plain
             if rowcount == 0 and not is_intercepted:
@@ -208,7 +222,7 @@ class Observation:
 
     def _take_returned(self, rowcount: int) -> tuple[list[Row], list[Row]]:
         write, table, database = self.write, self._table, self._database
-        rows = freeze(self.returned)
+        rows = freeze(self._returned)
         if len(rows) < rowcount and database.vendor != "mysql":
             database.report(table, Cause.ERROR)  # something has replaced the SQL or the cursor
         if write.verb == "delete":

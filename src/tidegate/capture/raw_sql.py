@@ -26,11 +26,11 @@ _WRITE: Final = re.compile(
 
 def find_written_tables(sql: str) -> set[str]:
     """Return the tables that a statement writes, in lower case and without their schemas."""
-    if not _VERB.search(sql) or _DEFINITION.match(sql):
+    if not _VERB.search(sql) or _DEFINITION.match(code := _NOT_CODE.sub(" ", sql)):
         return set()
     return {
         re.findall(_PART, table)[-1].strip('"`[]').lower()
-        for groups in _WRITE.findall(_NOT_CODE.sub(" ", sql))
+        for groups in _WRITE.findall(code)
         for table in re.findall(_TABLE, "".join(groups))
     }
 

@@ -11,7 +11,6 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 
-from tidegate.capture.catalog import read_facts
 from tidegate.capture.django.recording import Recording
 from tidegate.capture.recording import is_capturing
 from tidegate.django.conf import read_settings
@@ -68,7 +67,7 @@ def store_captured(database: DjangoDatabase, events: Sequence[tuple[LiveEvent, F
     alias = database.connection.alias
     if database.is_migrating:
         is_set_up = apps.is_installed("tidegate.django") and alias in list_aliases()
-        if not (is_set_up and read_facts(database, None, "tidegate_outbox").exists):
+        if not (is_set_up and database.catalog.has_outbox(database, None)):
             return
     write_frames(alias, events)
 

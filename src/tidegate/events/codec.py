@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from tidegate.errors import UnknownPayload
 from tidegate.events.declaration import Declaration
 from tidegate.events.envelope import Envelope
+from tidegate.serialization import convert_to_base, decode_frozen_time
 
 __all__ = ["CONTENT_TYPE", "decode", "encode"]
 
@@ -95,7 +96,7 @@ class _Readers(dict[Declaration | None, Callable[[bytes], Any]]):
         read: Callable[[bytes], Any]
         if declaration is None or declaration.is_native:
             cls = Raw if declaration is None else declaration.cls
-            read = msgspec.json.Decoder(self._form[cls]).decode
+            read = msgspec.json.Decoder(self._form[cls], dec_hook=decode_frozen_time).decode
         else:
             read = lambda frame: _typed(self[None](frame), declaration)  # noqa: E731
         self[declaration] = read
@@ -103,10 +104,10 @@ class _Readers(dict[Declaration | None, Callable[[bytes], Any]]):
 
 
 _KNOWN: Final = frozenset(_Wire.__struct_encode_fields__) | {"specversion"}
-_encode = msgspec.json.Encoder().encode
+_encode = msgspec.json.Encoder(enc_hook=convert_to_base).encode
 _plain: Final = _Readers(Envelope)
 _headed: Final = _Readers(_Headed)
-_decode_wire = msgspec.json.Decoder(_Wire).decode
+_decode_wire = msgspec.json.Decoder(_Wire, dec_hook=decode_frozen_time).decode
 _decode_headers = msgspec.json.Decoder(dict[str, str]).decode
 _decode_members = msgspec.json.Decoder(dict[str, Raw]).decode
 

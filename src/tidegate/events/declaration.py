@@ -15,7 +15,7 @@ import msgspec
 from tidegate.errors import InvalidEventClass, UnknownPayload
 from tidegate.events.envelope import check_type
 from tidegate.events.lossless import check_body, check_fields, is_plain
-from tidegate.serialization import dump_json, to_builtins
+from tidegate.serialization import decode_frozen_time, dump_json, to_builtins
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -293,7 +293,7 @@ def _is_model(cls: type) -> bool:
 
 
 def _native(cls: type) -> tuple[_Encode, _Decode, _Plain]:
-    return dump_json, msgspec.json.Decoder(cls).decode, to_builtins
+    return dump_json, msgspec.json.Decoder(cls, dec_hook=decode_frozen_time).decode, to_builtins
 
 
 def _pydantic(cls: type) -> tuple[_Encode, _Decode, _Plain]:

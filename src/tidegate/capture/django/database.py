@@ -25,8 +25,9 @@ class DjangoDatabase(Database):
 
     errors = (Error, SchemaMismatch, ImproperlyConfigured)
 
-    def __init__(self, connection: Any, *, is_migrating: bool) -> None:
+    def __init__(self, connection: Any, *, is_migrating: bool, has_stable_schema: bool) -> None:
         super().__init__(connection.vendor, get_catalog(connection), is_migrating=is_migrating)
+        self.has_stable_schema = has_stable_schema
         self.connection, self.alias = connection, connection.alias
 
     def fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
@@ -42,6 +43,11 @@ class DjangoDatabase(Database):
         with closing(connection.cursor()) as wrapper, connection.wrap_database_errors:
             wrapper.cursor.execute(sql, list(parameters))
             return list(wrapper.cursor.fetchall()) if wrapper.cursor.description else []
+
+    def find_transaction(self) -> object | None:
+        """Return the outermost ``atomic`` block."""
+        blocks = self.connection.atomic_blocks
+        return blocks[0] if blocks else None
 
     def holds_locks(self) -> bool:
         """Return true, because an observed statement is always in a transaction."""

@@ -28,16 +28,18 @@ SAVE_TABLE: Final = "_save_table"
 
 _EXECUTORS: Final = ("execute_sql", "execute_returning_sql")
 _SIGNALS: Final = "django.dispatch.dispatcher"
-_MAINTENANCE: Final = frozenset(
+_MIGRATIONS: Final = frozenset(
     {
-        "django.core.management.commands.flush",
         "django.core.management.commands.migrate",
-        "django.core.serializers.base",
-        "django.core.management.commands.loaddata",
         "django.db.backends.base.schema",
         "django.db.migrations.migration",
     }
 )
+_MAINTENANCE: Final = _MIGRATIONS | {
+    "django.core.management.commands.flush",
+    "django.core.management.commands.loaddata",
+    "django.core.serializers.base",
+}
 
 
 class Origin(NamedTuple):
@@ -48,11 +50,13 @@ class Origin(NamedTuple):
         collector: the ``delete()`` that is running, with the objects that it will delete.
         is_migrating: whether a migration or a fixture is being applied, so that the database may
             have an older schema than the models.
+        changes_schema: whether it is a migration.
     """
 
     instance: Any
     collector: Any
     is_migrating: bool
+    changes_schema: bool
 
 
 def find_origin(model: Any = None) -> Origin:
@@ -60,11 +64,13 @@ def find_origin(model: Any = None) -> Origin:
     save, delete = _get_code_objects()
     instance = collector = None
     is_migrating = getattr(model, "__module__", None) == "__fake__"  # a historical model
+    changes_schema = is_migrating
     is_direct, frame = True, inspect.currentframe()
     while frame is not None:
         module = frame.f_globals.get("__name__")
         if module in _MAINTENANCE:
             is_migrating = True
+            changes_schema |= module in _MIGRATIONS
         elif is_direct and frame.f_code is save:
             instance, is_direct = frame.f_locals["self"], False
         elif is_direct and frame.f_code is delete:
@@ -72,7 +78,7 @@ def find_origin(model: Any = None) -> Origin:
         elif module == _SIGNALS:
             is_direct = False
         frame = frame.f_back
-    return Origin(instance, collector, is_migrating)
+    return Origin(instance, collector, is_migrating, changes_schema)
 
 
 def find_update_compiler(sql: Any) -> Any:

@@ -42,11 +42,17 @@ class _Transaction(AfterCommit):
                 )
 
 
+def read_text(connection: Any, sql: Any) -> str:
+    """Return a statement as a string. Drivers also accept bytes, and psycopg composed SQL."""
+    if isinstance(sql, bytes):
+        return sql.decode(errors="replace")
+    compose = getattr(sql, "as_string", None)
+    return str(compose(connection.connection) if compose else sql)
+
+
 def notice_raw_sql(connection: Any, sql: Any) -> None:
     """Inspect a statement that has run, and that was not one of the ORM's writes."""
-    if not isinstance(sql, str):  # bytes, or composed with psycopg
-        compose = getattr(sql, "as_string", None)
-        sql = compose(connection.connection) if compose else str(sql)
+    sql = read_text(connection, sql)
     if recorders:
         record_query(sql, DjangoModels)
     is_query = sql.startswith("SELECT") and ";" not in sql

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from django.db import DatabaseError, IntegrityError, connections
 from django.db.backends.signals import connection_created
 
-from tidegate.capture.cursors import HidingCursor, build_returning
 from tidegate.capture.database import VENDORS
+from tidegate.capture.django.cursors import extend_cursors
 from tidegate.capture.django.database import get_catalog
 from tidegate.capture.django.graph import find_table
 from tidegate.capture.django.internals import (
@@ -19,15 +19,19 @@ from tidegate.capture.django.internals import (
     find_update_compiler,
 )
 from tidegate.capture.django.raw_sql import in_orm, notice_raw_sql
+from tidegate.capture.django.retries import FirstAttempt, HeldError, Replay
 from tidegate.capture.django.transactions import (
     Batch,
     choose_batch,
     enclose_statement,
     is_autocommit,
+    needs_own_transaction,
 )
 from tidegate.capture.django.writes import DjangoWrite
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
+from tidegate.capture.raw_sql import find_written_tables
+from tidegate.capture.returning import build_returning
 from tidegate.capture.suppression import is_suppressed
 
 if TYPE_CHECKING:
@@ -64,6 +68,7 @@ def _equip(store: object, connection: Any, **_: object) -> Any:
         connection.execute_wrappers.insert(0, _execute)  # Django pops from the end
         find = connection.ops.compiler
         connection.ops.compiler = lambda name: _extend(name, find(name))
+        extend_cursors(connection)
     return connection
 
 
@@ -79,7 +84,12 @@ class _Run:
     def __init__(self, write: DjangoWrite, batch: Batch) -> None:
         self.write, self.observation = write, Observation(write, batch.changes)
         self.appended: str | None = None  # to each statement; None until `as_sql` has run
+        self.statements: list[str] = []  # as `as_sql` has returned them
         self.rowcount, self.lastrowid = 0, None
+
+    def is_write(self, sql: Any) -> bool:
+        """Return false for the queries that a profiler adds to a compiler, such as ``EXPLAIN``."""
+        return not isinstance(sql, str) or sql in self.statements or bool(find_written_tables(sql))
 
 
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
@@ -99,21 +109,24 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
             return ours.intercept(
                 lambda: _execute(
                     execute, ours.append_returning((sql, params))[0], params, many, context
-                )
+                ),
+                can_repeat=False,
             )
         result = execute(sql, params, many, context)
         if not in_orm.get():
             notice_raw_sql(connection, sql)
         return result
-    if run.appended and not isinstance(wrapper.cursor, HidingCursor):
-        wrapper.cursor = HidingCursor(wrapper.cursor, run.appended, run.observation.returned)
+    is_write = run.is_write(sql)
+    if is_write and run.appended:
+        wrapper.cursor = run.observation.wrap_cursor(wrapper.cursor, run.appended)
     connection.tidegate_run = None  # the application's wrappers may run statements of their own
     try:
         result = execute(sql, params, many, context)
     finally:
         connection.tidegate_run = run
-    run.rowcount += wrapper.cursor.rowcount
-    run.lastrowid = getattr(wrapper.cursor, "lastrowid", None)
+    if is_write:
+        run.rowcount += wrapper.cursor.rowcount
+        run.lastrowid = getattr(wrapper.cursor, "lastrowid", None)
     return result
 
 
@@ -124,29 +137,40 @@ class _Compiler:
     _run: _Run | None = None
     _is_running = False
     """Set while the statement runs, because one of Django's entry points may call the other."""
+    _compiled: Any = None
+    """The result of Django's `as_sql` in the current call, before anything was appended."""
+    _is_replaying = False
+    """Set during a `Replay`. It reuses `_compiled`, because compiling repeats each ``pre_save``."""
+    _assembled: tuple[Any, Any] = ((), ())
+    """An insert's fields, and its rows of prepared values."""
 
     def execute_sql(self, *args: Any, **options: Any) -> Any:
         return self.intercept(partial(super().execute_sql, *args, **options))  # type: ignore[misc]
 
     def as_sql(self, *args: Any, **options: Any) -> Any:
-        return self.append_returning(super().as_sql(*args, **options))  # type: ignore[misc]
+        if not self._is_replaying or self._compiled is None:
+            self._compiled = super().as_sql(*args, **options)  # type: ignore[misc]
+        return self.append_returning(self._compiled)
 
     def append_returning(self, compiled: Any) -> Any:
         """Prepare the observation of a compiled statement, and add the columns that it needs."""
-        statements = compiled if self.verb == "insert" else [compiled]
+        statements = self._list_statements(compiled)
         if (run := self._run) is None or not all(sql for sql, _ in statements):
             return compiled
         if run.appended is None:
             run.write.is_many = len(statements) > 1
+            run.write.fields, run.write.rows = self._assembled
             expressions, has_own = run.observation.prepare(), run.write.has_returning
             run.appended = (
                 build_returning(expressions, has_returning=has_own) if expressions else ""
             )
         self.connection.tidegate_run = run
         extended = [(sql + run.appended, params) for sql, params in statements]
+        run.statements = [sql for sql, _ in extended]
         return extended if self.verb == "insert" else extended[0]
 
-    def intercept(self, execute: Callable[[], Any]) -> Any:
+    def intercept(self, execute: Callable[[], Any], *, can_repeat: bool = True) -> Any:
+        """Run and observe a write. ``can_repeat`` says that ``execute`` enters every wrapper."""
         if self._is_running:
             return execute()
         connection = self.connection
@@ -154,12 +178,57 @@ class _Compiler:
         token, self._is_running = in_orm.set(True), True
         try:
             table = None if is_suppressed() else find_table(self.query.model)
-            return execute() if table is None else self._observe(table, execute)
+            if table is None:
+                return execute()
+            has_other_wrappers = len(connection.execute_wrappers) > 1
+            if can_repeat and has_other_wrappers:
+                return self._observe_with_retries(table, execute)
+            return self._observe(table, execute)
         finally:
             connection.tidegate_run, self._run, self._is_running = outer, None, False
+            self._compiled, self._is_replaying = None, False
             in_orm.reset(token)
 
-    def _observe(self, table: Table, execute: Callable[[], Any]) -> Any:
+    def _list_statements(self, compiled: Any) -> Any:
+        """Return pairs of SQL and parameters. Only an insert compiles to a list of them."""
+        return compiled if self.verb == "insert" else [compiled]
+
+    def _observe_with_retries(self, table: Table, execute: Callable[[], Any]) -> Any:
+        try:
+            return self._observe(table, execute, FirstAttempt(self.connection))
+        except HeldError as held:
+            error = held.error
+        if self.verb == "insert" and len(self._compiled or ()) > 1:
+            raise error  # in autocommit, the statements before the failed one would remain
+        self._run, self._is_replaying = None, True
+        retry = partial(self._retry, table)
+        return Replay(self.connection, error, table.name, self._is_compiled, retry).run(execute)
+
+    def _is_compiled(self, sql: Any) -> bool:
+        if self._compiled is None:
+            return False
+        return isinstance(sql, str) and self._list_statements(self._compiled)[0][0] in sql
+
+    def _retry(self, table: Table, execute: Callable[..., Any], sql: str, *rest: Any) -> Any:
+        """Observe the statement again. A wrapper may have added SQL before and after it."""
+        original = self._list_statements(self._compiled)[0][0]
+        if original not in sql or len(self._list_statements(self._compiled)) > 1:
+            result = execute(sql, *rest)
+            report_miss(table.name, Cause.ERROR, table.reported)
+            return result
+
+        def execute_extended() -> Any:
+            extended = self._list_statements(self.append_returning(self._compiled))[0][0]
+            return _execute(execute, sql.replace(original, extended, 1), *rest)
+
+        try:
+            return self._observe(table, execute_extended)
+        finally:
+            self._run = None
+
+    def _observe(
+        self, table: Table, execute: Callable[[], Any], attempt: FirstAttempt | None = None
+    ) -> Any:
         # The update of an inherited model also runs those of its base classes. In a transaction,
         # they are published together. Otherwise each commits alone, and so releases its locks.
         has_others = bool(getattr(self.query, "related_updates", None))
@@ -167,8 +236,11 @@ class _Compiler:
         if (described := self._describe(table, shares=shares)) is None:
             return execute()
         write, batch = described
+        transaction = enclose_statement(self.connection)
+        if attempt is not None and needs_own_transaction(self.connection):
+            transaction = attempt.hold_errors(transaction)
         with ExitStack() as stack:
-            stack.enter_context(enclose_statement(self.connection))
+            stack.enter_context(transaction)
             stack.enter_context(self._publish_afterwards(write, batch))
             if shares:
                 stack.enter_context(batch.share())
@@ -183,7 +255,7 @@ class _Compiler:
             if not (write.links or write.list_cascades() or shares):
                 return None  # without the cost of finding its origin
             write.apply_origin(origin := find_origin(self.query.model))
-            batch = choose_batch(self.connection, origin)
+            batch = choose_batch(self.connection, origin, is_retry=self._is_replaying)
         except Exception:  # noqa: BLE001 - the write must run
             report_miss(table.name, Cause.ERROR, table.reported)
             return None
@@ -212,8 +284,7 @@ class _InsertCompiler(_Compiler):
 
     def assemble_as_sql(self, fields: Any, value_rows: Any) -> Any:
         """Note the values, because preparing them again would repeat each ``pre_save``."""
-        if self._run is not None:
-            self._run.write.fields, self._run.write.rows = fields, value_rows
+        self._assembled = fields, value_rows
         return super().assemble_as_sql(fields, value_rows)  # type: ignore[misc]
 
 

@@ -27,9 +27,13 @@ _shared: Final[ContextVar[Batch | None]] = ContextVar("tidegate batch", default=
 class Batch:
     """Statements whose changes to a row are merged."""
 
-    def __init__(self, connection: Any, *, summarizes: bool, is_migrating: bool = False) -> None:
+    def __init__(self, connection: Any, *, summarizes: bool, origin: Origin | None = None) -> None:
         self.connection = connection
-        self.database = DjangoDatabase(connection, is_migrating=is_migrating)
+        self.database = DjangoDatabase(
+            connection,
+            is_migrating=origin is not None and origin.is_migrating,
+            has_stable_schema=origin is None or not origin.changes_schema,
+        )
         self.changes = Changes(self.database, summarizes=summarizes)
 
     @contextmanager
@@ -66,9 +70,9 @@ class _Deletion(Batch):
     earlier statements' rows are kept, so the deletion still reaches the row's original channels.
     """
 
-    def __init__(self, connection: Any, collector: Any, *, is_migrating: bool) -> None:
-        super().__init__(connection, summarizes=False, is_migrating=is_migrating)
-        self._objects = collector.data
+    def __init__(self, connection: Any, origin: Origin) -> None:
+        super().__init__(connection, summarizes=False, origin=origin)
+        self._objects = origin.collector.data
         self._doomed: dict[Watch, set[tuple[str, ...]]] = {}
         self._announced: set[tuple[Watch, str, str]] = set()
 
@@ -100,20 +104,16 @@ class _Deletion(Batch):
         return tuple(map(str, key)) in self._doomed[watch]
 
 
-def choose_batch(connection: Any, origin: Origin) -> Batch:
-    """Return the batch that a statement belongs to."""
+def choose_batch(connection: Any, origin: Origin, *, is_retry: bool) -> Batch:
+    """Return the batch that a statement belongs to. A retry forgets what was rolled back."""
     shared, collector = _shared.get(), origin.collector
     is_same_kind = shared is not None and shared.database.is_migrating == origin.is_migrating
     if shared is not None and shared.connection is connection and is_same_kind:
         return shared
     if collector is None:
-        return Batch(
-            connection, summarizes=origin.instance is None, is_migrating=origin.is_migrating
-        )
-    if "tidegate_batch" not in vars(collector):
-        collector.tidegate_batch = _Deletion(
-            connection, collector, is_migrating=origin.is_migrating
-        )
+        return Batch(connection, summarizes=origin.instance is None, origin=origin)
+    if is_retry or "tidegate_batch" not in vars(collector):
+        collector.tidegate_batch = _Deletion(connection, origin)
     batch: Batch = collector.tidegate_batch
     return batch
 
@@ -121,6 +121,11 @@ def choose_batch(connection: Any, origin: Origin) -> Batch:
 def is_autocommit(connection: Any) -> bool:
     """Return whether a statement would commit by itself."""
     return not connection.in_atomic_block and bool(connection.get_autocommit())
+
+
+def needs_own_transaction(connection: Any) -> bool:
+    """Return whether `enclose_statement` opens a transaction."""
+    return is_autocommit(connection) and not _has_begun(connection)
 
 
 def enclose_statement(connection: Any) -> AbstractContextManager[None]:

@@ -67,6 +67,10 @@ class SqlalchemyDatabase(Database):
             except BaseException as error:  # noqa: BLE001 - also a cancelled task
                 raise_driver_error(self.connection, error, sql, cursor)  # type: ignore[arg-type]
 
+    def find_transaction(self) -> object | None:
+        """Return the outermost transaction."""
+        return self.connection.get_transaction()
+
     def holds_locks(self) -> bool:
         """Return whether the connection is in a transaction."""
         return not is_autocommit(self.connection)

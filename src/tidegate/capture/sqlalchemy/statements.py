@@ -11,11 +11,11 @@ from sqlalchemy.orm import ORMExecuteState, Session
 
 from tidegate.backends.sql.database import DIALECTS
 from tidegate.capture.catalog import may_change_search_path
-from tidegate.capture.cursors import HidingCursor, build_returning
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
 from tidegate.capture.raw_sql import find_written_tables, publishes_by_hand
 from tidegate.capture.reads import record_query, recorders
+from tidegate.capture.returning import build_returning
 from tidegate.capture.sqlalchemy import internals, sessions, transactions
 from tidegate.capture.sqlalchemy.database import OWN_QUERY, get_catalog
 from tidegate.capture.sqlalchemy.graph import declarations_by_table, find_table
@@ -126,7 +126,7 @@ def _observe(context: Any) -> None:
                     appended = build_returning(expressions, has_returning=has_returning)
                     appended = database.format_for_driver(appended)
                     context.statement += appended
-                    context.cursor = HidingCursor(context.cursor, appended, observation.returned)
+                    context.cursor = observation.wrap_cursor(context.cursor, appended)
     context.observations = observations
     context.own_changes = changes if is_alone and observations else None
 

@@ -9,11 +9,10 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
-from tidegate.capture.catalog import read_facts
 from tidegate.capture.misses import Cause, count_miss
 from tidegate.capture.raw_sql import warn_about_raw_write
 from tidegate.capture.recording import is_capturing, record
-from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase, is_autocommit
+from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase, get_catalog, is_autocommit
 from tidegate.capture.sqlalchemy.graph import declarations_by_table
 from tidegate.capture.suppression import is_suppressed
 from tidegate.events.transports.outbox.sessions import Delayed, delay, has_published_by_hand
@@ -131,7 +130,7 @@ def is_migrating(connection: sa.Connection) -> bool:
 
 def _has_outbox(connection: sa.Connection, outbox: Outbox) -> bool:
     database = SqlalchemyDatabase(connection, {}, is_migrating=True)
-    return read_facts(database, outbox.schema, "tidegate_outbox").exists
+    return database.catalog.has_outbox(database, outbox.schema)
 
 
 def _find(connection: sa.Connection) -> _Transaction | None:
@@ -157,6 +156,7 @@ def _on_release(connection: sa.Connection, *_: object) -> None:
 
 
 def _on_rollback(connection: sa.Connection, *_: object) -> None:
+    get_catalog(connection.dialect).notice_sql("ROLLBACK TO SAVEPOINT")
     if (transaction := _find(connection)) is not None:
         # An unknown savepoint is older than all that was captured.
         del transaction.captured[transaction.savepoints.pop() if transaction.savepoints else 0 :]

@@ -13,8 +13,8 @@ from sqlalchemy.engine.interfaces import ExecuteStyle
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql import visitors
 
-from tidegate.capture.cursors import can_append
 from tidegate.capture.graph import Role
+from tidegate.capture.returning import can_append
 from tidegate.capture.sqlalchemy import internals
 from tidegate.capture.sqlalchemy.conditions import (
     find_comparison,

@@ -12,6 +12,7 @@ from tidegate.backends.nats.connection import Outgoing
 from tidegate.backends.nats.jetstream import MESSAGE_ID, StoreFull, digest
 from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.transports.jetstream.store import ONLY_FOR, translate_errors
+from tidegate.serialization import decode_frozen_time, dump_json
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -41,7 +42,7 @@ async def fill_reserve(store: Store) -> None:
 
 async def store_letter(store: Store, letter: DeadLetter, original: bytes) -> None:
     """Store a line of JSON and the original message. ``letter.id`` detects a repeated call."""
-    data = b"%b\n%b" % (msgspec.json.encode(letter), original)
+    data = b"%b\n%b" % (dump_json(letter), original)
     data = data[: store.connection.max_data]  # only another program's message can be too large
     subject = f"{store.dead.root}.{letter.id}"
     while True:
@@ -110,5 +111,5 @@ def _is_sequence(text: str) -> bool:
 
 def _parse(message: Stored) -> tuple[DeadLetter, bytes]:
     metadata, _, original = message.data.partition(b"\n")
-    letter = msgspec.json.decode(metadata, type=DeadLetter)
+    letter = msgspec.json.decode(metadata, type=DeadLetter, dec_hook=decode_frozen_time)
     return msgspec.structs.replace(letter, id=str(message.seq)), original

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from tidegate.serialization import convert_to_base, decode_frozen_time
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
@@ -64,7 +66,12 @@ class Plan:
     def add(self, row: ReplayRow, wanted: Iterable[str] = ()) -> None:
         """Add a row, and select its event for some targets."""
         times = row.created_at.timestamp(), row.published_at.timestamp()
-        values = *times, row.id, row.completed, msgspec.msgpack.encode(row)
+        values = (
+            *times,
+            row.id,
+            row.completed,
+            msgspec.msgpack.encode(row, enc_hook=convert_to_base),
+        )
         self._db.execute("INSERT OR IGNORE INTO delivery VALUES (?, ?, ?, ?, ?)", values)
         pairs = [(row.event, target) for target in wanted]
         self._db.executemany("INSERT OR IGNORE INTO wanted VALUES (?, ?)", pairs)
@@ -92,7 +99,10 @@ class Plan:
     def read(self) -> Iterator[ReplayRow]:
         """Yield the rows in order. Only those that one statement inserted are held in memory."""
         bodies = self._db.execute("SELECT body FROM delivery ORDER BY created, published, id")
-        rows = (msgspec.msgpack.decode(body, type=ReplayRow) for (body,) in bodies)
+        rows = (
+            msgspec.msgpack.decode(body, type=ReplayRow, dec_hook=decode_frozen_time)
+            for (body,) in bodies
+        )
         for _, statement in groupby(rows, lambda one: one.created_at):
             yield from _sort_statement(list(statement))
 

@@ -1,0 +1,71 @@
+"""Execute wrappers, bulk loads and fixtures behave as they do without watching."""
+
+import pytest
+
+from tests.libraries.twins import list_changes, run_twins
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture
+def run(request, tmp_path):
+    return lambda server, scenario: run_twins(request, tmp_path, server, "hooks", scenario)
+
+
+@pytest.mark.parametrize("server", ["sqlite", "postgres"])
+def test_a_wrapper_can_retry_in_autocommit(run, server):
+    (log, rows), events, warnings = run(server, "retry_locked_writes")
+    assert (log.count("OperationalError"), rows, warnings) == (8, [[2, 4]], [])
+    assert list_changes(events) == [
+        "user:1 created 1",
+        "user:3 created 2",
+        *("user:1 updated 1", "user:2 updated 1"),
+        *("user:3 updated 2", "user:4 updated 2"),
+        "user:2 deleted 1",
+    ]
+
+
+def test_a_wrapper_sees_each_error_once_outside_a_transaction(run):
+    result, events, warnings = run("postgres", "repair_rejected_writes")
+    assert result == [[*[["IntegrityError", False]] * 2, "IntegrityError"], [[1, 1]], True]
+    assert (list_changes(events), warnings) == (["user:1 created 1"], [])
+
+
+def test_a_committed_write_is_not_retried(run):
+    result, _, _ = run("postgres", "fail_after_commit")
+    assert result == ["from a callback", 1]
+
+
+def test_a_result_that_a_later_statement_replaces_is_reported(run):
+    _, events, (warning,) = run("postgres", "append_statement_psycopg2")
+    assert list_changes(events) == ["user:1 created 1"]
+    assert "'shop_order' without an event" in warning
+
+
+@pytest.mark.parametrize(
+    ("server", "scenario"),
+    [
+        ("postgres", "copy_rows"),
+        ("postgres", "copy_rows_psycopg2"),
+        ("postgres", "copy_expert_psycopg2"),
+        ("sqlite", "run_script"),
+    ],
+)
+def test_sql_that_passes_no_wrapper_is_reported(run, server, scenario):
+    _, events, (warning,) = run(server, scenario)
+    assert events == []
+    assert "Raw SQL wrote the watched table 'shop_order'" in warning
+
+
+def test_an_export_is_not_reported(run):
+    assert run("postgres", "copy_out") == (0, [], [])
+
+
+def test_fixtures_and_migrations_reuse_the_catalog(run):
+    result, events, warnings = run("sqlite", "count_catalog_reads")
+    assert (result, len(events), warnings) == ([60, True], 90, [])
+
+
+def test_a_migration_that_drops_a_sent_column_can_write_again(run):
+    result, events, warnings = run("sqlite", "drop_column_between_writes")
+    assert (result, list_changes(events), warnings) == (2, ["user:1 created 1"], [])
