@@ -25,9 +25,9 @@ class DjangoDatabase(Database):
 
     errors = (Error, SchemaMismatch, ImproperlyConfigured)
 
-    def __init__(self, connection: Any, *, is_migrating: bool, has_stable_schema: bool) -> None:
+    def __init__(self, connection: Any, *, is_migrating: bool, is_fixture: bool = False) -> None:
         super().__init__(connection.vendor, get_catalog(connection), is_migrating=is_migrating)
-        self.has_stable_schema = has_stable_schema
+        self.has_stable_schema = is_fixture or not is_migrating
         self.connection, self.alias = connection, connection.alias
 
     def fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:

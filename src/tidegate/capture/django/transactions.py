@@ -32,7 +32,7 @@ class Batch:
         self.database = DjangoDatabase(
             connection,
             is_migrating=origin is not None and origin.is_migrating,
-            has_stable_schema=origin is None or not origin.changes_schema,
+            is_fixture=origin is not None and origin.is_migrating and not origin.changes_schema,
         )
         self.changes = Changes(self.database, summarizes=summarizes)
 
