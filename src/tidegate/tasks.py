@@ -8,9 +8,9 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.clock import keep_timers_running
 from tidegate.errors import TidegateError
 from tidegate.health import RecentError, describe_problem
+from tidegate.loop_clock import keep_timers_running
 
 if TYPE_CHECKING:
     import logging

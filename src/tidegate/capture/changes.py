@@ -144,9 +144,12 @@ class Changes:
         self, watch: Watch, affected: list[_Affected], skips: Callable[[Watch, Key], bool] | None
     ) -> Iterable[Event]:
         """Build a watch's events. If that fails, report it, and build them without fields."""
+        events: Iterable[Event] | None = None
         with self.database.fail_open(watch.table):
-            return list(self._build_events(watch, affected, skips, with_fields=True))
-        return self._build_events(watch, affected, skips, with_fields=False)
+            events = list(self._build_events(watch, affected, skips, with_fields=True))
+        if events is None:
+            events = self._build_events(watch, affected, skips, with_fields=False)
+        return events
 
     def _find_affected(self, watch: Watch, links: dict[Link, dict[Key, bool]]) -> list[_Affected]:
         """Lead each link's rows back to the watched rows."""

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
 from msgspec.structs import replace
 
-from tidegate.clock import keep_timers_running
 from tidegate.config import Config
 from tidegate.errors import (
     BusAlreadyStarted,
@@ -56,6 +55,7 @@ from tidegate.events.transports.hooks import find_bind, find_channel_resolver, f
 from tidegate.events.transports.memory import MemoryTransport
 from tidegate.extras import add_extras, list_url_extras
 from tidegate.health import Health
+from tidegate.loop_clock import keep_timers_running
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

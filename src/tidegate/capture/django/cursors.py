@@ -23,7 +23,7 @@ def _extend_result(make_cursor: Callable[[Any], Any]) -> Callable[[Any], Any]:
         cursor = make_cursor(driver_cursor)
         # A subclass, because debug-toolbar builds its own cursor from this one's class.
         with suppress(TypeError):  # another library's proxy, whose class cannot be replaced
-            cursor.__class__ = _extend_class(type(cursor))
+            cursor.__class__ = _extend_class(cursor.__class__)
         return cursor
 
     return make_extended
