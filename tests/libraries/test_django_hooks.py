@@ -31,6 +31,17 @@ def test_a_wrapper_sees_each_error_once_outside_a_transaction(run):
     assert (list_changes(events), warnings) == (["user:1 created 1"], [])
 
 
+def test_a_wrapper_can_reconnect_and_use_another_cursor(run):
+    rows, events, warnings = run("postgres", "retry_in_other_ways")
+    assert (rows, warnings) == ([[1, 1], [2, 0]], [])
+    assert list_changes(events) == ["user:1 created 1", "user:1 updated 1", "user:2 created 2"]
+
+
+def test_a_write_does_not_advance_a_ticking_clock(run):
+    times, _, _ = run("sqlite", "tick_at_each_reading")
+    assert times == [f"2024-03-01 00:0{minute}:00+00:00" for minute in range(3)]
+
+
 def test_a_committed_write_is_not_retried(run):
     result, _, _ = run("postgres", "fail_after_commit")
     assert result == ["from a callback", 1]
@@ -66,6 +77,10 @@ def test_fixtures_and_migrations_reuse_the_catalog(run):
     assert (result, len(events), warnings) == ([60, True], 90, [])
 
 
-def test_a_migration_that_drops_a_sent_column_can_write_again(run):
-    result, events, warnings = run("sqlite", "drop_column_between_writes")
+@pytest.mark.parametrize(
+    ("server", "scenario"),
+    [("sqlite", "drop_column_between_writes"), ("postgres", "drop_column_in_function")],
+)
+def test_a_migration_that_drops_a_sent_column_can_write_again(run, server, scenario):
+    result, events, warnings = run(server, scenario)
     assert (result, list_changes(events), warnings) == (2, ["user:1 created 1"], [])

@@ -310,11 +310,12 @@ def test_a_tenant_writes_to_the_relays_table(live, engine, models, driver):
 
 
 @on_postgres
-def test_the_documented_trigger_sees_raw_sql(engine, models):
+@pytest.mark.parametrize("level", ["STATEMENT", "ROW"])
+def test_the_documented_trigger_sees_raw_sql(engine, models, level):
     Live(engine, metadata=models.Base.metadata)
     models.Base.metadata.create_all(engine)
     (script,) = (
-        one.text for one in fences(ROOT / "docs/guides/watching.md") if one.language == "sql"
+        one.text for one in fences(ROOT / "docs/guides/watching.md") if f"EACH {level}" in one.text
     )
     with engine.begin() as connection:
         connection.exec_driver_sql(script)

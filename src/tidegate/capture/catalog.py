@@ -237,7 +237,12 @@ class Catalog:
         if _SCHEMA_CHANGE.search(sql):
             self.clear()
         elif self._migration_entries and not _KEEPS_SCHEMA.match(sql):
-            self._migration_entries.clear()  # a procedure or a rollback can change the schema too
+            self.notice_query()  # it may be a rollback, too
+
+    def notice_query(self) -> None:
+        """Forget the facts of migrations, where a query's function may alter a table."""
+        if self._migration_entries:
+            self._migration_entries.clear()
 
 
 def may_change_search_path(sql: str) -> bool:

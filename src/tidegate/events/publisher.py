@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
+from tidegate.clock import utc_now
 from tidegate.errors import EventBusError, TxRequired
 from tidegate.events.correlation import correlation_id as ambient_correlation_id
 from tidegate.events.correlation import sanitize_id
@@ -289,7 +290,7 @@ class Preparer:
             key = key_of(event)
             # Among the generated fields, only the key can be invalid.
             sure = key is None or (len(key) <= MAX_KEY_BYTES and key.isascii())
-        now = datetime.now(UTC)
+        now = utc_now()
         correlation = ambient_correlation_id.get()
         if correlation:
             correlation = sanitize_id(correlation)

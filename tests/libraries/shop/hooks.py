@@ -95,6 +95,59 @@ def repair_rejected_writes():
     return log, list(Order.objects.values_list("pk", "owner")), len(connection.execute_wrappers) < 2
 
 
+def retry_in_other_ways():
+    """After a lost connection, on a new cursor, behind a ``SET``, and with cleanup in a handler."""
+    slots, outages = threading.BoundedSemaphore(), []
+
+    def limit(execute, *arguments):
+        assert slots.acquire(blocking=False), "an error has skipped the handler"
+        try:
+            result = execute(*arguments)
+        except Exception:
+            slots.release()
+            raise
+        slots.release()
+        return result
+
+    def reconnect(execute, sql, params, many, context):
+        try:
+            return execute(sql, params, many, context)
+        except DatabaseError:
+            connection.settings_dict["NAME"] = outages.pop()  # the outage ends
+            connection.close()
+            context["cursor"].cursor = connection.cursor().cursor
+            return execute(f"SET LOCAL a.b = 'c'; {sql}", params, many, context)
+
+    def use_new_cursor(execute, sql, params, many, context):
+        try:
+            return execute(sql, params, many, context)
+        except DatabaseError:
+            unlock()
+            (cursor := connection.cursor()).execute(sql, params)
+            context["cursor"].cursor = cursor.cursor
+            return cursor
+
+    Order.objects.create(owner=1)
+    with connection.Database.connect(URL) as other:
+        backend = connection.connection.info.backend_pid
+        other.execute("SELECT pg_terminate_backend(%s, 60000)", [backend])
+    outages.append(connection.settings_dict["NAME"])
+    connection.settings_dict["NAME"] = "missing"
+    with connection.execute_wrapper(reconnect), connection.execute_wrapper(limit):
+        Order.objects.update(total=1)
+    with hold_locks() as unlock, connection.execute_wrapper(use_new_cursor):
+        Order.objects.create(owner=2)
+    return list(Order.objects.order_by("pk").values_list("owner", "total"))
+
+
+def tick_at_each_reading():
+    from freezegun import freeze_time
+
+    Order.objects.create(owner=1)
+    with freeze_time("2024-03-01", auto_tick_seconds=60):
+        return [Order.objects.create(owner=1).changed for _ in range(3)]
+
+
 def fail_after_commit():
     """The error of a commit callback must not make a wrapper repeat a committed write."""
 
@@ -187,6 +240,19 @@ def drop_column_between_writes():
 
     create = migrations.RunPython(create_order)
     migrate(create, migrations.RemoveField("order", "total"), create)
+    return Order.objects.count()
+
+
+def drop_column_in_function():
+    def create_order(apps, _editor):
+        apps.get_model("shop", "Order").objects.create(owner=1)
+
+    body = "BEGIN ALTER TABLE shop_order DROP total; END"
+    connection.cursor().execute(f"CREATE FUNCTION f() RETURNS void LANGUAGE plpgsql AS '{body}'")
+    remove = migrations.RemoveField("order", "total")
+    drop = migrations.RunSQL("SELECT f()", state_operations=[remove])
+    immediate = migrations.RunSQL("SET CONSTRAINTS ALL IMMEDIATE")
+    migrate(immediate, migrations.RunPython(create_order), drop, migrations.RunPython(create_order))
     return Order.objects.count()
 
 

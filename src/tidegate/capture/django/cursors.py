@@ -6,6 +6,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from tidegate.capture.django.database import get_catalog
 from tidegate.capture.django.raw_sql import notice_raw_sql
 
 if TYPE_CHECKING:
@@ -37,10 +38,14 @@ def _extend_class(base: type) -> type:
 
 
 class _NoticingCursor:
-    """Each method is a property, so that it is absent if the driver lacks it."""
+    """A method that only some drivers have is a property, so that it is absent on the others."""
 
     cursor: Any
     db: Any
+
+    def callproc(self, *args: Any, **options: Any) -> Any:
+        get_catalog(self.db).notice_query()
+        return super().callproc(*args, **options)  # type: ignore[misc]
 
     @property
     def copy(self) -> Callable[..., Any]:  # psycopg 3

@@ -58,6 +58,8 @@ def notice_raw_sql(connection: Any, sql: Any) -> None:
     is_query = sql.startswith("SELECT") and ";" not in sql
     if not is_query or "set_config" in sql:
         get_catalog(connection).notice_sql(sql)
+    else:
+        get_catalog(connection).notice_query()
     if publishes_by_hand(sql) or ("tidegate_outbox" in sql and sql.startswith("INSERT")):
         if get_graph().tables:
             _note(connection, set(), published=True)

@@ -2,8 +2,8 @@
 
 Outside ``atomic``, a watched write runs in a transaction of ours, so that its events commit with
 it. A wrapper that retries statements could not retry there. So an error passes the wrappers
-unseen, and the transaction rolls back. The statement then goes through them again, in autocommit,
-and fails with that error. Each time that a wrapper retries it, it gets a new transaction.
+as a `HeldError`, and the transaction rolls back. The statement then goes through them again, in
+autocommit, and fails with the real error. Each retry by a wrapper gets a new transaction.
 """
 
 from __future__ import annotations
@@ -11,10 +11,11 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from django.db import Error
+from django.db import Error, InterfaceError
 
 from tidegate.capture.django.raw_sql import read_text
 from tidegate.capture.raw_sql import find_written_tables
+from tidegate.capture.returning import LABEL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -23,8 +24,12 @@ if TYPE_CHECKING:
     Wrapper = Callable[[Execute, Any, Any, bool, Any], Any]
 
 
-class HeldError(BaseException):
-    """Carries a database error past handlers of `Exception`."""
+class HeldError(Exception):
+    """Stands for a database error, so that a wrapper cleans up, but does not yet handle it."""
+
+
+class RolledBack(Exception):
+    """Our transaction has ended with ``error``, which no wrapper has handled."""
 
     def __init__(self, error: Exception) -> None:
         self.error = error
@@ -36,21 +41,45 @@ class FirstAttempt:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         self._is_committed = False
+        self._held: Exception | None = None  # the error of the statement that is in the wrappers
 
     @contextmanager
     def hold_errors(self, transaction: Any) -> Iterator[None]:
-        """Run the block in our transaction, and raise `HeldError` if a database error ends it."""
+        """Run the block in our transaction, and raise `RolledBack` if a database error ends it."""
         try:
-            with _surround_wrappers(self._connection, _release_error, _hold_error), transaction:
+            with _surround_wrappers(self._connection, self._release, self._hold), transaction:
                 self._connection.on_commit(self._note_commit)
                 yield
         except Error as error:
             if self._is_committed:  # a commit callback has failed, and a retry would write twice
                 raise
-            raise HeldError(error) from None
+            raise RolledBack(error) from None
 
     def _note_commit(self) -> None:
         self._is_committed = True
+
+    def _hold(self, execute: Execute, *arguments: Any) -> Any:
+        if self._held is None:  # otherwise a wrapper is retrying in the failed transaction
+            try:
+                return execute(*arguments)
+            except Error as error:
+                self._held = error
+        raise HeldError(f"Tidegate rolls back, and then raises this error again: {self._held}")
+
+    def _release(self, execute: Execute, *arguments: Any) -> Any:
+        """Raise the real error, whatever the wrappers have made of the `HeldError`."""
+        outer, self._held = self._held, None  # a wrapper's own statement has its own error
+        result = None
+        try:
+            result = execute(*arguments)
+        except Exception:
+            if self._held is None:
+                raise
+        finally:
+            error, self._held = self._held, outer
+        if error is not None:
+            raise error
+        return result
 
 
 class Replay:
@@ -75,11 +104,14 @@ class Replay:
         self._connection, self._table = connection, table.lower()
         self._is_statement, self._retry = is_statement, retry
         self._error: Exception | None = error  # until the wrappers have seen it
-        self._cursor: Any = None  # the statement's; a wrapper's own queries have another
+        self._cursor: Any = None  # the one on which Django runs the statement
 
     def run(self, execute: Callable[[], Any]) -> Any:
         """Call the compiler's ``execute_sql`` again, and return its result."""
-        with _surround_wrappers(self._connection, self._note_cursor, self._fail_or_retry):
+        with (
+            _surround_wrappers(self._connection, self._note_cursor, self._fail_or_retry),
+            _postpone_reconnect(self._connection),
+        ):
             return execute()
 
     def _note_cursor(
@@ -93,11 +125,9 @@ class Replay:
         self, execute: Execute, sql: Any, params: Any, many: bool, context: Any
     ) -> Any:
         connection = self._connection
-        if context["cursor"] is not self._cursor:
-            return execute(sql, params, many, context)
         text = read_text(connection, sql)
-        if not (self._is_statement(text) or self._table in find_written_tables(text)):
-            return execute(sql, params, many, context)  # such as a wrapper's SET or EXPLAIN
+        if not self._is_write(text, context["cursor"]):
+            return execute(sql, params, many, context)
         if self._error is not None:
             error, self._error = self._error, None
             raise error
@@ -107,6 +137,14 @@ class Replay:
             return self._retry(execute, text, params, many, context)
         finally:
             connection.execute_wrappers = wrappers
+
+    def _is_write(self, sql: str, cursor: Any) -> bool:
+        """Tell the statement from a wrapper's own, such as ``EXPLAIN`` or a watched write."""
+        written = find_written_tables(sql)
+        if not written or LABEL in sql:
+            return False
+        is_rewritten = cursor is self._cursor and self._table in written
+        return is_rewritten or self._is_statement(sql)
 
 
 @contextmanager
@@ -121,16 +159,34 @@ def _surround_wrappers(connection: Any, outermost: Wrapper, innermost: Wrapper) 
         wrappers.remove(outermost)
 
 
-def _hold_error(execute: Execute, *arguments: Any) -> Any:
-    try:
-        return execute(*arguments)
-    except Error as error:
-        raise HeldError(error) from None
+class _LostCursor:
+    """Stands for a cursor of the lost connection."""
+
+    def execute(self, *_: object) -> None:
+        raise InterfaceError("the connection is closed")
+
+    def close(self) -> None:
+        """There is nothing to release."""
 
 
-def _release_error(execute: Execute, *arguments: Any) -> Any:
+@contextmanager
+def _postpone_reconnect(connection: Any) -> Iterator[None]:
+    """Let the next statement reach the wrappers without a connection. One may wait for that."""
+    own = vars(connection).get("cursor")  # set by a library such as debug-toolbar
+
+    def restore() -> None:
+        if own is None:
+            vars(connection).pop("cursor", None)
+        else:
+            connection.cursor = own
+
+    def create_lost_cursor() -> Any:
+        restore()
+        return connection.make_cursor(_LostCursor())
+
+    if connection.connection is None:  # Django has closed it, because the rollback failed
+        connection.cursor = create_lost_cursor
     try:
-        return execute(*arguments)
-    except HeldError as held:
-        error = held.error
-    raise error  # outside the handler, so that its traceback does not mention `HeldError`
+        yield
+    finally:
+        restore()

@@ -19,7 +19,7 @@ from tidegate.capture.django.internals import (
     find_update_compiler,
 )
 from tidegate.capture.django.raw_sql import in_orm, notice_raw_sql
-from tidegate.capture.django.retries import FirstAttempt, HeldError, Replay
+from tidegate.capture.django.retries import FirstAttempt, Replay, RolledBack
 from tidegate.capture.django.transactions import (
     Batch,
     choose_batch,
@@ -95,11 +95,13 @@ class _Run:
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
     """Execute a statement, as the outermost of a connection's ``execute_wrappers``."""
     connection, wrapper = context["connection"], context["cursor"]
+    run = connection.tidegate_run
     if isinstance(sql, str) and sql.startswith("SET ") and in_orm.get():
-        # This is not the write. django-tenants sets the search path on each new cursor.
+        # django-tenants sets the search path on each new cursor. In a retry, the write may follow.
         get_catalog(connection).notice_sql(sql)
-        return execute(sql, params, many, context)
-    if (run := connection.tidegate_run) is None:
+        if run is None or not run.is_write(sql):
+            return execute(sql, params, many, context)
+    if run is None:
         if not in_orm.get() and (other := find_update_compiler(sql)) is not None:
             # The query chose its own compiler, as in django-postgres-extra. Ours only observes.
             ours = connection.ops.compiler("SQLUpdateCompiler")(
@@ -196,8 +198,8 @@ class _Compiler:
     def _observe_with_retries(self, table: Table, execute: Callable[[], Any]) -> Any:
         try:
             return self._observe(table, execute, FirstAttempt(self.connection))
-        except HeldError as held:
-            error = held.error
+        except RolledBack as failure:
+            error = failure.error
         if self.verb == "insert" and len(self._compiled or ()) > 1:
             raise error  # in autocommit, the statements before the failed one would remain
         self._run, self._is_replaying = None, True

@@ -44,6 +44,12 @@ def is_streamed(context: Any) -> bool:
     return bool(context._is_server_side)
 
 
+def keep_rowcount(context: Any) -> None:
+    """Remember an insert's count, which psycopg forgets on closing. Watched inserts have had it."""
+    if getattr(context, "_rowcount", None) is None:
+        context._rowcount = context.cursor.rowcount
+
+
 def strip_annotations(element: Any) -> Any:
     """Return the Core table or column behind what the ORM has annotated."""
     return element._deannotate() if element._annotations else element

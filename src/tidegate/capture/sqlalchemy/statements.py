@@ -71,6 +71,8 @@ class _Observing(internals.RemembersParameters):
         super().post_exec()  # type: ignore[misc]
         if self.observations and self.isinsert:
             self.inserted_rowid = getattr(self.cursor, "lastrowid", None)
+            if self.dialect.name == "postgresql":
+                internals.keep_rowcount(self)
         if self.observations:
             # sqlite3 counts a returned row only when it is fetched.
             is_unfetched = isinstance(self.cursor, sqlite3.Cursor) and self.cursor.description
@@ -187,6 +189,8 @@ def _before_cursor_execute(
         get_catalog(connection.dialect).notice_sql(sql)
         if may_change_search_path(sql):
             sessions.publish_flushed_so_far(connection)
+    elif not context.is_crud and "SAVEPOINT" not in sql:
+        get_catalog(connection.dialect).notice_query()
     if not context.isddl and publishes_by_hand(sql):
         transactions.note_function_call(connection)
         sessions.flush_earlier_changes(connection)
