@@ -1,6 +1,6 @@
 // A block's baseline is its HTML as the server last sent it. A comment before the block holds a
-// compressed copy: <!--tidegate-html ORIGIN PACKED PADDING-->. Unlike our own state, the comment
-// is there before any script runs, and survives the snapshots that Turbo and htmx restore.
+// compressed copy: <!--tidegate-html ORIGIN PACKED PADDING STAMP-->. Unlike our own state, the
+// comment is there before any script runs, and survives the snapshots that Turbo and htmx restore.
 import { type Block, findWholeBlocks, getSpan, listContent } from "./blocks.js";
 import { rejectedForms } from "./edits.js";
 import { attach } from "./morph.js";
@@ -29,6 +29,12 @@ export function findComment({ start }: Block): Comment | undefined {
 function readComment(block: Block): { origin: string; packed: string } {
   const [, origin = "", packed = ""] = findComment(block)?.data.split(" ") ?? [];
   return { origin, packed };
+}
+
+/** Returns when the block's request started, by the server's clock, or NaN. */
+export function readStamp(block: Block): number {
+  const digits = [...(findComment(block)?.data.split(" ")[4] ?? "")];
+  return Number.parseInt(digits.map((one) => HEX_DIGITS.indexOf(one).toString(16)).join(""), 16);
 }
 
 /** Whether a GET of the current address has sent the block, and not a POST or a partial. */

@@ -6,6 +6,10 @@ import type { Address, ConnectionOptions, Options, StreamEvent } from "./types.j
 
 /** How long the first load waits for a stream that neither opens nor fails. */
 const OPEN_WAIT_MS = 1000;
+/** The same for a page that is probably current. */
+const CURRENT_WAIT_MS = 5000;
+/** Marks what refreshes and polls have published; see gateway/side_effects.py. */
+const SIDE_EFFECT = "tidegate-side-effect";
 /** A restarted server counts too few clients until they have all reconnected. */
 const RECONNECT_MS = 5000;
 const NEEDS_LOAD =
@@ -82,11 +86,18 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   };
 }
 
+interface Watcher extends Pick<Loader, "setAudience" | "retry"> {
+  /** `isSideEffect` is true for an event that a refresh has published. */
+  invalidate(isSideEffect?: boolean): void;
+  /** Called when the stream first opens. Returns whether the data needs no first load. */
+  isCurrent?(): boolean;
+}
+
 /** Opens a stream that invalidates `loader` whenever the data may have changed. */
 export function watchChanges(
   url: Address,
   options: ConnectionOptions,
-  loader: Loader,
+  loader: Watcher,
 ): Omit<Follower, "refresh"> {
   /** Until the first load is requested, a stream that does not open must not hold it up. */
   let waiting = true;
@@ -101,11 +112,11 @@ export function watchChanges(
     return Math.max(0, ...known.map(([name, size]) => (!channel || name === channel ? size : 0)));
   }
 
-  function invalidate(audience = 0): void {
+  function invalidate(audience = 0, isSideEffect = false): void {
     waiting = false;
     clearTimeout(timer);
     loader.setAudience(audience);
-    loader.invalidate();
+    loader.invalidate(isSideEffect);
   }
 
   const connectionOptions: ConnectionOptions = {
@@ -114,10 +125,17 @@ export function watchChanges(
     onAudiences(sizes) {
       [earlier, audiences, openedAt] = [audiences, sizes, Date.now()];
     },
-    onRestart: (sameChannels) => invalidate(sameChannels ? findAudience() : 0),
+    onRestart(sameChannels) {
+      if (waiting && loader.isCurrent?.()) {
+        waiting = false;
+        clearTimeout(timer);
+      } else invalidate(sameChannels ? findAudience() : 0);
+    },
     onEvent(event) {
       // The whole audience resyncs after a restart, also on each client's private channels.
-      invalidate(findAudience(event.id ? event.channel : undefined));
+      const audience = findAudience(event.id ? event.channel : undefined);
+      const mark = event._meta?.[SIDE_EFFECT];
+      if (mark !== 2) invalidate(audience, mark === 1);
       return options.onEvent?.(event);
     },
     onControl(frame) {
@@ -131,7 +149,7 @@ export function watchChanges(
     },
   };
   const stream = connect(url, connectionOptions);
-  const timer = setTimeout(invalidate, OPEN_WAIT_MS);
+  const timer = setTimeout(invalidate, loader.isCurrent ? CURRENT_WAIT_MS : OPEN_WAIT_MS);
 
   return {
     get status() {

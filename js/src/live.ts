@@ -3,9 +3,10 @@ import { isFromPage, loadBaselines } from "./baseline.js";
 import { findBlocks } from "./blocks.js";
 import { watchEditors } from "./edits.js";
 import { RELEASE_CHECK_MS } from "./forms.js";
-import { type Fetched, startRefresher } from "./refresher.js";
+import { type Fetched, type FetchOptions, startRefresher } from "./refresher.js";
 import { getAddress, watchSwaps } from "./swaps.js";
 import { listLiveBlocks, updateBlocks } from "./update.js";
+import { readVisit } from "./visit.js";
 
 declare const window: {
   tidegateStarted?: boolean;
@@ -13,7 +14,7 @@ declare const window: {
 };
 
 /** Unlike DOMParser, XHR suits Trusted Types. */
-function request(address: string, signal: AbortSignal): Promise<XMLHttpRequest> {
+function request(address: string, { signal, isEcho }: FetchOptions): Promise<XMLHttpRequest> {
   return new Promise((resolve) => {
     const xhr = new XMLHttpRequest();
     xhr.open("GET", address);
@@ -21,15 +22,16 @@ function request(address: string, signal: AbortSignal): Promise<XMLHttpRequest> 
     xhr.setRequestHeader("Accept", "text/html");
     xhr.setRequestHeader("Cache-Control", "no-cache");
     xhr.setRequestHeader("Tidegate-Refresh", "1");
+    if (isEcho) xhr.setRequestHeader("Tidegate-Cause", "side-effect");
     xhr.onloadend = () => resolve(xhr);
     signal.addEventListener("abort", () => xhr.abort());
     xhr.send();
   });
 }
 
-async function fetchPage({ signal }: { signal: AbortSignal }): Promise<Fetched> {
+async function fetchPage(options: FetchOptions): Promise<Fetched> {
   const address = getAddress();
-  const { status, response, responseURL } = await request(address, signal);
+  const { status, response, responseURL } = await request(address, options);
   await loadBaselines();
   if (!status || status >= 500 || status === 408 || status === 429) {
     throw new Error(`Cannot refresh the page: ${status || "network error"}.`);
@@ -60,10 +62,18 @@ function prepareBlocks(): void {
   loadBaselines();
 }
 
+function announce(added: Element[]): void {
+  document.dispatchEvent(new CustomEvent("tidegate:refresh", { detail: { added } }));
+}
+
 function start(): void {
   let releaseTimer: ReturnType<typeof setInterval> | undefined;
 
   function apply(page: Document): boolean {
+    if (page === document) {
+      announce([]);
+      return false;
+    }
     const { added, retargeted, emptied, drafts } = updateBlocks(page);
     rememberBlocks();
     clearInterval(releaseTimer);
@@ -76,7 +86,7 @@ function start(): void {
     }
     for (const element of [...added, ...retargeted]) window.htmx?.process?.(element);
     for (const element of added) window.htmx?.trigger?.(element, "htmx:load");
-    document.dispatchEvent(new CustomEvent("tidegate:refresh", { detail: { added } }));
+    announce(added);
     return emptied;
   }
 
@@ -85,7 +95,10 @@ function start(): void {
     prepareBlocks();
     sync();
   });
-  const { sync, refresh } = startRefresher({ listBlocks: listLiveBlocks, fetchPage, apply });
+  const { sync, refresh } = startRefresher(
+    { listBlocks: listLiveBlocks, fetchPage, apply },
+    readVisit(),
+  );
   watchEditors();
   prepareBlocks();
 }

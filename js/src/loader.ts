@@ -32,6 +32,8 @@ export interface Loader {
   setAudience(size: number): void;
   /** Loads without a pause, after the load in progress. */
   refresh(): void;
+  /** Paces the next loads as if one had taken this long. */
+  assumeDuration(ms: number): void;
   /** Ends the backoff after a failed load, but not the usual pause. */
   retry(): void;
   close(): void;
@@ -157,6 +159,9 @@ export function createLoader<T>(
     refresh() {
       endPauses();
       invalidate(0);
+    },
+    assumeDuration(ms) {
+      durations = [ms];
     },
     retry: () => failurePause?.abort(),
     close() {

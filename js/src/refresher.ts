@@ -2,6 +2,7 @@
 import { findBlocks } from "./blocks.js";
 import { watchChanges } from "./follow.js";
 import { createLoader } from "./loader.js";
+import { isQuiet, type Visit } from "./visit.js";
 import { backoff } from "./waits.js";
 
 /** With the backoff, these take about four minutes. */
@@ -23,19 +24,28 @@ export interface Fetched {
   doubtful: boolean;
 }
 
+export interface FetchOptions {
+  signal: AbortSignal;
+  /** Whether only the side effects of other refreshes have caused this one. */
+  isEcho: boolean;
+}
+
 interface Marker {
   channel?: string;
   signature?: string;
   every?: number;
 }
 
-export interface LivePage<T extends Fetched> {
+export interface LivePage {
   /** Returns the blocks to keep current. */
   listBlocks(): Marker[];
   /** Rejects if the request should be retried. */
-  fetchPage(context: { signal: AbortSignal }): Promise<T>;
-  /** Updates the blocks. Returns whether it emptied a block that had a signature. */
-  apply(page: Document, fetched: T): boolean;
+  fetchPage(options: FetchOptions): Promise<Fetched>;
+  /**
+   * Updates the blocks. Returns whether it emptied a block that had a signature. `page` is the
+   * document itself if the first refresh is skipped.
+   */
+  apply(page: Document): boolean;
 }
 
 export interface Refresher {
@@ -58,7 +68,8 @@ function mapSignatures(blocks: Marker[]): Map<string, string> {
   );
 }
 
-export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher {
+/** With `visit`, the first refresh is skipped if the channels have been quiet since its start. */
+export function startRefresher(live: LivePage, visit?: Visit): Refresher {
   // It outlives the streams, so loads are paced even if each one changes the channels.
   const loader = createLoader({ load, onData: show }, console.warn);
   let streams: ReturnType<typeof watchChanges>[] = [];
@@ -79,6 +90,10 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
   /** From the stream's headers; zero if absent. */
   let lifetimeMs = 0;
   let lagMs = 0;
+  /** Whether the next load has another cause than the side effects of refreshes. */
+  let hasOwnCause = false;
+  /** How many streams have yet to report that they were quiet during the visit. */
+  let unconfirmed = 0;
   let startTimer: Timer;
   /** Starts the next refresh by the clock, or offers a postponed one again. */
   let clockTimer: Timer;
@@ -102,18 +117,44 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
     return 1000 * Math.min(...live.listBlocks().map(({ every }) => every ?? Infinity));
   }
 
-  async function load(context: { signal: AbortSignal }) {
-    overtaken = false;
+  function requestLoad(isSideEffect = false): void {
+    hasOwnCause ||= !isSideEffect;
+    visit = undefined;
+    loader.invalidate();
+  }
+
+  async function load({ signal }: { signal: AbortSignal }) {
+    const isEcho = !hasOwnCause;
+    overtaken = hasOwnCause = false;
     const [address, at] = [readAddress(), Date.now()];
     // A visit may have replaced the page since this load was requested.
     const needed = rechecks > 0 || live.listBlocks().length > 0;
-    return { address, at, fetched: needed ? await live.fetchPage(context) : undefined };
+    try {
+      return {
+        address,
+        at,
+        fetched: needed ? await live.fetchPage({ signal, isEcho }) : undefined,
+      };
+    } catch (error) {
+      hasOwnCause ||= !isEcho; // for the retry
+      throw error;
+    }
+  }
+
+  /** Does the other jobs of a first refresh, once every stream has been quiet. */
+  function confirmVisit({ address, at, durationMs }: Visit): void {
+    if (--unconfirmed) return;
+    visit = undefined;
+    overtaken = false;
+    loader.assumeDuration(durationMs);
+    // Not now, because it can close the stream that is calling.
+    clockTimer = setTimeout(show, 0, { address, at, fetched: { page: document, doubtful: false } });
   }
 
   function show({ address, at, fetched }: Awaited<ReturnType<typeof load>>): void {
     if (!fetched) return;
     if (address !== readAddress() || (overtaken && discards++ < MAX_DISCARDS)) {
-      loader.invalidate();
+      requestLoad();
       return;
     }
     discards = 0;
@@ -127,7 +168,7 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
       clockTimer = setTimeout(show, POSTPONE_MS, { address, at, fetched });
       return;
     }
-    const emptied = page !== null && live.apply(page, fetched);
+    const emptied = page !== null && live.apply(page);
     const channels = listChannels();
     const clockMs = page ? findClockMs() : Infinity;
     const stopped = !channels && clockMs === Infinity;
@@ -138,10 +179,10 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
 
     const recheckMs = rechecks && rechecks <= MAX_RECHECKS ? backoff(rechecks - 1) : Infinity;
     const delay = Math.min(clockMs, recheckMs);
-    if (delay < Infinity) clockTimer = setTimeout(loader.invalidate, delay);
+    if (delay < Infinity) clockTimer = setTimeout(() => requestLoad(), delay);
 
     if (channels && channels === followed) {
-      if (emptied) loader.invalidate();
+      if (emptied) requestLoad();
       return;
     }
     stop();
@@ -149,18 +190,18 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
   }
 
   /** Refreshes now, and again when a replica must have caught up. A later change restarts that. */
-  function invalidate(): void {
-    loader.invalidate();
+  function invalidate(isSideEffect?: boolean): void {
+    requestLoad(isSideEffect);
     if (!lagMs) return;
     lagTimers.forEach(clearTimeout);
-    lagTimers = [USUAL_LAG_MS, lagMs + 1000].map((ms) => setTimeout(loader.invalidate, ms));
+    lagTimers = [USUAL_LAG_MS, lagMs + 1000].map((ms) => setTimeout(requestLoad, ms, isSideEffect));
   }
 
   /** Requests the stream. Only a refresh renews signatures, because the view authorizes them. */
   async function sendSigned(url: URL, init: RequestInit): Promise<Response> {
     // A signature's time is rounded down to the second.
     if (latest && lifetimeMs && Date.now() - latest.at > 0.9 * lifetimeMs - 1000) {
-      loader.invalidate();
+      requestLoad();
       await new Promise<void>((resolve) => {
         onRenewed = resolve;
       });
@@ -196,14 +237,32 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
     followed = listChannels();
     const routes = listSigned().map(([route, signature]) => (signature === ROUTE ? route : ""));
     streams = [...new Set(routes)].map(openStream);
+    unconfirmed = streams.length;
   }
 
   /** Follows a route or, without one, the signed channels. */
   function openStream(route: string) {
+    /** The response's answer to `tidegate_quiet`. */
+    let quiet: string | null = null;
+
+    async function send(url: URL, init: RequestInit): Promise<Response> {
+      const target = new URL(url);
+      if (visit) target.searchParams.set("tidegate_quiet", "1");
+      const response = await (route ? sendToRoute(route, target, init) : sendSigned(target, init));
+      quiet = response.headers.get("Tidegate-Quiet");
+      return response;
+    }
+
+    function isCurrent(): boolean {
+      if (!visit || !quiet || !isQuiet(visit, quiet, lagMs)) return false;
+      confirmVisit(visit);
+      return true;
+    }
+
     return watchChanges(
       route ? decodeURIComponent(route) : new URL(".", import.meta.url),
       {
-        send: route ? (url, init) => sendToRoute(route, url, init) : sendSigned,
+        send,
         // A hidden tab then renders at most once per poll.
         keepOpen: false,
         onStatus(status) {
@@ -215,10 +274,10 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
           // After a 403, the page has new signatures. Other refusals can end with a deploy.
           refusals++;
           followed = "";
-          loader.invalidate();
+          requestLoad();
         },
       },
-      { ...loader, invalidate },
+      { ...loader, invalidate, isCurrent: visit && isCurrent },
     );
   }
 
@@ -232,7 +291,7 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
       start();
       if (followed) return;
     }
-    if (isLive()) loader.invalidate();
+    if (isLive()) requestLoad();
   }
 
   function isLive(): boolean {
@@ -244,8 +303,17 @@ export function startRefresher<T extends Fetched>(live: LivePage<T>): Refresher 
     if (document.hidden || !(rechecks || isLive())) return;
     denied.clear();
     if (streams.some(({ status }) => status === "closed")) followed = "";
-    loader.invalidate();
+    requestLoad();
   });
   sync();
-  return { sync, refresh: loader.refresh };
+  return {
+    sync() {
+      visit = undefined;
+      sync();
+    },
+    refresh() {
+      requestLoad();
+      loader.refresh();
+    },
+  };
 }

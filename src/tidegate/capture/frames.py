@@ -13,6 +13,7 @@ from tidegate.events.declaration import RawEvent
 from tidegate.events.publisher import Options, Preparer, encode_frame
 from tidegate.events.transports.outbox.writer import build_row
 from tidegate.gateway.reauthorization import REAUTHORIZE
+from tidegate.gateway.side_effects import SIDE_EFFECT, choose_mark
 
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
@@ -46,7 +47,10 @@ def build_frame(event: LiveEvent, *, reauthorize: bool = False) -> Frame:
         PayloadTooLarge: the data exceeds 1 MiB.
     """
     channel = encode_channel(event.channel)
-    options = Options(key=channel, headers={REAUTHORIZE: "true"} if reauthorize else None)
+    headers = {REAUTHORIZE: "true"} if reauthorize else {}
+    if mark := choose_mark(event.type, reauthorize=reauthorize):
+        headers[SIDE_EFFECT] = str(mark)
+    options = Options(key=channel, headers=headers or None)
     envelope = _PREPARER.envelope(RawEvent(event.type, event.data), options)
     assert envelope is not None  # noqa: S101 - only middleware drops events
     if (problem := event_type_problem(event.type)) is not None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 from django.template.response import SimpleTemplateResponse
 from msgspec.structs import replace
 
+from tidegate.django.requests import note_stream
 from tidegate.django.users import identify_user
 from tidegate.gateway.reauthorization import STARTED
 
@@ -33,19 +33,24 @@ def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
         channels: names, a `Grant`, or ``None`` to deny access. One name may be a bound query.
     """
     # Imported here, because every management command imports the views that import this module.
+    from tidegate.django.sessions import leave_session_alone  # noqa: PLC0415
     from tidegate.django.views import refuse, respond  # noqa: PLC0415
     from tidegate.live.grants import to_grant  # noqa: PLC0415
 
-    if channels is None:
-        return refuse(403, "access_denied", "no permission to read live updates")
     plain = getattr(request, "_request", request)
+    note_stream(plain)
+    if channels is None:
+        denial = refuse(403, "access_denied", "no permission to read live updates")
+        return leave_session_alone(plain, denial)
     started = getattr(plain, "scope", plain.META).get(STARTED, time.monotonic())
 
     def build_grant() -> Grant:
         grant = to_grant(channels)
         return replace(grant, user=identify_user(request)) if grant.user is None else grant
 
-    open_stream = partial(respond, plain, headers={}, authorized_at=started)
+    def open_stream(grant: Grant) -> Any:
+        return leave_session_alone(plain, respond(plain, grant, {}, authorized_at=started))
+
     if _is_in_event_loop():  # which must neither query nor wait
         return _ResponseAfterView(lambda: open_stream(build_grant()))
     grant = build_grant()  # now, because lazy channels may depend on the view's tenant

@@ -8,12 +8,13 @@ from typing import Final
 from django import conf
 from django.apps import AppConfig
 from django.core import checks
-from django.core.signals import request_started
+from django.core.signals import request_finished, request_started
 from django.db.models.signals import pre_migrate
 
 from tidegate.capture.django.graph import list_declarations
 from tidegate.django.checks import check_project
 from tidegate.django.databases import prepare_databases
+from tidegate.django.requests import finish_request, start_request
 from tidegate.django.schema import keep_tables_current
 from tidegate.django.unwatched import start_refresh
 from tidegate.gateway.reauthorization import note_request_start
@@ -38,6 +39,8 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
         request_started.connect(_import_writer)
         request_started.connect(note_request_start)
         request_started.connect(start_refresh)
+        request_started.connect(start_request)
+        request_finished.connect(finish_request)
         for engine in conf.settings.TEMPLATES:
             if engine.get("BACKEND") == "django.template.backends.django.DjangoTemplates":
                 options = engine.setdefault("OPTIONS", {})

@@ -16,6 +16,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
     databases: Annotated[list[str], msgspec.Meta(min_length=1)] | None = None
     max_age: Annotated[float, msgspec.Meta(gt=0)] = 300.0
     options: dict[str, Any] = {}
+    renew_sessions: bool = False
     replica_lag: Annotated[float, msgspec.Meta(ge=0, le=3600)] | None = None
     runs: dict[str, Any] = {}
     unwatched: list[str] = []

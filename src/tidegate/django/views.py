@@ -14,6 +14,7 @@ from django.views.decorators.http import require_GET, require_safe
 
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
+from tidegate.django.requests import note_stream
 from tidegate.django.sessions import leave_session_alone
 from tidegate.django.signing import read_lifetime, verify_channels
 from tidegate.django.users import identify_user
@@ -50,8 +51,13 @@ def serve_script(request: Any, script: str, **_: object) -> Any:
 @require_GET  # type: ignore[untyped-decorator]
 def serve_stream(request: Any, **_: object) -> Any:
     """Stream or poll the channels that a page has signed for this session."""
+    note_stream(request)
+    return leave_session_alone(request, _authorize_and_respond(request))
+
+
+def _authorize_and_respond(request: Any) -> Any:
     if not _can_stream(request):
-        return leave_session_alone(request, _respond_to_page(request, *_authorize(request)))
+        return _respond_to_page(request, *_authorize(request))
     if any(one.connection is not None for one in connections.all(initialized_only=True)):
         return _respond_to_page(
             request, *_authorize(request)
@@ -113,7 +119,7 @@ def respond(
 
     if _can_stream(request):
         return open_stream(request, grant, headers, authorized_at)
-    return leave_session_alone(request, serve_poll(request, grant, headers))
+    return serve_poll(request, grant, headers)
 
 
 def _build_headers() -> dict[str, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections import deque
 from itertools import count
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
@@ -17,6 +17,7 @@ from tidegate.gateway.gaps import GAP, encode_gap
 from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.publishing import Publishable, encode_request
 from tidegate.gateway.reauthorization import REAUTHORIZE
+from tidegate.gateway.side_effects import SIDE_EFFECT
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Sequence
@@ -53,6 +54,16 @@ class RelayedEvent(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     type: str | None = None
     data: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"null"))
     reauthorize: bool = False
+    side_effect: int = 0
+
+    def build_meta(self) -> dict[str, Any] | None:
+        """Return the metadata that carries its marks, if it has any."""
+        meta: dict[str, Any] = {}
+        if self.reauthorize:
+            meta[REAUTHORIZE] = True
+        if self.side_effect:
+            meta[SIDE_EFFECT] = self.side_effect
+        return meta or None
 
 
 class RelayStatus(msgspec.Struct, frozen=True, rename="camel"):
@@ -183,7 +194,7 @@ class BrokerAppender:
             type=item.type,
             data=item.data,
             idempotency_key=item.key,
-            meta={REAUTHORIZE: True} if item.reauthorize else None,
+            meta=item.build_meta(),
         )
         try:
             check(item)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 
 from tidegate.errors import BrokerUnavailable, TidegateError
 from tidegate.gateway.gateway import Gateway
+from tidegate.gateway.side_effects import context_origin, find_origin
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -56,7 +57,13 @@ def _forwarded(method: _Method[_P, _T], *, works_stopped: bool = False) -> _Meth
 def _blocking(method: _Method[_P, _T]) -> Callable[Concatenate[Any, _P], _T]:
     @wraps(method)
     def call(self: SyncGateway, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        return self.gateway.run_blocking(lambda gateway: method(gateway, *args, **kwargs))
+        origin = find_origin()
+
+        async def operation(gateway: HostedGateway) -> _T:
+            context_origin.set(origin)  # in a task of its own
+            return await method(gateway, *args, **kwargs)
+
+        return self.gateway.run_blocking(operation)
 
     return call
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidegate.errors import StreamDenied
@@ -19,7 +20,7 @@ from tidegate.gateway.subscription.follower import ChannelFollower, StartMode
 from tidegate.gateway.subscription.subscription import Subscription
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from tidegate.gateway.brokers.base import Head, HistoryPage
     from tidegate.gateway.node.node import Node
@@ -39,6 +40,7 @@ class Polled(NamedTuple):
         end: the cursor after the last one.
         heads: those of the channels, and of any others that were asked for.
         complete: the frames reach the heads of all channels.
+        headers: further headers of the response.
     """
 
     frames: bytes
@@ -46,6 +48,7 @@ class Polled(NamedTuple):
     end: str
     heads: dict[str, Head]
     complete: bool
+    headers: Mapping[str, str] = MappingProxyType({})
 
 
 class _PolledChannel(LocalChannel):

@@ -33,6 +33,7 @@ from tidegate.gateway.publishing import (
 )
 from tidegate.gateway.reauthorization import REAUTHORIZE
 from tidegate.gateway.registry import StreamRegistry
+from tidegate.gateway.side_effects import add_mark
 from tidegate.gateway.streams import StreamSubscription
 from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.stream import Drain
@@ -293,7 +294,7 @@ class GatewayService:
     ) -> list[PublishRequest]:
         """Validate and encode an event for its channel or ``channels``; see `encode_event`."""
         return encode_event(
-            event,
+            add_mark(event) if self.node.is_hosted else event,
             self.namespaces,
             now_ms=int(self._clock() * 1000),
             max_event_bytes=self._max_event_bytes,

@@ -28,12 +28,16 @@ _BASELINE: Final = re.compile(r"<!--tidegate-html [^>]*-->")
 
 
 class PageRequest(NamedTuple):
-    """The request that renders a block. ``path`` is decoded, and ``query`` is not."""
+    """The request that renders a block. ``path`` is decoded, and ``query`` is not.
+
+    ``started`` is the Unix time of its start. Without it, the page always refreshes once.
+    """
 
     method: str
     path: str
     query: str
     headers: Any
+    started: float | None = None
 
 
 def render_block(request: PageRequest, marker: str, content: str) -> str:
@@ -79,7 +83,11 @@ def _pack_baseline(request: PageRequest, content: str) -> str:
     padding = secrets.token_hex(secrets.randbelow(_MAX_PADDING)).translate(_PUNCTUATION)
     address = f"{request.path}?{request.query}"
     origin = f"{zlib.crc32(address.encode(errors='replace')):x}" if _is_page(request) else "partial"
-    return f"tidegate-html {origin} {packed} {padding}"
+    marker = f"tidegate-html {origin} {packed} {padding}"
+    if request.started is None or not _is_page(request):
+        return marker
+    stamp = f"{int(request.started * 1000):x}".translate(_PUNCTUATION)
+    return f"{marker} {stamp}"
 
 
 def _is_page(request: PageRequest) -> bool:

@@ -17,10 +17,11 @@ from werkzeug.wrappers import Response
 
 from tidegate.errors import ConfigError
 from tidegate.live.blocks import REFRESH_HEADER, PageRequest
-from tidegate.live.flask_sessions import leave_session_alone
+from tidegate.live.flask_requests import mark_as_poll, track_requests
 from tidegate.live.flask_unwatched import check_refreshes
 from tidegate.live.grants import to_grant
 from tidegate.live.polling import build_denial, respond_to_poll
+from tidegate.live.requests import find_tracked
 from tidegate.queries.declaration import BoundQuery
 
 if TYPE_CHECKING:
@@ -101,6 +102,8 @@ def add_routes(
     path: str,
     choose: Callable[..., Any],
     get_binding: Callable[[], Binding],
+    *,
+    renew_sessions: bool,
 ) -> None:
     """Serve polls of the channels that ``choose`` returns at ``path``."""
 
@@ -119,7 +122,8 @@ def add_routes(
             standby_advice=_STANDBY_ADVICE,
         )
 
-    leave_session_alone(poll)
+    mark_as_poll(poll)
+    track_requests(app, renew_sessions=renew_sessions)
     check_refreshes()
     name = getattr(choose, "__name__", "live")
     app.add_url_rule(path, name, poll)
@@ -141,9 +145,14 @@ def list_route_urls(request: flask.Request) -> set[str]:
 
 
 def describe_request(request: flask.Request) -> PageRequest:
-    """Return what a block needs to know about its request."""
+    """Return what a block needs to know about its request, and note that it has a block."""
     query = request.query_string.decode("latin-1")
-    return PageRequest(request.method, request.script_root + request.path, query, request.headers)
+    page = PageRequest(request.method, request.script_root + request.path, query, request.headers)
+    if (tracked := find_tracked(request.environ)) is None:
+        return page
+    tracked.note_block(str(request.url_rule or request.path))
+    # In debug mode, the first refresh logs the unwatched models.
+    return page if flask.current_app.debug else page._replace(started=tracked.started)
 
 
 def keep_flashed_messages(template_globals: MutableMapping[str, Any]) -> None:

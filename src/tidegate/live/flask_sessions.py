@@ -1,27 +1,33 @@
-"""Keeps Flask from saving the session of a poll.
+"""Keeps Flask from saving the session of a poll, and the unchanged session of a refresh.
 
-A poll carries the session as it was when the request started. Saving that would undo a logout or a
+Such a request carries the session as it was at its start. Saving that would undo a logout or a
 login that has happened meanwhile, and an open page would keep its session from ever expiring.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from copy import deepcopy
+from typing import Any, Final, NamedTuple
 
 import flask
 from flask.sessions import NullSession
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from tidegate.live.cookies import is_renewal, parse_set_cookie
+
+_GUARD: Final = "tidegate.session_guard"  # in the WSGI environment
 
 
-_MARK: Final = "_tidegate_leaves_session"
+class _Guard(NamedTuple):
+    session: Any
+    before: object | None  # from `_describe`, unless the session is never stored
 
 
-def leave_session_alone(view: Callable[..., Any]) -> None:
-    """Apply this to a view's requests, also if a hook or an error handler answers them."""
-    setattr(view, _MARK, True)
-    flask.request_started.connect(_on_start)
+def protect_session(*, stores_changes: bool) -> None:
+    """Apply this to the current request, before the application sees it."""
+    session = _get_session()
+    before = deepcopy(_describe(session)) if stores_changes else None
+    flask.request.environ[_GUARD] = _Guard(session, before)
+    flask.after_this_request(_replace_session)
     flask.request_finished.connect(_on_finish)
 
 
@@ -40,13 +46,14 @@ class _UnsavedSession(NullSession):
         return getattr(self._original, name)  # such as a server-side session's id
 
 
-def _is_marked(app: flask.Flask) -> bool:
-    return hasattr(app.view_functions.get(flask.request.endpoint or ""), _MARK)
+def _get_session() -> Any:
+    return flask.globals.request_ctx.session
 
 
-def _on_start(app: flask.Flask, **_: object) -> None:
-    if _is_marked(app):
-        flask.after_this_request(_replace_session)
+def _describe(session: Any) -> object:
+    """Return a session's id and data. Its ``modified`` is also set by ``permanent = True``."""
+    data = {key: value for key, value in session.items() if key != "_flashes"}
+    return getattr(session, "sid", None), data
 
 
 def _replace_session(response: flask.Response) -> flask.Response:
@@ -59,11 +66,28 @@ def _replace_session(response: flask.Response) -> flask.Response:
 
 
 def _on_finish(app: flask.Flask, response: flask.Response, **_: object) -> None:
-    """Remove the cookies of a session interface with its own null session, and of Flask-Login."""
-    if _is_marked(app) and (cookies := response.headers.getlist("Set-Cookie")):
-        names = (
-            app.config["SESSION_COOKIE_NAME"],
-            app.config.get("REMEMBER_COOKIE_NAME", "remember_token"),
-        )
-        kept = [one for one in cookies if one.partition("=")[0] not in names]
-        response.headers.setlist("Set-Cookie", kept)
+    if (guard := flask.request.environ.get(_GUARD)) is None:
+        return
+    session = _get_session()
+    if guard.before is None or guard.before == _describe(session):
+        _remove_cookies(app, response)
+    elif isinstance(session, _UnsavedSession):
+        guard.session.clear()
+        guard.session.update(session)
+        app.session_interface.save_session(app, guard.session, response)
+    if guard.before is not None:
+        response.vary.add("Cookie")  # as saving would have
+
+
+def _remove_cookies(app: flask.Flask, response: flask.Response) -> None:
+    """Remove renewals, and the cookies of Flask-Login and of an interface's own null session."""
+    names = (
+        app.config["SESSION_COOKIE_NAME"],
+        app.config.get("REMEMBER_COOKIE_NAME", "remember_token"),
+    )
+
+    def is_unwanted(cookie: str) -> bool:
+        return parse_set_cookie(cookie)[0] in names or is_renewal(cookie, flask.request.cookies)
+
+    cookies = response.headers.getlist("Set-Cookie")
+    response.headers.setlist("Set-Cookie", [one for one in cookies if not is_unwanted(one)])

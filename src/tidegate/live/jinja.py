@@ -29,16 +29,19 @@ if TYPE_CHECKING:
 _FILTER: Final = "tidegate_live"
 
 
-def add_tag(environment: jinja2.Environment) -> None:
+def add_tag(environment: jinja2.Environment, *, renew_sessions: bool) -> None:
     """Add the tag to an environment. Repeating this changes nothing."""
     if _FILTER in environment.filters:
         return
     environment.add_extension(_LiveExtension)
     environment.filters[_FILTER] = _render
     if "flask" in sys.modules:
-        from tidegate.live import flask  # noqa: PLC0415 - not a dependency of Tidegate
+        from tidegate.live import flask, flask_requests  # noqa: PLC0415 - Flask is optional
 
         flask.keep_flashed_messages(environment.globals)
+        # Its blocks may follow the route of another application.
+        if isinstance(app := getattr(environment, "app", None), sys.modules["flask"].Flask):
+            flask_requests.track_requests(app, renew_sessions=renew_sessions)
 
 
 class _LiveExtension(Extension):

@@ -18,6 +18,8 @@ from starlette.requests import Request as StarletteRequest
 
 from tidegate.errors import ConfigError
 from tidegate.live import routes
+from tidegate.live.asgi_requests import RequestHook, note_stream
+from tidegate.live.litestar_sessions import SessionGuard
 from tidegate.live.service import serve_client
 from tidegate.web import build_blocks_route, build_patch_route
 
@@ -52,7 +54,12 @@ def check_path(path: object) -> None:
 
 
 def add_routes(
-    router: Router, path: str, choose: Callable[..., Any], get_service: Callable[[], LiveService]
+    router: Router,
+    path: str,
+    choose: Callable[..., Any],
+    get_service: Callable[[], LiveService],
+    *,
+    renew_sessions: bool,
 ) -> None:
     """Stream the channels that ``choose``, a dependency, returns at ``path``."""
 
@@ -66,6 +73,7 @@ def add_routes(
         def on_registration(self, app: Litestar) -> None:  # a router has no lifespan of its own
             super().on_registration(app)
             _add_lifespan(app, get_service)
+            app.on_startup.append(partial(_track_requests, renew_sessions=renew_sessions))
 
     provider = di.Provide(choose, sync_to_thread=None if is_async_callable(choose) else True)
     handler = StreamHandler(
@@ -158,6 +166,7 @@ def _wrap_stream(app: ASGIApp) -> ASGIApp:
     """Middleware that limits concurrent logins and turns compression off."""
 
     async def handle(scope: Scope, receive: Receive, send: Send) -> None:
+        note_stream(scope)
         # Litestar ignores "Content-Encoding: identity", and would keep a compressor per stream.
         scope["headers"] = [one for one in scope["headers"] if one[0] != b"accept-encoding"]
         ScopeState.from_scope(cast("Any", scope)).headers = Empty  # its cache of them
@@ -167,6 +176,13 @@ def _wrap_stream(app: ASGIApp) -> ASGIApp:
             await (refusal or app)(scope, receive, send)
 
     return handle
+
+
+async def _track_requests(app: Litestar, *, renew_sessions: bool) -> None:
+    handler: Any = app.asgi_handler
+    if not isinstance(handler, RequestHook):
+        filter_cookies = None if renew_sessions else SessionGuard(app).filter_cookies
+        app.asgi_handler = cast("Any", RequestHook(handler, filter_cookies))
 
 
 def _add_lifespan(app: Litestar, get_service: Callable[[], LiveService]) -> None:

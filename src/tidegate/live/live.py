@@ -69,6 +69,7 @@ class Live:
         url: the URL for Tidegate's own connections. By default it is derived from the engine's URL
             and ``connect_args``.
         unwatched: models or table names that Flask's debug log and ``assert_watched`` leave out.
+        renew_sessions: let refreshes and streams renew the login session, as for a wall display.
         options: those of `LiveService`, such as ``max_age``, ``runs``, ``routes`` and the outbox's
             ``completed_ttl``, and any of `Gateway`.
 
@@ -85,12 +86,14 @@ class Live:
         schema: str | None = None,
         url: str | None = None,
         unwatched: Sequence[Any] = (),
+        renew_sessions: bool = False,
         **options: Any,
     ) -> None:
         given: Any = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._has_tables = self._in_use = False
         self._watches: list[Declaration] = []
         self._unwatched = parse_tables(unwatched)
+        self._renew_sessions = renew_sessions
         options["broker"] = broker
         bind = partial(Binding, url=url, watches=self._watches, options=options)
         self._find_binding: Callable[[], Binding]
@@ -288,7 +291,7 @@ class Live:
             add = partial(add_routes, find_router(app, path), get_service=self._get_service)
 
         def decorate(function: _Function) -> _Function:
-            add(path, function)
+            add(path, function, renew_sessions=self._renew_sessions)
             return function
 
         return decorate
@@ -311,7 +314,7 @@ class Live:
             )
         from tidegate.live.jinja import add_tag  # noqa: PLC0415 - not a dependency of Tidegate
 
-        add_tag(environment)
+        add_tag(environment, renew_sessions=self._renew_sessions)
 
     def close(self) -> None:
         """Stop the thread that a poll or a gateway operation has started outside an ASGI server.

@@ -18,6 +18,7 @@ from tidegate.gateway.reauthorization import STARTED
 from tidegate.live.grants import select_channels
 from tidegate.live.logs import enable_loggers
 from tidegate.live.poll_meter import MIN_INTERVAL
+from tidegate.live.quiet import asks_for_quiet
 from tidegate.live.responder import (
     NO_STORE,
     POLL_HEADERS,
@@ -88,7 +89,8 @@ def respond_to_poll(
     if runtime.breaker.is_open:
         return refuse("live updates are unavailable; see the server's log")
     poll, cursor = partial(responder.poll, grant, selection), _read_cursor(environ)
-    started, polling = time.monotonic(), runtime.submit(poll(cursor))
+    reports_quiet = asks_for_quiet(environ.get("QUERY_STRING", ""))
+    started, polling = time.monotonic(), runtime.submit(poll(cursor, reports_quiet=reports_quiet))
     try:
         polled = polling.result(POLL_TIMEOUT)
     except OpeningDenied as denied:

@@ -19,6 +19,7 @@ from tidegate.gateway.reauthorization import STARTED
 from tidegate.gateway.streams import denial
 from tidegate.live.grants import Selection, select_channels
 from tidegate.live.poll_meter import PollMeter
+from tidegate.live.quiet import asks_for_quiet, build_quiet_header
 from tidegate.live.shares import ShareSlot, StreamShares
 from tidegate.live.streams import AuthorizedSource
 from tidegate.queries.polling import encode_result, split_cursor
@@ -90,6 +91,7 @@ class Responder:
             query=selection.query,
             results=self._results,
             authorized_at=request.scope.get(STARTED),
+            reports_quiet=_asks_for_quiet(request) and selection.query is None,
         )
         source.place = place
         # Compression middleware would hold events back.
@@ -98,7 +100,9 @@ class Responder:
         options = defaults | options | {"headers": headers}
         return EventStream(source, request, place=slot, **options)
 
-    async def poll(self, grant: Grant, selection: Selection, cursor: str | None) -> Polled:
+    async def poll(
+        self, grant: Grant, selection: Selection, cursor: str | None, *, reports_quiet: bool = False
+    ) -> Polled:
         """Read what a cursor has missed. The caller applies `POLL_TIMEOUT`.
 
         Raises:
@@ -119,6 +123,8 @@ class Responder:
         except StreamDenied as denied:
             raise denial(denied) from None
         if query is None:
+            if reports_quiet and cursor is None:
+                return polled._replace(headers=await build_quiet_header(node, polled.heads))
             return polled
         shared = self._results.find_for_poll(query)
         heads = {name: polled.heads[name] for name in watched}
@@ -133,7 +139,7 @@ class Responder:
         pace = self.meter.record(selection.request.channels, started, time.monotonic())
         retry = retry_bytes(round(1000 * pace.interval) if polled.complete else 0)
         body = retry + encode_audiences(pace.audiences.items()) + polled.frames
-        return body, {**POLL_HEADERS, "last-event-id": polled.start}
+        return body, {**POLL_HEADERS, **polled.headers, "last-event-id": polled.start}
 
     async def _admit(self, grant: Grant) -> None:
         gateway = self._gateway
@@ -160,7 +166,8 @@ class Responder:
         slot.take()
         try:
             async with asyncio.timeout(POLL_TIMEOUT):
-                polled = await self.poll(grant, selection, raw_cursor_of(request))
+                cursor, reports_quiet = raw_cursor_of(request), _asks_for_quiet(request)
+                polled = await self.poll(grant, selection, cursor, reports_quiet=reports_quiet)
         finally:
             slot.ended()
         body, own = self.finish_poll(polled, selection, started)
@@ -180,6 +187,10 @@ def describe_failure(error: Exception) -> str:
     if isinstance(error, TidegateError):
         return "live updates could not start; see the server's log"
     return TIMED_OUT
+
+
+def _asks_for_quiet(request: Request) -> bool:
+    return asks_for_quiet(request.scope["query_string"].decode("latin-1"))
 
 
 def _hash_login(request: Request, user: str | None) -> str:

@@ -20,8 +20,10 @@ from starlette.routing import Mount, NoMatchFound, Router
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant
 from tidegate.gateway.reauthorization import note_request_start
+from tidegate.live.asgi_requests import describe_route, note_stream, track_requests
 from tidegate.live.blocks import PageRequest
 from tidegate.live.grants import to_grant
+from tidegate.live.requests import find_tracked
 from tidegate.live.service import serve_client
 from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.responses import deny, refuse
@@ -70,7 +72,12 @@ async def respond_to_choice(
 
 
 def add_routes(
-    router: Any, path: str, choose: Callable[..., Any], get_service: Callable[[], LiveService]
+    router: Any,
+    path: str,
+    choose: Callable[..., Any],
+    get_service: Callable[[], LiveService],
+    *,
+    renew_sessions: bool,
 ) -> None:
     """Stream the channels that ``choose`` returns at ``path``."""
     respond = partial(respond_to_choice, get_service)
@@ -83,13 +90,20 @@ def add_routes(
         (f"{path.rstrip('/')}/live.js", serve_blocks, blocks_name),
         (f"{path.rstrip('/')}/patch.js", build_patch_route().endpoint, "tidegate_patch"),
     ]
+
+    def note_route(scope: Scope) -> None:
+        if find_tracked(scope) is None:  # no lifespan has run, as in a mounted application
+            track_requests(scope.get("app"), renew_sessions=renew_sessions)
+        note_stream(scope)
+
     if hasattr(router, "add_api_route"):
-        _add_fastapi_route(router, path, choose, respond)
+        _add_fastapi_route(router, path, choose, respond, note_route)
         for script, serve, name in scripts:
             _add_fastapi_script(router, script, serve, name)
     else:
 
         async def stream(request: Request) -> Response:
+            note_route(request.scope)
             note_request_start(request.scope)
             chosen = await run_in_threadpool(choose, request)
             chosen = await chosen if inspect.isawaitable(chosen) else chosen
@@ -102,6 +116,7 @@ def add_routes(
 
     @asynccontextmanager
     async def lifespan(app: object) -> AsyncIterator[Any]:
+        track_requests(app, renew_sessions=renew_sessions)
         # The application's comes first, because it may create the tables.
         async with own_lifespan(app) as state, get_service().lifespan():
             yield state
@@ -124,12 +139,15 @@ def list_route_urls(request: Request) -> set[str]:
 
 
 def describe_request(request: Request) -> PageRequest:
-    """Return what a block needs to know about its request."""
+    """Return what a block needs to know about its request, and note that it has a block."""
     root, path = _get_root_path(request), request.scope["path"]
     # Servers differ in whether the path includes the root path.
     path = path if f"{path}/".startswith(f"{root}/") else root + path
     query = request.scope["query_string"].decode("latin-1")
-    return PageRequest(request.method, path, query, request.headers)
+    if tracked := find_tracked(request.scope):
+        tracked.note_block(describe_route(request.scope))
+    started = tracked.started if tracked else None
+    return PageRequest(request.method, path, query, request.headers, started)
 
 
 def _get_root_path(request: Request) -> str:
@@ -147,7 +165,11 @@ def _list_name_prefixes(router: Router | Mount) -> set[str]:
 
 
 def _add_fastapi_route(
-    router: Any, path: str, choose: Callable[..., Any], respond: Callable[..., Any]
+    router: Any,
+    path: str,
+    choose: Callable[..., Any],
+    respond: Callable[..., Any],
+    note_route: Callable[[Scope], None],
 ) -> None:
     from fastapi import Depends  # noqa: PLC0415 - not a dependency of Tidegate
 
@@ -160,7 +182,7 @@ def _add_fastapi_route(
 
     class StreamRoute(router.route_class):  # type: ignore[misc]
         def get_route_handler(self) -> Callable[[Request], Awaitable[Response]]:
-            return partial(_limit_logins, super().get_route_handler())
+            return partial(_limit_logins, super().get_route_handler(), note_route)
 
     # Not in the OpenAPI schema, whose generated clients could not read a stream.
     name = getattr(choose, "__name__", "live")
@@ -202,8 +224,11 @@ def _add_fastapi_script(
 
 
 async def _limit_logins(
-    handle: Callable[[Request], Awaitable[Response]], request: Request
+    handle: Callable[[Request], Awaitable[Response]],
+    note_route: Callable[[Scope], None],
+    request: Request,
 ) -> Response:
+    note_route(request.scope)
     with ExitStack() as turn:
         return await wait_for_login_turn(request.scope, turn, _MAX_LOGINS) or await handle(request)
 

@@ -7,9 +7,11 @@ import time
 from typing import TYPE_CHECKING, Final, cast
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
+from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.gaps import GAP
 from tidegate.gateway.reauthorization import read_meta, reauthorizes
 from tidegate.gateway.streams import StreamSubscription, denial
+from tidegate.live.quiet import build_quiet_header
 from tidegate.queries.feed import QueryFeed
 from tidegate.queries.polling import split_cursor
 from tidegate.stream.opening import OpeningRefused
@@ -40,6 +42,7 @@ class AuthorizedSource(StreamSubscription):
         results: the process's query results.
         authorized_at: see `reauthorization.STARTED`. ``None`` if no event can change the
             authorization's outcome.
+        reports_quiet: add the header of `build_quiet_header`.
     """
 
     def __init__(
@@ -50,10 +53,12 @@ class AuthorizedSource(StreamSubscription):
         query: BoundQuery | None,
         results: Results,
         authorized_at: float | None,
+        reports_quiet: bool = False,
     ) -> None:
         super().__init__(gateway.node, request, drain=gateway.drain)
         self._query, self._results = query, results
         self._authorized_at = authorized_at
+        self._reports_quiet = reports_quiet
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
         """Subscribe, and end the stream at once if its authorization is already outdated."""
@@ -69,6 +74,10 @@ class AuthorizedSource(StreamSubscription):
                     channels += await feed.join()
                 if await self._is_outdated(channels, cursor or ""):
                     stream.end()
+                elif self._reports_quiet and not cursor:
+                    heads = {one.name: Head(one.chain.epoch, one.chain.head) for one in channels}
+                    quiet = await build_quiet_header(self._node, heads)
+                    opened.headers = {**opened.headers, **quiet}
         except BaseException as error:
             opened.abort()
             if isinstance(error, StreamDenied):

@@ -5,13 +5,15 @@ from __future__ import annotations
 import zlib
 from typing import Any, Final
 
-from django import template
+from django import conf, template
 from django.contrib.messages.storage import default_storage
 from django.core.exceptions import ImproperlyConfigured
 
 from tidegate.capture.channels import ChannelTemplate, check_explicit_name
 from tidegate.django.internals import check_internals
 from tidegate.django.mounts import find_script_url
+from tidegate.django.requests import describe_route, get_tracked
+from tidegate.django.sessions import guard_refresh
 from tidegate.django.signing import sign_channel
 from tidegate.gateway.names import is_channel_name
 from tidegate.live.blocks import (
@@ -54,9 +56,7 @@ class _LiveNode(template.Node):  # type: ignore[misc]
         if self._every is not None and (every := self._every.resolve(context, True)) is not None:
             marker += format_every(every, template.TemplateSyntaxError)
             script = script or _render_script(context, request)
-        query = request.META.get("QUERY_STRING", "")
-        page = PageRequest(request.method, request.path, query, request.headers)
-        return render_block(page, marker, content) + script
+        return render_block(_describe_request(request), marker, content) + script
 
 
 def _is_literal(part: Any) -> bool:
@@ -97,10 +97,21 @@ register.tag("live", _parse_live)
 
 def _prepare_request(request: Any) -> None:
     check_internals()
+    guard_refresh(getattr(request, "_request", request))  # Django REST Framework wraps it
     request._cache_update_cache = False  # a cached page would never change
     if REFRESH_HEADER in request.headers and hasattr(request, "_messages"):
         # Nobody sees this response's messages, so leave them for the next page.
         request._messages = default_storage(request)
+
+
+def _describe_request(request: Any) -> PageRequest:
+    query = request.META.get("QUERY_STRING", "")
+    page = PageRequest(request.method, request.path, query, request.headers)
+    if (tracked := get_tracked(request)) is None:
+        return page
+    tracked.note_block(describe_route(request))
+    # With DEBUG, the first refresh logs the unwatched models.
+    return page if conf.settings.DEBUG else page._replace(started=tracked.started)
 
 
 def _render_script(context: Any, request: Any) -> str:

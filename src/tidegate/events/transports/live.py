@@ -44,6 +44,7 @@ from tidegate.gateway.names import checked_name, is_channel_name, namespace_of
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.publishing import Publishable, publish_all
 from tidegate.gateway.reauthorization import REAUTHORIZE
+from tidegate.gateway.side_effects import read_mark
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -376,9 +377,13 @@ def _key_and_data(frame: Frame) -> tuple[str, msgspec.Raw]:
 def _convert_entry(entry: Entry) -> RelayedEvent:
     if entry.frame is None:
         return RelayedEvent(entry.channel, entry.gap_id)
-    key, data = _key_and_data(entry.frame)
-    envelope = entry.frame.envelope
-    return RelayedEvent(entry.channel, key, envelope.type, data, REAUTHORIZE in envelope.headers)
+    return _convert_frame(entry.channel, entry.frame)
+
+
+def _convert_frame(channel: str, frame: Frame) -> RelayedEvent:
+    key, data = _key_and_data(frame)
+    type_, headers = frame.envelope.type, frame.envelope.headers
+    return RelayedEvent(channel, key, type_, data, REAUTHORIZE in headers, read_mark(headers))
 
 
 def _convert_error(error: PublishError) -> Exception:
@@ -396,10 +401,10 @@ def _convert_error(error: PublishError) -> Exception:
 
 
 def _items(frame: Frame) -> list[dict[str, Any]]:
-    key, data = _key_and_data(frame)
-    event: dict[str, Any] = {"type": frame.envelope.type, "data": data, "idempotency_key": key}
-    if REAUTHORIZE in frame.envelope.headers:
-        event["meta"] = {REAUTHORIZE: True}
+    item = _convert_frame("", frame)
+    event: dict[str, Any] = {"type": item.type, "data": item.data, "idempotency_key": item.key}
+    if meta := item.build_meta():
+        event["meta"] = meta
     return [
         {"channel": channel, **event}
         for channel in frame.channels or ("",)  # the gateway rejects the empty name

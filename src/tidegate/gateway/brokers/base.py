@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
+from tidegate.gateway.position import number_of
 from tidegate.namespace import SNAPSHOT_TTL, HistoryPolicy
 
 if TYPE_CHECKING:
@@ -219,6 +220,11 @@ def lookup_policy(sink: BrokerSink | None, channel: str) -> HistoryPolicy | None
     return None if lookup is None else lookup(channel)
 
 
+def find_newest_number(heads: Mapping[str, Head]) -> int:
+    """Return the highest number in any of the positions, which most brokers take from a clock."""
+    return max((number_of(head.position) for head in heads.values()), default=0)
+
+
 class ChangeLog(ABC):
     """An optional base of a broker that can list changed channels.
 
@@ -242,6 +248,12 @@ class Broker(Protocol):
 
     A broker may also provide ``async has_channel(channel) -> bool``, which creates nothing. Without
     it, looking up a missing run creates an empty channel.
+
+    With ``async measure_quiet(heads) -> float``, a live page whose data has not changed is rendered
+    once instead of twice. It takes a dict of `Head` by channel, and returns a lower bound of the
+    seconds since the store's *birth*, and since each of those heads was stored. The birth is the
+    last time that the store may have lost a head: its creation, a restart or `remove_history`. A
+    hosted gateway calls it without heads when it starts, so that a birth can be recorded.
     """
 
     @property

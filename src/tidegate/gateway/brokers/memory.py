@@ -31,12 +31,13 @@ from tidegate.gateway.brokers.base import (
     PublishResult,
     Snapshot,
     build_error,
+    find_newest_number,
     lookup_policy,
 )
 from tidegate.gateway.position import NONE, is_position, make_position, next_number
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterable, Sequence
+    from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
     from tidegate.gateway.brokers.base import BrokerSink
 
@@ -495,12 +496,14 @@ class MemoryBroker:
         self._sink: BrokerSink | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = False
+        self._birth = math.inf  # set by a start, a fork and `remove_history`
 
     async def start(self, sink: BrokerSink) -> None:
         """Start notifying ``sink``. Raises `RuntimeError` if the broker is already running."""
         if self._sink is not None:
             raise RuntimeError("this broker is already running; stop it before starting it again")
         self._sink = sink
+        self._birth = self._clock()
         self._timer = asyncio.get_running_loop().call_later(_SWEEP_SECONDS, self._sweep)
 
     async def stop(self) -> None:
@@ -564,6 +567,11 @@ class MemoryBroker:
         now = self._clock()
         return {channel: self._store.head(channel, now) for channel in channels}
 
+    async def measure_quiet(self, heads: Mapping[str, Head]) -> float:
+        """Return the seconds since the start and the newest of the heads; see `Broker`."""
+        self._running()
+        return self._clock() - max(self._birth, find_newest_number(heads) / 1000)
+
     async def has_channel(self, channel: str) -> bool:
         """Return whether a channel exists, without creating it."""
         self._running()
@@ -572,7 +580,8 @@ class MemoryBroker:
     async def remove_history(self, channel: str) -> Head:
         """Drop a channel's events and snapshot; see `Broker.remove_history`."""
         sink = self._running()
-        head = self._store.remove_history(channel, self._clock())
+        self._birth = self._clock()
+        head = self._store.remove_history(channel, self._birth)
         if channel in self._subscribed:
             sink.on_reset(channel, head)
         return head
@@ -597,6 +606,7 @@ class MemoryBroker:
         if self._pid != os.getpid():
             # A forked process needs new epochs, because its history diverges from its parent's.
             self._reset_store()
+            self._birth = self._clock()
         return self._sink
 
     def _reset_store(self) -> None:

@@ -34,7 +34,7 @@ from tidegate.health import Health, Problems, RecentError, describe_problem
 from tidegate.tasks import is_periodic, on_the_second, wait_for_event
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from tidegate.gateway.brokers.base import (
@@ -125,6 +125,7 @@ class Node:
         self._available = False
         self._stopped = False  # set by `stop`, cleared by `start`
         self.standby: str | None = None  # why streams are refused; see `stand_by`
+        self._serving_since = 0.0  # the monotonic time of the start, or of the last standby's end
         self.losses = LossMonitor(broker, namespaces, clock, monotonic)
         self._loss_check: asyncio.Task[None] | None = None
         self.counts = NodeCounts(clock)
@@ -156,7 +157,10 @@ class Node:
             self.activity.parts.append(self.broker)
         self._available = True
         self.interrupted_at = float("-inf")
+        self._serving_since = self._monotonic()
         self._housekeeper = self.start_task(self._run_housekeeping, "housekeeper")
+        if self.is_hosted:  # lets the broker record its birth before the first visit
+            self.start_task(lambda: self.measure_quiet({}), "check of the broker's birth")
 
     async def stop(self) -> None:
         """Abort all streams without a closing frame and cancel all tasks. Idempotent."""
@@ -230,6 +234,8 @@ class Node:
     def stand_by(self, reason: str | None) -> None:
         """End and refuse streams because events go to another broker. ``None`` resumes service."""
         before, self.standby = self.standby, reason
+        if before is not None:
+            self._serving_since = self._monotonic()
         if reason is None or before is not None:
             return
         for stream in list(self._streams):
@@ -246,6 +252,18 @@ class Node:
             return self.namespaces.policy_of(channel)
         except UnknownNamespace:
             return None
+
+    async def measure_quiet(self, heads: Mapping[str, Head]) -> float:
+        """Return for how many seconds the heads have certainly been the latest; see `Broker`."""
+        if (measure := getattr(self.broker, "measure_quiet", None)) is None:
+            return 0.0
+        try:
+            seconds: float = await measure(heads)
+        except BrokerUnavailable:
+            return 0.0
+        if not self.broker.capabilities.shared:  # another process may have had the events before
+            seconds = min(seconds, self._monotonic() - self._serving_since)
+        return max(seconds, 0.0)
 
     def start_task(self, work: Callable[[], Awaitable[object]], name: str) -> asyncio.Task[None]:
         """Run work in a task that `stop` cancels. Failures are logged."""

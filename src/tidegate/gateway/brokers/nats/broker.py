@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from datetime import datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
@@ -30,7 +31,7 @@ from tidegate.gateway.cluster.nats import open_nats_stores
 from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
     from tidegate.backends.nats.connection import Incoming
@@ -176,6 +177,23 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         store = self._running.store
         async with self._running.pages:
             return await read_page(store, channel, after, limit, newest_first=newest_first)
+
+    async def measure_quiet(self, heads: Mapping[str, Head]) -> float:
+        """Return the seconds since any of the channels' records was written; see `Broker`.
+
+        Positions hold no time here. A channel's first record stands for its birth.
+        """
+        if not heads:
+            return 0.0
+        store = self._running.store
+
+        async def read_time(name: str) -> datetime | None:
+            found = await store.stream.get(last_by_subj=store.subject("log", name))
+            return None if found is None else datetime.fromisoformat(found.time)
+
+        now = datetime.fromisoformat((await store.stream.api("STREAM.INFO"))["ts"])
+        times = await map_concurrently(read_time, set(heads))
+        return min((now - (written or now)).total_seconds() for written in times)
 
     async def has_channel(self, channel: str) -> bool:
         """Return whether a channel exists, without creating it."""

@@ -32,6 +32,7 @@ from tidegate.gateway.brokers.base import (
     PublishResult,
     Snapshot,
     build_error,
+    find_newest_number,
     lookup_policy,
 )
 from tidegate.gateway.brokers.postgres.notifier import NodeNotifier
@@ -59,7 +60,7 @@ from tidegate.gateway.position import NONE, is_position, number_of, pack, unpack
 from tidegate.tasks import TaskOwner
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
     from sqlalchemy.ext.asyncio import AsyncConnection
@@ -77,6 +78,15 @@ _CAN_CALL: Final = "SELECT has_function_privilege(to_regproc($1)::oid, 'EXECUTE'
 _SHARES_DATABASE: Final = """
 SELECT CASE WHEN pg_try_advisory_xact_lock($1) THEN false
             ELSE pg_has_role($2::name, current_user, 'USAGE') END"""
+# A channel whose history was removed has an empty head, and was used at that time.
+_READ_CLOCKS: Final = """
+SELECT extract(epoch FROM clock_timestamp())::float8, greatest(
+    encode(value, 'escape')::float8, extract(epoch FROM pg_postmaster_start_time())::float8,
+    (SELECT max(used) FROM @channel WHERE name = ANY ($1::text[]) AND head = '' AND total > 0))
+FROM @state WHERE name = 'birth'"""
+_RECORD_BIRTH: Final = """
+INSERT INTO @state VALUES ('birth', extract(epoch FROM clock_timestamp())::text::bytea)
+ON CONFLICT (name) DO NOTHING"""
 _CURRENT_STAGE: Final[ContextVar[AppendStage | None]] = ContextVar("tidegate_stage", default=None)
 _STAGED_NAMES: Final = [f"staged_{index}" for index in range(len(encode_batch((), ())))]
 
@@ -364,6 +374,14 @@ class PostgresBroker(
         return HistoryPage(
             publications=events, head=Head(epoch, pack(head)), complete=len(events) == len(rows)
         )
+
+    async def measure_quiet(self, heads: Mapping[str, Head]) -> float:
+        """Return the seconds since the tables' birth and the newest of the heads; see `Broker`."""
+        pool = self._running.pool
+        for now, birth in await pool.fetch(_READ_CLOCKS, list(heads)):
+            return float(now - max(birth, find_newest_number(heads) / 1e6))
+        await pool.fetch(_RECORD_BIRTH)
+        return 0.0
 
     async def has_channel(self, channel: str) -> bool:
         """Return whether a channel exists, without creating it."""

@@ -22,6 +22,7 @@ from tidegate.gateway.brokers.base import (
     PublishResult,
     Snapshot,
     build_error,
+    find_newest_number,
     lookup_policy,
 )
 from tidegate.gateway.brokers.redis.history import HistoryReader
@@ -37,7 +38,7 @@ from tidegate.gateway.cluster.redis import open_redis_stores
 from tidegate.gateway.position import NONE, is_position
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
     from tidegate.gateway.brokers.base import BrokerSink
@@ -82,6 +83,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         self.url = RedisUrl.parse(url)
         self._timeout = timeout
         self._state: _Running | None = None
+        self._evicts = False  # by the server's policy at the start
 
     @property
     def _running(self) -> _Running:
@@ -116,7 +118,9 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
             await router.close()  # A concurrent stop() may have preceded router.start().
             raise
         router.spawn(subscriber.supervise())
-        if (policy := info.get("maxmemory_policy", "noeviction")) != "noeviction":
+        policy = info.get("maxmemory_policy", "noeviction")
+        self._evicts = policy != "noeviction"
+        if self._evicts:
             _log.warning(
                 "Redis at %s has maxmemory-policy %s. Evictions force clients to resync and "
                 "drop idempotency keys and revocations. Set it to noeviction.",
@@ -232,6 +236,22 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         """See `ChangeLog.read_changes`."""
         return await self._running.subscriber.read_changes()
 
+    async def measure_quiet(self, heads: Mapping[str, Head]) -> float:
+        """Return the seconds since each partition's birth and its newest head; see `Broker`."""
+        router = self._running.router
+        if self._evicts and any(head.position == NONE for head in heads.values()):
+            return 0.0  # the head may have been evicted
+        durations: list[float] = []
+
+        async def read(partition: Partition, names: list[str]) -> None:
+            now, birth = await router.run_script("quiet", [partition.birth])
+            newest = find_newest_number({name: heads[name] for name in names})
+            durations.append((now - max(birth, newest)) / 1000)
+
+        groups = router.layout.group(heads) or {one: [] for one in router.layout.partitions}
+        await gather_all(read(partition, names) for partition, names in groups.items())
+        return min(durations)
+
     async def has_channel(self, channel: str) -> bool:
         """Return whether a channel exists, without creating it."""
         router = self._running.router
@@ -242,7 +262,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
         router = self._running.router
         partition = router.layout.locate(channel)
-        keys = [*partition.channel_keys(channel), partition.changes]
+        keys = [*partition.channel_keys(channel), partition.changes, partition.birth]
         topic = partition.topic_prefix + channel
         epoch = await router.run_script("remove_history", keys, topic, channel, write=True)
         return Head(epoch.decode(), NONE)

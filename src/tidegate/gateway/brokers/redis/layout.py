@@ -8,6 +8,7 @@ Every name starts with ``<prefix>{<tag>}:``, where the hash tag identifies the p
   whose ``data`` member holds the event's data byte for byte.
 - ``idempotency:<channel>/<key>``: the result of the first publish with that key.
 - ``checkpoints``: a hash with the store id in ``:store``, and each source's value.
+- ``birth``: a hash with the server's ``run`` id, and the ``time`` since which it has every head.
 - ``changes``: a stream that names the channels of each write of the last 10 seconds. Nodes read it
   to find lost notifications. Older releases do not write it.
 - ``events:<db>:<channel>``: the pub/sub channel, called topic here. A message has one value per
@@ -61,6 +62,11 @@ class Partition(NamedTuple):
     def changes(self) -> str:
         """The key of the change log."""
         return f"{self.prefix}changes"
+
+    @property
+    def birth(self) -> str:
+        """The key that a flush and `remove_history` delete."""
+        return f"{self.prefix}birth"
 
     def channel_keys(self, channel: str) -> tuple[str, str]:
         """Return the keys of a channel's metadata and stream."""

@@ -27,8 +27,10 @@ from tidegate.gateway.brokers.base import (
     PublishResult,
     Snapshot,
     build_error,
+    find_newest_number,
     lookup_policy,
 )
+from tidegate.gateway.brokers.sqlite.birth import read_birth
 from tidegate.gateway.brokers.sqlite.rows import (
     TOUCH_SECONDS,
     read_heads,
@@ -41,7 +43,7 @@ from tidegate.gateway.brokers.sqlite.workers import Reader, Writer
 from tidegate.gateway.cluster.base import Revocation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from tidegate.checkpoints import Append, Checkpoint
     from tidegate.gateway.brokers.base import BrokerSink
@@ -295,6 +297,14 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
                 if self.writable or (heads := await self._read_existing_heads(names)) is None:
                     raise
         return heads
+
+    async def measure_quiet(self, heads: Mapping[str, Head]) -> float:
+        """Return the seconds since the file's birth and the newest of the heads; see `Broker`."""
+        birth = await self._read(lambda connection, _: read_birth(connection))
+        if birth is None:
+            await self._write(lambda store, now: store.record_birth(now))
+            return 0.0
+        return self._clock() - max(birth, find_newest_number(heads) / 1000)
 
     async def has_channel(self, channel: str) -> bool:
         """Return whether a channel exists, without creating it."""

@@ -27,6 +27,7 @@ from tidegate.gateway.brokers.base import (
     build_error,
 )
 from tidegate.gateway.brokers.memory import KEEP_SECONDS, keep_seconds, make_epoch
+from tidegate.gateway.brokers.sqlite.birth import write_birth
 from tidegate.gateway.brokers.sqlite.rows import (
     CHANNEL_COLUMNS,
     SELECT_CHANNEL,
@@ -166,6 +167,10 @@ class SqliteStore:
         """Store a writer's checkpoint. Call `read_checkpoint` first."""
         self._connection.execute("REPLACE INTO checkpoints_v1 VALUES (?, ?)", (source, value))
 
+    def record_birth(self, now: float) -> None:
+        """Note that earlier events may be missing from the heads."""
+        write_birth(self._connection, self.read_checkpoint("").store, now)
+
     def head(self, channel: str, now: float) -> Head:
         """Return a channel's head, creating the channel if needed."""
         return self._use(channel, now).head
@@ -197,6 +202,7 @@ class SqliteStore:
     def remove_history(self, channel: str, now: float) -> Head:
         """Drop a channel's events and snapshot; return the empty head of its new epoch."""
         found = self._use(channel, now)
+        self.record_birth(now)
         found.hide()
         found.epoch = make_epoch(self._random_bytes)
         found.since = found.last

@@ -1,0 +1,122 @@
+"""Marks the events that an open page causes, so that the page does not refresh itself for ever.
+
+======================================  ==============  ======================
+The event is published during           Its mark        Pages and ``follow``
+======================================  ==============  ======================
+A refresh                               `FIRST_ORDER`   load again
+A refresh that only such events caused  `SECOND_ORDER`  ignore it
+A poll, or the opening of a stream      `SECOND_ORDER`  ignore it
+======================================  ==============  ======================
+
+With a single mark, other pages would miss a read receipt that a refresh writes. The mark travels
+like that of `reauthorization`. It never keeps an event from a handler or a stream.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from tidegate.gateway.reauthorization import REAUTHORIZE
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from tidegate.gateway.publishing import Publishable
+
+SIDE_EFFECT: Final = "tidegate-side-effect"
+"""The name of the header, and the key in ``_meta``."""
+
+FIRST_ORDER: Final = 1
+SECOND_ORDER: Final = 2
+
+_LOG: Final = logging.getLogger("tidegate.live")
+_MAX_LOGGED: Final = 1000
+_IGNORE_ADVICE: Final = (
+    "If the write is bookkeeping, such as a visit counter or a time of last activity, add its "
+    "columns to the model's ignore=[...], or make it inside suppress()."
+)
+
+
+@dataclass(slots=True)
+class Origin:
+    """The request that is running.
+
+    Attributes:
+        mark: that of its events, or 0. The request's hook clears it at the end, because a task
+            that the request has started keeps a copy of the context.
+        route: its URL pattern, if it has a mark.
+        is_stream: it is a poll, or opens a stream.
+    """
+
+    mark: int = 0
+    route: str = ""
+    is_stream: bool = False
+
+
+class _ThreadOrigin(threading.local):
+    origin: Origin | None = None
+
+
+context_origin: Final[ContextVar[Origin | None]] = ContextVar("tidegate origin", default=None)
+thread_origin: Final = _ThreadOrigin()
+"""For Django under ASGI, where a signal's receiver shares the view's thread, but no context."""
+
+_logged: Final[set[tuple[str, bool]]] = set()
+
+
+def find_origin() -> Origin | None:
+    """Return the caller's request, if a hook has seen it."""
+    return thread_origin.origin or context_origin.get()
+
+
+def choose_mark(event_type: str, *, reauthorize: bool) -> int:
+    """Return the mark of an event that the caller publishes, or 0. Logs a loop once per route."""
+    origin = find_origin()
+    if origin is None:
+        return 0
+    if origin.mark == SECOND_ORDER:
+        _log_loop(origin, event_type, reauthorize=reauthorize)
+    return origin.mark
+
+
+def add_mark(event: Publishable) -> Publishable:
+    """Apply `choose_mark` to an event that bypasses the outbox."""
+    meta = {} if event.meta is None else event.meta
+    is_valid = isinstance(meta, dict)  # or encoding it reports that
+    if is_valid and (mark := choose_mark(event.type, reauthorize=REAUTHORIZE in meta)):
+        return replace(event, meta={**meta, SIDE_EFFECT: mark})
+    return event
+
+
+def read_mark(headers: Mapping[str, str]) -> int:
+    """Return the mark in an envelope's headers, or 0."""
+    return {"1": FIRST_ORDER, "2": SECOND_ORDER}.get(headers.get(SIDE_EFFECT, ""), 0)
+
+
+def _log_loop(origin: Origin, event_type: str, *, reauthorize: bool) -> None:
+    ends_streams = origin.is_stream and reauthorize
+    if (origin.route, ends_streams) in _logged or len(_logged) >= _MAX_LOGGED:
+        return
+    _logged.add((origin.route, ends_streams))
+    if ends_streams:
+        problem = (
+            "Opening a stream at %s published %s with reauthorize. That ends the streams of its "
+            "channel, so a client that follows the channel reconnects for ever."
+        )
+    elif origin.is_stream:
+        problem = (
+            "A poll or the opening of a stream at %s published %s. Pages ignore such events, "
+            "because each poll would cause a refresh."
+        )
+    else:
+        problem = (
+            "A refresh of %s published %s, and another refresh had caused it. Pages ignore such "
+            "events, because they would refresh each other for ever."
+        )
+    _LOG.warning("%s %s Logged only once.", problem % (origin.route, event_type), _IGNORE_ADVICE)

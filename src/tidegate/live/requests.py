@@ -1,0 +1,139 @@
+"""What Tidegate knows about a GET request of the application, from its start.
+
+A block's tag runs after the view's reads and writes, and never for a redirect. So each framework
+has a hook that tracks its requests: in `flask_requests`, `asgi_requests` and
+`tidegate.django.requests`. Without a hook, a request has no stamp and its events have no mark.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate.gateway.side_effects import FIRST_ORDER, SECOND_ORDER, Origin
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, MutableMapping
+
+_KEY: Final = "tidegate.request"  # in the WSGI environment or the ASGI scope
+_MAX_ADDRESSES: Final = 10_000
+_CLIENT_PARAMETERS: Final = ("signed=", "channel=", "tidegate_poll=", "tidegate_quiet=")
+"""These change between the requests of one stream."""
+
+
+@dataclass(slots=True, kw_only=True)
+class TrackedRequest(Origin):
+    """A GET request.
+
+    Attributes:
+        started: a Unix time before the application saw it.
+        is_refresh: its headers say so. Any client can send them.
+        page_key: identifies its address among those that have rendered a block.
+        stream_key: likewise, among those that have served a stream.
+        loaded_session: under Litestar, what a server-side store has returned.
+        stored_session: under Litestar, whether that store was changed.
+    """
+
+    started: float
+    is_refresh: bool
+    page_key: int
+    stream_key: int
+    loaded_session: bytes | None = None
+    stored_session: bool = False
+
+    def note_block(self, route: str) -> None:
+        """Record that this address renders a block, so that its refreshes get a mark."""
+        _routes.add(self.page_key, route)
+
+    def note_stream(self, route: str) -> None:
+        """Record that this address serves a stream, and mark the rest of this request."""
+        _routes.add(self.stream_key, route)
+        self.mark, self.route, self.is_stream = SECOND_ORDER, route, True
+
+    def finish(self) -> None:
+        """Stop marking events."""
+        self.mark = 0
+
+
+class _KnownRoutes:
+    """The URL patterns of the most recently used addresses. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._routes: OrderedDict[int, str] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def add(self, key: int, route: str) -> None:
+        with self._lock:
+            self._routes[key] = route
+            self._routes.move_to_end(key)
+            if len(self._routes) > _MAX_ADDRESSES:
+                self._routes.popitem(last=False)
+
+    def get(self, key: int) -> str | None:
+        return self._routes.get(key)
+
+
+_routes: Final = _KnownRoutes()
+
+
+def track_wsgi_request(environ: MutableMapping[str, Any]) -> TrackedRequest | None:
+    """Start tracking a request if it is a GET."""
+    if environ.get("REQUEST_METHOD") != "GET":
+        return None
+
+    def get_header(name: str) -> str:
+        return str(environ.get(f"HTTP_{name.upper().replace('-', '_')}", ""))
+
+    path = environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")
+    environ[_KEY] = tracked = _track(path, environ.get("QUERY_STRING", ""), get_header)
+    return tracked
+
+
+def track_asgi_request(scope: MutableMapping[str, Any]) -> TrackedRequest | None:
+    """Start tracking a request if it is a GET."""
+    if scope.get("method") != "GET":
+        return None
+    headers = dict(scope.get("headers", ()))
+
+    def get_header(name: str) -> str:
+        return str(headers.get(name.encode(), b"").decode("latin-1"))
+
+    query = scope.get("query_string", b"")
+    if isinstance(query, bytes):  # Django's test client passes a string
+        query = query.decode("latin-1")
+    scope[_KEY] = tracked = _track(scope["path"], query, get_header)
+    return tracked
+
+
+def find_tracked(request: Mapping[str, Any]) -> TrackedRequest | None:
+    """Look in a WSGI environment or an ASGI scope."""
+    tracked: TrackedRequest | None = request.get(_KEY)
+    return tracked
+
+
+def _track(path: str, query: str, get_header: Callable[[str], str]) -> TrackedRequest:
+    host = get_header("host")
+    stream_query = [part for part in query.split("&") if _is_own_parameter(part)]
+    # One view may answer the same address with a stream or a page, depending on this header.
+    accepts_stream = "text/event-stream" in get_header("accept")
+    tracked = TrackedRequest(
+        started=time.time(),
+        is_refresh=bool(get_header("tidegate-refresh")),
+        page_key=hash((host, path, query)),
+        stream_key=hash((host, path, tuple(stream_query), accepts_stream)),
+    )
+    # Only at known addresses, so that a forged header hides nothing but a page's own side effects.
+    if tracked.is_refresh and (route := _routes.get(tracked.page_key)) is not None:
+        is_echo = get_header("tidegate-cause") == "side-effect"
+        tracked.mark, tracked.route = SECOND_ORDER if is_echo else FIRST_ORDER, route
+    elif (route := _routes.get(tracked.stream_key)) is not None:
+        tracked.mark, tracked.route, tracked.is_stream = SECOND_ORDER, route, True
+    return tracked
+
+
+def _is_own_parameter(part: str) -> bool:
+    """Return whether a part of a query string is the application's."""
+    return bool(part) and not part.startswith(_CLIENT_PARAMETERS)
