@@ -56,6 +56,21 @@ test("events during a load cause one more load, after it", async (t) => {
   assert.equal(load.mock.callCount(), 2);
 });
 
+test("an event that a poll or an echoed refresh has published causes no load", async (t) => {
+  const { next, load, finishLoad } = await start(t);
+  const marked = (id, mark) =>
+    frame({ id, type: "tick", channel: "a", _meta: { "tidegate-side-effect": mark } });
+  const response = await next("request");
+  open(response);
+  await finishLoad("first");
+  response.write(marked("1", 2));
+  await next("event");
+  await new Promise((resolve) => setTimeout(resolve, 50));
+  assert.equal(load.mock.callCount(), 1);
+  response.write(marked("2", 1));
+  await finishLoad("second");
+});
+
 test("loads after a resync, a reconnect and refresh()", async (t) => {
   const { next, finishLoad, follower } = await start(t);
   const response = await next("request");
