@@ -206,7 +206,7 @@ def serve_litestar(port):
         if context is None:
             return Redirect("/healthz")
         html = templates.get_template("page.html").render(context, request=request)
-        return litestar.Response(html, media_type="text/html")
+        return litestar.Response(html, media_type="text/html", status_code=200)
 
     @litestar.get(["/do/{action:str}/{name:str}", "/healthz"], sync_to_thread=True)
     def act(request: litestar.Request, action: str = "", name: str = "") -> str:

@@ -7,13 +7,13 @@ an open page would keep its session from expiring, and a late response would und
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64encode
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from starlette.requests import HTTPConnection
 
 from tidegate.gateway.side_effects import context_origin
-from tidegate.live.cookies import is_renewal, parse_set_cookie, read_payload
 from tidegate.live.requests import TrackedRequest, find_tracked, track_asgi_request
 
 if TYPE_CHECKING:
@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     CookieFilter = Callable[[Scope, TrackedRequest, list[str]], Awaitable[list[str]]]
+
+_SIGNED: Final = re.compile(r"(.+)\.[\w-]{6}\.[\w-]{27,}")
+"""The cookie of Starlette's ``SessionMiddleware``: a payload, a timestamp and a signature."""
 
 
 class RequestHook:
@@ -97,21 +100,26 @@ def describe_route(scope: Scope) -> str:
 
 
 async def _filter_cookies(scope: Scope, tracked: TrackedRequest, cookies: list[str]) -> list[str]:
-    sent = HTTPConnection(scope).cookies
+    """Drop the cookie of Starlette's ``SessionMiddleware``, unless a refresh has changed it."""
     session: Any = scope.get("session")
-    session_payload = _encode_session(session)
-    is_unchanged = session_payload in map(read_payload, sent.values())
-    if (tracked.is_stream or is_unchanged) and getattr(session, "modified", False):
-        # For a SessionMiddleware outside this application, which has yet to write its cookie.
-        session.modified = False
+    payload = _encode_session(session)
+    sent = {name: _read_payload(value) for name, value in HTTPConnection(scope).cookies.items()}
+    if not tracked.is_stream and payload not in sent.values():
+        return cookies
+    if getattr(session, "modified", False):
+        session.modified = False  # for middleware outside this application, which has yet to run
 
-    def is_unwanted(cookie: str) -> bool:
-        name, value = parse_set_cookie(cookie)
-        holds_session = read_payload(value) == session_payload
-        clears_session = session == {} and value == "null" and name in sent
-        return is_renewal(cookie, sent) or (tracked.is_stream and (holds_session or clears_session))
+    def is_session_cookie(cookie: str) -> bool:
+        name, _, value = cookie.partition(";")[0].partition("=")
+        is_deletion = session == {} and value == "null" and sent.get(name) is not None
+        return is_deletion or _read_payload(value) == payload
 
-    return [cookie for cookie in cookies if not is_unwanted(cookie)]
+    return [cookie for cookie in cookies if not is_session_cookie(cookie)]
+
+
+def _read_payload(cookie_value: str) -> str | None:
+    match = _SIGNED.fullmatch(cookie_value)
+    return match[1] if match else None
 
 
 def _encode_session(session: object) -> str:

@@ -12,8 +12,6 @@ from typing import Any, Final, NamedTuple
 import flask
 from flask.sessions import NullSession
 
-from tidegate.live.cookies import is_renewal, parse_set_cookie
-
 _GUARD: Final = "tidegate.session_guard"  # in the WSGI environment
 
 
@@ -80,14 +78,12 @@ def _on_finish(app: flask.Flask, response: flask.Response, **_: object) -> None:
 
 
 def _remove_cookies(app: flask.Flask, response: flask.Response) -> None:
-    """Remove renewals, and the cookies of Flask-Login and of an interface's own null session."""
+    """Remove the cookies of a session interface with its own null session, and of Flask-Login."""
     names = (
         app.config["SESSION_COOKIE_NAME"],
         app.config.get("REMEMBER_COOKIE_NAME", "remember_token"),
     )
-
-    def is_unwanted(cookie: str) -> bool:
-        return parse_set_cookie(cookie)[0] in names or is_renewal(cookie, flask.request.cookies)
-
     cookies = response.headers.getlist("Set-Cookie")
-    response.headers.setlist("Set-Cookie", [one for one in cookies if not is_unwanted(one)])
+    response.headers.setlist(
+        "Set-Cookie", [one for one in cookies if one.partition("=")[0] not in names]
+    )

@@ -12,7 +12,6 @@ from litestar.connection import ASGIConnection
 from litestar.middleware.session.base import BaseBackendConfig
 
 from tidegate.gateway.side_effects import find_origin
-from tidegate.live.cookies import is_renewal, parse_set_cookie
 from tidegate.live.requests import TrackedRequest
 
 if TYPE_CHECKING:
@@ -41,8 +40,7 @@ class SessionGuard:
             own = [cookie for cookie in cookies if _belongs_to(config, cookie)]
             if own and (tracked.is_stream or await _is_unchanged(config, connection, tracked)):
                 cookies = [cookie for cookie in cookies if cookie not in own]
-        has_stored = tracked.stored_session
-        return [one for one in cookies if has_stored or not is_renewal(one, connection.cookies)]
+        return cookies
 
 
 class _GuardedStore:
@@ -97,7 +95,7 @@ def _is_server_side(config: Any) -> bool:
 
 def _belongs_to(config: Any, cookie: str) -> bool:
     """A large client-side session is split into the cookies ``KEY-0``, ``KEY-1`` and so on."""
-    name, _ = parse_set_cookie(cookie)
+    name = cookie.partition("=")[0]
     return bool(name == config.key or name.removeprefix(f"{config.key}-").isdigit())
 
 

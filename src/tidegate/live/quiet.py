@@ -39,4 +39,4 @@ async def build_quiet_header(node: Node, heads: Mapping[str, Head]) -> dict[str,
             seconds = min(await node.measure_quiet(heads), _MAX_SECONDS)
     except TimeoutError:
         return {}
-    return {"Tidegate-Quiet": f"{time.time() * 1000:.0f} {seconds * 1000:.0f}"}
+    return {"tidegate-quiet": f"{time.time() * 1000:.0f} {seconds * 1000:.0f}"}

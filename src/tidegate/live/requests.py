@@ -7,9 +7,9 @@ has a hook that tracks its requests: in `flask_requests`, `asgi_requests` and
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import OrderedDict
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,6 +22,9 @@ _KEY: Final = "tidegate.request"  # in the WSGI environment or the ASGI scope
 _MAX_ADDRESSES: Final = 10_000
 _CLIENT_PARAMETERS: Final = ("signed=", "channel=", "tidegate_poll=", "tidegate_quiet=")
 """These change between the requests of one stream."""
+
+_routes: Final[OrderedDict[int, str]] = OrderedDict()
+"""The URL patterns of the latest addresses that have rendered a block or served a stream."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -46,37 +49,16 @@ class TrackedRequest(Origin):
 
     def note_block(self, route: str) -> None:
         """Record that this address renders a block, so that its refreshes get a mark."""
-        _routes.add(self.page_key, route)
+        _remember(self.page_key, route)
 
     def note_stream(self, route: str) -> None:
         """Record that this address serves a stream, and mark the rest of this request."""
-        _routes.add(self.stream_key, route)
+        _remember(self.stream_key, route)
         self.mark, self.route, self.is_stream = SECOND_ORDER, route, True
 
     def finish(self) -> None:
         """Stop marking events."""
         self.mark = 0
-
-
-class _KnownRoutes:
-    """The URL patterns of the most recently used addresses. Thread-safe."""
-
-    def __init__(self) -> None:
-        self._routes: OrderedDict[int, str] = OrderedDict()
-        self._lock = threading.Lock()
-
-    def add(self, key: int, route: str) -> None:
-        with self._lock:
-            self._routes[key] = route
-            self._routes.move_to_end(key)
-            if len(self._routes) > _MAX_ADDRESSES:
-                self._routes.popitem(last=False)
-
-    def get(self, key: int) -> str | None:
-        return self._routes.get(key)
-
-
-_routes: Final = _KnownRoutes()
 
 
 def track_wsgi_request(environ: MutableMapping[str, Any]) -> TrackedRequest | None:
@@ -132,6 +114,14 @@ def _track(path: str, query: str, get_header: Callable[[str], str]) -> TrackedRe
     elif (route := _routes.get(tracked.stream_key)) is not None:
         tracked.mark, tracked.route, tracked.is_stream = SECOND_ORDER, route, True
     return tracked
+
+
+def _remember(key: int, route: str) -> None:
+    _routes[key] = route
+    with suppress(KeyError):  # another thread has evicted it
+        _routes.move_to_end(key)
+    if len(_routes) > _MAX_ADDRESSES:
+        _routes.popitem(last=False)
 
 
 def _is_own_parameter(part: str) -> bool:
