@@ -195,6 +195,7 @@ def serve_litestar(port):
     from litestar.middleware.session.client_side import CookieBackendConfig
     from litestar.middleware.session.server_side import ServerSideSessionConfig
     from litestar.response import Redirect
+    from litestar.security.session_auth import SessionAuth
 
     live, publish = create_live()
     templates = jinja2.Environment(loader=jinja2.FileSystemLoader("."), autoescape=True)
@@ -214,9 +215,14 @@ def serve_litestar(port):
             request.clear_session()
         return run_action(action, name, request.session, publish, live.gateway)
 
-    is_stored = SESSIONS == "stored"
+    is_stored = SESSIONS != "cookie"
     config = ServerSideSessionConfig() if is_stored else CookieBackendConfig(secret=bytes(16))
-    app = litestar.Litestar([show, act], middleware=[config.middleware])
+    middleware = config.middleware
+    if SESSIONS == "auth":
+        middleware = SessionAuth(
+            retrieve_user_handler=lambda *_: "ann", session_backend_config=config, exclude="/[a-z]"
+        ).middleware
+    app = litestar.Litestar([show, act], middleware=[middleware])
 
     @live.channels(app, "/live/{name:str}")
     def channels(request: litestar.Request, name: str) -> object:

@@ -1,6 +1,7 @@
 """What refreshes, polls and streams do to sessions, and how their events are marked."""
 
 import json
+import re
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -23,6 +24,7 @@ SITES = [
     "django-asgi SESSIONS=stored GUARD=1",
     "fastapi SESSIONS=outside",
     "litestar SESSIONS=stored",
+    "litestar SESSIONS=auth",
 ]
 
 
@@ -100,6 +102,9 @@ def test_an_open_page_renews_no_cookie(site):
     assert "<h1>" in refresh.text
     assert "set-cookie" not in refresh.headers
     assert "set-cookie" not in site.poll().headers
+    script = site.get(re.search(r'src="(.*?)"', refresh.text)[1])
+    assert script.status_code == 200
+    assert "set-cookie" not in script.headers
     with site.stream("GET", f"/live/{site.name}") as stream:
         assert stream.status_code == 200
         assert "set-cookie" not in stream.headers

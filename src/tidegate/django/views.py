@@ -44,7 +44,8 @@ def serve_script(request: Any, script: str, **_: object) -> Any:
     body = files("tidegate").joinpath("web", "client", script).read_bytes()
     response = HttpResponse(body, "text/javascript", headers={"Cache-Control": "no-cache"})
     set_response_etag(response)
-    return get_conditional_response(request, response["ETag"], response=response)
+    response = get_conditional_response(request, response["ETag"], response=response)
+    return leave_session_alone(request, response)
 
 
 @_exempt

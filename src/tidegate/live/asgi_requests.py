@@ -19,6 +19,8 @@ from tidegate.live.requests import TrackedRequest, find_tracked, track_asgi_requ
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from starlette.requests import Request
+    from starlette.responses import Response
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     CookieFilter = Callable[[Scope, TrackedRequest, list[str]], Awaitable[list[str]]]
@@ -50,7 +52,7 @@ class RequestHook:
 
         async def send_filtered(message: Message) -> None:
             if message["type"] == "http.response.start":
-                if tracked.is_stream or tracked.is_refresh:
+                if tracked.discards_session or tracked.is_refresh:
                     message = await self._protect_session(scope, tracked, message)
                 if tracked.is_stream:
                     tracked.finish()
@@ -93,6 +95,13 @@ def note_stream(scope: Scope) -> None:
         tracked.note_stream(describe_route(scope))
 
 
+def serve_script(serve: Callable[[Request], Response], request: Request) -> Response:
+    """Call a script's endpoint, and keep its response from renewing the session."""
+    if tracked := find_tracked(request.scope):
+        tracked.is_script = True
+    return serve(request)
+
+
 def describe_route(scope: Scope) -> str:
     """Return a request's URL pattern."""
     pattern = scope.get("path_template") or getattr(scope.get("route"), "path", None)
@@ -104,7 +113,7 @@ async def _filter_cookies(scope: Scope, tracked: TrackedRequest, cookies: list[s
     session: Any = scope.get("session")
     payload = _encode_session(session)
     sent = {name: _read_payload(value) for name, value in HTTPConnection(scope).cookies.items()}
-    if not tracked.is_stream and payload not in sent.values():
+    if not tracked.discards_session and payload not in sent.values():
         return cookies
     if getattr(session, "modified", False):
         session.modified = False  # for middleware outside this application, which has yet to run

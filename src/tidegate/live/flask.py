@@ -17,7 +17,7 @@ from werkzeug.wrappers import Response
 
 from tidegate.errors import ConfigError
 from tidegate.live.blocks import REFRESH_HEADER, PageRequest
-from tidegate.live.flask_requests import mark_as_poll, track_requests
+from tidegate.live.flask_requests import mark_view, track_requests
 from tidegate.live.flask_unwatched import check_refreshes
 from tidegate.live.grants import to_grant
 from tidegate.live.polling import build_denial, respond_to_poll
@@ -122,7 +122,9 @@ def add_routes(
             standby_advice=_STANDBY_ADVICE,
         )
 
-    mark_as_poll(poll)
+    mark_view(poll, "poll")
+    for script in _serve_client, _serve_blocks, _serve_patch:
+        mark_view(script, "script")
     track_requests(app, renew_sessions=renew_sessions)
     check_refreshes()
     name = getattr(choose, "__name__", "live")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import flask
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _RENEWS: Final = "tidegate.renew_sessions"  # in the extensions of a tracked application
-_IS_POLL: Final = "_tidegate_poll"  # an attribute of a view
+_KIND: Final = "_tidegate_kind"  # an attribute of a view
 _OWNER: Final = "_tidegate_request"  # in `g`
 
 
@@ -29,9 +29,9 @@ def track_requests(app: flask.Flask | flask.Blueprint, *, renew_sessions: bool) 
     flask.appcontext_tearing_down.connect(_finish_app_context)
 
 
-def mark_as_poll(view: Callable[..., Any]) -> None:
+def mark_view(view: Callable[..., Any], kind: Literal["poll", "script"]) -> None:
     """Recognize a view's requests from their start, also if a hook answers them."""
-    setattr(view, _IS_POLL, True)
+    setattr(view, _KIND, kind)
 
 
 def _start(app: flask.Flask, **_: object) -> None:
@@ -41,15 +41,13 @@ def _start(app: flask.Flask, **_: object) -> None:
     tracked = track_wsgi_request(request.environ)
     context_origin.set(tracked)
     setattr(flask.g, _OWNER, tracked)
-    is_poll = hasattr(app.view_functions.get(request.endpoint or ""), _IS_POLL)
-    if is_poll:
+    kind = getattr(app.view_functions.get(request.endpoint or ""), _KIND, None)
+    if kind is not None:
         protect_session(stores_changes=False)
-    if tracked is None:
-        return
-    if is_poll:
-        tracked.note_stream(str(request.url_rule))
-    elif tracked.is_refresh and not app.extensions[_RENEWS]:
+    elif tracked and tracked.is_refresh and not app.extensions[_RENEWS]:
         protect_session(stores_changes=True)
+    if tracked and kind == "poll":
+        tracked.note_stream(str(request.url_rule))
 
 
 def _finish_request(_app: flask.Flask, **_: object) -> None:

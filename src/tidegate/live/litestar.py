@@ -18,7 +18,7 @@ from starlette.requests import Request as StarletteRequest
 
 from tidegate.errors import ConfigError
 from tidegate.live import routes
-from tidegate.live.asgi_requests import RequestHook, note_stream
+from tidegate.live.asgi_requests import RequestHook, note_stream, serve_script
 from tidegate.live.litestar_sessions import SessionGuard
 from tidegate.live.service import serve_client
 from tidegate.web import build_blocks_route, build_patch_route
@@ -150,7 +150,7 @@ def _build_script_handler(
     path: str, serve: Callable[[StarletteRequest], StarletteResponse]
 ) -> HTTPRouteHandler:
     async def script() -> Response[Any]:
-        return _DeferredResponse(lambda request: run_in_threadpool(serve, request))
+        return _DeferredResponse(lambda request: run_in_threadpool(serve_script, serve, request))
 
     return _ScriptHandler(
         path,

@@ -38,7 +38,9 @@ class SessionGuard:
         connection: ASGIConnection[Any, Any, Any, Any] = ASGIConnection(scope)
         for config in self._configs:
             own = [cookie for cookie in cookies if _belongs_to(config, cookie)]
-            if own and (tracked.is_stream or await _is_unchanged(config, connection, tracked)):
+            if own and (
+                tracked.discards_session or await _is_unchanged(config, connection, tracked)
+            ):
                 cookies = [cookie for cookie in cookies if cookie not in own]
         return cookies
 
@@ -55,7 +57,7 @@ class _GuardedStore:
 
     async def set(self, key: str, value: bytes, expires_in: Any = None) -> None:
         has_changed = value != (self._tracked.loaded_session or _EMPTY_SESSION)
-        if has_changed and not self._tracked.is_stream:
+        if has_changed and not self._tracked.discards_session:
             self._tracked.stored_session = True
             await self._store.set(key, value, expires_in=expires_in)
 
@@ -69,7 +71,7 @@ class _GuardedStore:
 
 def _choose_store(get_store: Callable[[Litestar], Any], app: Litestar) -> Any:
     tracked = find_origin()
-    if isinstance(tracked, TrackedRequest) and (tracked.is_refresh or tracked.is_stream):
+    if isinstance(tracked, TrackedRequest) and (tracked.is_refresh or tracked.discards_session):
         return _GuardedStore(get_store(app), tracked)
     return get_store(app)
 

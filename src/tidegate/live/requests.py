@@ -36,6 +36,7 @@ class TrackedRequest(Origin):
         is_refresh: its headers say so. Any client can send them.
         page_key: identifies its address among those that have rendered a block.
         stream_key: likewise, among those that have served a stream.
+        is_script: it asks an ASGI application for one of Tidegate's scripts.
         loaded_session: under Litestar, what a server-side store has returned.
         stored_session: under Litestar, whether that store was changed.
     """
@@ -44,8 +45,14 @@ class TrackedRequest(Origin):
     is_refresh: bool
     page_key: int
     stream_key: int
+    is_script: bool = False
     loaded_session: bytes | None = None
     stored_session: bool = False
+
+    @property
+    def discards_session(self) -> bool:
+        """Whether not even a changed session is stored."""
+        return self.is_stream or self.is_script
 
     def note_block(self, route: str) -> None:
         """Record that this address renders a block, so that its refreshes get a mark."""

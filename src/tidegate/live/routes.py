@@ -20,7 +20,7 @@ from starlette.routing import Mount, NoMatchFound, Router
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant
 from tidegate.gateway.reauthorization import note_request_start
-from tidegate.live.asgi_requests import describe_route, note_stream, track_requests
+from tidegate.live.asgi_requests import describe_route, note_stream, serve_script, track_requests
 from tidegate.live.blocks import PageRequest
 from tidegate.live.grants import to_grant
 from tidegate.live.requests import find_tracked
@@ -111,7 +111,8 @@ def add_routes(
 
         router.add_route(path, stream, methods=["GET"])
         for script, serve, name in scripts:
-            router.add_route(script, serve, methods=["GET"], name=name, include_in_schema=False)
+            endpoint = partial(serve_script, serve)
+            router.add_route(script, endpoint, methods=["GET"], name=name, include_in_schema=False)
     own_lifespan = router.lifespan_context
 
     @asynccontextmanager
@@ -207,7 +208,7 @@ def _add_fastapi_script(
     from fastapi.routing import APIRoute  # noqa: PLC0415 - not a dependency of Tidegate
 
     async def serve(request: Request) -> Response:
-        return await run_in_threadpool(serve_file, request)
+        return await run_in_threadpool(serve_script, serve_file, request)
 
     class ScriptRoute(APIRoute):
         def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
