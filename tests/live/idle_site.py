@@ -5,6 +5,7 @@ numbers are files in the working directory, so that they survive a restart.
 """
 
 import os
+import pickle
 import shutil
 import sys
 import time
@@ -231,6 +232,16 @@ def serve_litestar(port):
     uvicorn.run(app, host="127.0.0.1", port=port)
 
 
+def pickle_scripts(get_response):
+    """Django middleware that treats a script as a page cache would."""
+
+    def handle(request):
+        response = get_response(request)
+        return pickle.loads(pickle.dumps(response)) if request.path.endswith(".js") else response
+
+    return handle
+
+
 def serve_django(port, server):
     import django
     from django.conf import settings
@@ -249,6 +260,7 @@ def serve_django(port, server):
         ROOT_URLCONF=__name__,
         INSTALLED_APPS=["django.contrib.sessions", "tidegate.django"],
         MIDDLEWARE=[
+            f"{__name__}.pickle_scripts",
             "django.contrib.sessions.middleware.SessionMiddleware",
             *guard,
             "django.middleware.csrf.CsrfViewMiddleware",

@@ -186,8 +186,8 @@ def test_a_refresh_stores_the_csrf_token_of_a_new_form(site):
 
 
 @on(*FRAMEWORKS)
-def test_only_the_refreshes_of_a_known_page_are_marked(site):
-    with site.expect_marks(None, 1, 2, None, None, None, None):
+def test_only_the_refreshes_of_a_known_page_can_hide_events(site):
+    with site.expect_marks(1, 1, 2, None, None, 1, 1):
         site.visit("count", ECHO)  # this address has not rendered a block yet
         site.visit("count", REFRESH)
         site.visit("count", ECHO)

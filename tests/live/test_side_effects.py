@@ -71,4 +71,4 @@ def test_flask_marks_a_commit_at_teardown_but_no_later_one(live, engine, models,
     is_marked = [
         "tidegatesideeffect" in json.dumps(json.loads(one)).replace("-", "") for one in frames
     ]
-    assert is_marked[1:] == [True, False]
+    assert is_marked == [True, True, False]

@@ -8,6 +8,7 @@ expiring. Only the objects of the one request are changed.
 from __future__ import annotations
 
 from copy import deepcopy
+from functools import partial
 from typing import Any, Final
 
 from django import conf
@@ -28,15 +29,15 @@ def leave_session_alone(request: Any, response: Any) -> Any:
     _keep_csrf_cookie(request)
     if (session := getattr(request, "session", None)) is None or _has_moved(request):
         return response
-    set_any_cookie = response.set_cookie
-
-    def set_cookie(key: str, *args: Any, **options: Any) -> None:  # `delete_cookie` calls it too
-        if key != conf.settings.SESSION_COOKIE_NAME:
-            set_any_cookie(key, *args, **options)
-
     session.save = lambda *_, **__: None
-    response.set_cookie = set_cookie
+    response.set_cookie = partial(_set_other_cookie, response)  # a cache may pickle it
     return response
+
+
+def _set_other_cookie(response: Any, key: str, *args: Any, **options: Any) -> None:
+    """Ignore the session's cookie. ``delete_cookie`` calls this too."""
+    if key != conf.settings.SESSION_COOKIE_NAME:
+        type(response).set_cookie(response, key, *args, **options)
 
 
 def guard_refresh(request: Any) -> None:

@@ -50,7 +50,7 @@ class Origin:
     Attributes:
         mark: that of its events, or 0. The request's hook clears it at the end, because a task
             that the request has started keeps a copy of the context.
-        route: its URL pattern, if it has a mark.
+        route: its URL pattern, if the mark is `SECOND_ORDER`.
         is_stream: it is a poll, or opens a stream.
     """
 

@@ -55,7 +55,7 @@ class TrackedRequest(Origin):
         return self.is_stream or self.is_script
 
     def note_block(self, route: str) -> None:
-        """Record that this address renders a block, so that its refreshes get a mark."""
+        """Record that this address renders a block, so that its refreshes can end a loop."""
         _remember(self.page_key, route)
 
     def note_stream(self, route: str) -> None:
@@ -114,12 +114,16 @@ def _track(path: str, query: str, get_header: Callable[[str], str]) -> TrackedRe
         page_key=hash((host, path, query)),
         stream_key=hash((host, path, tuple(stream_query), accepts_stream)),
     )
-    # Only at known addresses, so that a forged header hides nothing but a page's own side effects.
+    # A forged header can hide only the side effects of a known page.
     if tracked.is_refresh and (route := _routes.get(tracked.page_key)) is not None:
         is_echo = get_header("tidegate-cause") == "side-effect"
         tracked.mark, tracked.route = SECOND_ORDER if is_echo else FIRST_ORDER, route
     elif (route := _routes.get(tracked.stream_key)) is not None:
         tracked.mark, tracked.route, tracked.is_stream = SECOND_ORDER, route, True
+    elif tracked.is_refresh:
+        # Another process may have rendered the page. This mark hides nothing, and with it the
+        # loop ends at the first process that knows the address.
+        tracked.mark = FIRST_ORDER
     return tracked
 
 
