@@ -86,6 +86,12 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   };
 }
 
+/** A channel in a stream_open frame. */
+interface Start {
+  position: string;
+  recovered: boolean;
+}
+
 interface Watcher extends Pick<Loader, "setAudience" | "retry"> {
   /** `isSideEffect` is true for an event that a refresh has published. */
   invalidate(isSideEffect?: boolean): void;
@@ -105,6 +111,8 @@ export function watchChanges(
   let audiences = new Map<string, number>();
   let earlier = audiences;
   let openedAt = 0;
+  /** By channel, the position up to which every change has been noticed. */
+  const positions = new Map<string | undefined, unknown>();
 
   /** Returns the size of a channel's audience, or without one the largest. */
   function findAudience(channel?: string): number {
@@ -135,11 +143,19 @@ export function watchChanges(
       // The whole audience resyncs after a restart, also on each client's private channels.
       const audience = findAudience(event.id ? event.channel : undefined);
       const mark = event._meta?.[SIDE_EFFECT];
-      if (mark !== 2) invalidate(audience, mark === 1);
+      // A channel that sends only its latest event may have skipped an ordinary one.
+      const isNext = (event.prev ?? "") === (positions.get(event.channel) ?? "");
+      positions.set(event.channel, event.id);
+      if (mark !== 2 || !isNext) invalidate(audience, mark === 1 || mark === 2);
       return options.onEvent?.(event);
     },
     onControl(frame) {
       if (frame.type === "query_result") invalidate(findAudience());
+      if (frame.type === "stream_open") {
+        for (const [name, start] of Object.entries<Start>(frame.data.channels)) {
+          if (!start.recovered) positions.set(name, start.position);
+        }
+      }
       options.onControl?.(frame);
     },
     onStatus(status) {

@@ -58,8 +58,8 @@ test("events during a load cause one more load, after it", async (t) => {
 
 test("an event that a poll or an echoed refresh has published causes no load", async (t) => {
   const { next, load, finishLoad } = await start(t);
-  const marked = (id, mark) =>
-    frame({ id, type: "tick", channel: "a", _meta: { "tidegate-side-effect": mark } });
+  const marked = (id, mark, prev = "") =>
+    frame({ id, prev, type: "tick", channel: "a", _meta: { "tidegate-side-effect": mark } });
   const response = await next("request");
   open(response);
   await finishLoad("first");
@@ -67,8 +67,10 @@ test("an event that a poll or an echoed refresh has published causes no load", a
   await next("event");
   await new Promise((resolve) => setTimeout(resolve, 50));
   assert.equal(load.mock.callCount(), 1);
-  response.write(marked("2", 1));
+  response.write(marked("2", 1, "1"));
   await finishLoad("second");
+  response.write(marked("4", 2, "3"));
+  await finishLoad("after a skipped event");
 });
 
 test("loads after a resync, a reconnect and refresh()", async (t) => {

@@ -53,6 +53,8 @@ def run_view(name, query, session, publish):
     user = session.get("user")
     if "touch" in query and user:
         session["user"] = user
+    if "append" in query:
+        session["list"].append(query["append"])
     if "store" in query:
         session["note"] = query["store"]
     if "count" in query:
@@ -83,7 +85,7 @@ def choose(name, query, session, publish):
 def run_action(action, name, session, publish, gateway):
     match action:
         case "login":
-            session["user"] = name
+            session["user"], session["list"] = name, []
         case "note":
             session["note"] = name
         case "session":
@@ -290,7 +292,19 @@ def serve_django(port, server):
             return redirect("/healthz")
         return render(request, "page.html", context | request.GET.dict())
 
+    async def show_async(request, name):
+        if "store" in request.GET:
+            await request.session.aset("note", request.GET["store"])
+        return render(request, "page.html", {"name": name})
+
+    @csrf_exempt
     def stream(request, name):
+        if "cycle" in request.GET:
+            request.session.cycle_key()
+        if request.method == "POST":
+            request.session["note"] = "posted"
+        if "reauthorize" in request.GET:
+            live.publish(name, "user.seen", reauthorize=True)
         return live.stream(request, choose(name, request.GET, request.session, publish))
 
     def act(request, action, name):
@@ -306,6 +320,7 @@ def serve_django(port, server):
         path("healthz", lambda request: HttpResponse()),
         path("live/<name>", stream),
         path("pages/<name>", show),
+        path("async/<name>", show_async),
         path("do/<action>/<name>", act),
     ]
     call_command("migrate", verbosity=0)

@@ -165,11 +165,42 @@ def test_the_middleware_covers_a_redirect(site):
     assert "set-cookie" not in response.headers
 
 
-@on("django-asgi SESSIONS=stored GUARD=1")
-def test_the_middleware_tells_an_assignment_from_another_requests_change(site):
+@on(*SITES)
+def test_an_assignment_of_the_old_value_undoes_no_change(site):
     with site.in_flight(lambda: site.visit("touch", REFRESH)):
         site.get("/do/note/new")
     assert site.read_session("note") == "new"
+
+
+@on("django-wsgi", "django-wsgi SESSIONS=stored", "django-asgi SESSIONS=stored GUARD=1")
+def test_a_refresh_stores_a_change_in_place(site):
+    site.visit("append=a", REFRESH)
+    assert site.read_session("list") == "['a']"
+
+
+@on("django-asgi SESSIONS=stored")
+def test_an_async_view_can_be_refreshed(site):
+    assert "set-cookie" not in site.get("/async/a", headers=REFRESH).raise_for_status().headers
+    site.get("/async/a?store=new", headers=REFRESH).raise_for_status()
+    assert site.read_session("note") == "new"
+
+
+@on("django-wsgi SESSIONS=stored", "django-asgi SESSIONS=stored")
+def test_a_poll_sends_a_new_session_key(site):
+    assert "sessionid" in site.poll("cycle").cookies
+    assert site.read_session("user") == "ann"
+
+
+@on("django-asgi SESSIONS=stored")
+def test_a_post_that_streams_stores_its_session(site):
+    site.post(f"/live/{site.name}?tidegate_poll=1")
+    assert site.read_session("note") == "posted"
+
+
+@on("django-asgi")
+def test_reauthorize_before_the_call_of_stream_is_logged(site):
+    site.poll("reauthorize")
+    wait_until(lambda: "user.seen with reauthorize" in site.server.output)
 
 
 @on("django-wsgi", "django-asgi")

@@ -20,9 +20,10 @@ class SessionGuardMiddleware(MiddlewareMixin):  # type: ignore[misc]
 
     def process_request(self, request: Any) -> None:
         """Copy the session of a refresh before the view can change it."""
-        guard_refresh(request)
+        guard_refresh(request, before_view=True)
 
     def process_response(self, request: Any, response: Any) -> Any:
         """Cover a stream's view that has returned before it called ``stream``."""
         tracked = get_tracked(request)
-        return leave_session_alone(request, response) if tracked and tracked.is_stream else response
+        is_refused = tracked and tracked.is_stream and response.status_code >= 300
+        return leave_session_alone(request, response) if is_refused else response

@@ -7,14 +7,16 @@ expiring. Only the objects of the one request are changed.
 
 from __future__ import annotations
 
-from copy import deepcopy
-from functools import partial
+import time
+from copy import copy, deepcopy
+from functools import cached_property, partial
 from typing import Any, Final
 
 from django import conf
 from django.contrib.sessions.backends import signed_cookies
 
 from tidegate.django.conf import read_settings
+from tidegate.django.requests import get_tracked
 from tidegate.live.blocks import REFRESH_HEADER
 
 _NOT_DATA: Final = ("_messages", "_session_expiry")
@@ -22,76 +24,118 @@ _NOT_DATA: Final = ("_messages", "_session_expiry")
 
 
 def leave_session_alone(request: Any, response: Any) -> Any:
-    """Return a stream's or a poll's response, after which the session is not stored or sent."""
+    """Return a stream's or a poll's response, after which only a moved session is stored."""
     is_stream = response.streaming or hasattr(request, "scope")
-    if is_stream and read_settings().renew_sessions:
+    is_activity = request.method not in ("GET", "HEAD") or read_settings().renew_sessions
+    if is_stream and is_activity:
         return response
     _keep_csrf_cookie(request)
-    if (session := getattr(request, "session", None)) is None or _has_moved(request):
+    if (session := getattr(request, "session", None)) is None:
         return response
-    session.save = lambda *_, **__: None
-    response.set_cookie = partial(_set_other_cookie, response)  # a cache may pickle it
+    save = session.save
+
+    def save_if_moved(*args: Any, **options: Any) -> None:
+        if _has_moved(request):
+            save(*args, **options)
+
+    session.save = save_if_moved
+    response.set_cookie = _CookieFilter(request, response)
     return response
 
 
-def _set_other_cookie(response: Any, key: str, *args: Any, **options: Any) -> None:
-    """Ignore the session's cookie. ``delete_cookie`` calls this too."""
-    if key != conf.settings.SESSION_COOKIE_NAME:
-        type(response).set_cookie(response, key, *args, **options)
+class _CookieFilter:
+    """Replaces a response's ``set_cookie``, which ``delete_cookie`` calls too."""
+
+    def __init__(self, request: Any, response: Any) -> None:
+        self._request, self._response = request, response
+
+    def __call__(self, key: str, *args: Any, **options: Any) -> None:
+        if key != conf.settings.SESSION_COOKIE_NAME or _has_moved(self._request):
+            type(self._response).set_cookie(self._response, key, *args, **options)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A page cache pickles the response, and its copy belongs to other requests."""
+        return partial, (type(self._response).set_cookie, self._response)
 
 
-def guard_refresh(request: Any) -> None:
-    """If the request is a refresh, store its session only after a change. Idempotent."""
+def guard_refresh(request: Any, *, before_view: bool) -> None:
+    """If the request is a refresh, store its session only after a change. Idempotent.
+
+    Without ``before_view`` this sends no query, because an async view renders in the event loop.
+    """
     is_refresh = request.method == "GET" and REFRESH_HEADER in request.headers
     if not is_refresh or hasattr(request, "_tidegate_guarded") or read_settings().renew_sessions:
         return
     request._tidegate_guarded = True
     _keep_csrf_cookie(request)
     if hasattr(getattr(request, "session", None), "is_empty"):
-        _RefreshGuard(request).install()
+        _RefreshGuard(request, before_view=before_view).install()
 
 
 class _RefreshGuard:
     """Works without the response, which does not exist yet when a block renders."""
 
-    def __init__(self, request: Any) -> None:
-        self._cookies, self._session = request.COOKIES, request.session
-        self._save, self._is_empty = self._session.save, self._session.is_empty
+    def __init__(self, request: Any, *, before_view: bool) -> None:
+        self._request, self._session = request, (session := request.session)
+        self._unguarded = copy(session)  # reads the store again
+        self._save, self._is_empty = session.save, session.is_empty
         self._sent_key = request.COOKIES.get(conf.settings.SESSION_COOKIE_NAME)
-        self._before = self._read_original()
+        # The data as it is now, and whether that is also what the request has loaded.
+        has_data = before_view or hasattr(session, "_session_cache")
+        self._snapshot = deepcopy(_select_data(session)) if has_data else None
+        self._is_original = before_view and not session.modified
 
     def install(self) -> None:
         self._session.save, self._session.is_empty = self._save_changes, self._skip_if_unchanged
 
-    def _read_original(self) -> dict[str, Any]:
-        session = self._session
-        if not session.modified:
-            return deepcopy(_select_data(session))
-        if not self._sent_key:
-            return {}
-        # The view has assigned something, which may be the old value.
-        stored = type(session)(self._sent_key)
-        original = _select_data(stored)
-        has_ended = stored.session_key is None and session.session_key == self._sent_key
-        return deepcopy(_select_data(session)) if has_ended else original
-
-    def _has_changed(self) -> bool:
-        key = self._session.session_key
-        # A signed cookie's key is its data and a time. An expired session has lost its key.
-        is_signed = isinstance(self._session, signed_cookies.SessionStore)
-        has_new_key = not is_signed and key not in (None, self._sent_key)
-        return has_new_key or _select_data(self._session) != self._before
-
     def _save_changes(self, *args: Any, **options: Any) -> None:
-        if self._has_changed() or self._session.session_key is None:
+        if self._session.session_key is None or self._has_changed():
             self._save(*args, **options)
 
     def _skip_if_unchanged(self) -> bool:
         """``SessionMiddleware`` does nothing for an empty session that came without a cookie."""
-        if self._has_changed():
-            return bool(self._is_empty())
-        self._cookies.pop(conf.settings.SESSION_COOKIE_NAME, None)
-        return True
+        cookies, name = self._request.COOKIES, conf.settings.SESSION_COOKIE_NAME
+        if not self._has_changed():
+            cookies.pop(name, None)
+            return True
+        if self._sent_key is not None:
+            cookies[name] = self._sent_key  # an earlier call may have removed it
+        return bool(self._is_empty())
+
+    def _has_changed(self) -> bool:
+        session = self._session
+        if _has_new_key(session, self._sent_key):
+            return True
+        if not hasattr(session, "_session_cache"):
+            return False
+        data = _select_data(session)
+        if self._snapshot is not None and data != self._snapshot:
+            return True
+        would_save = session.modified or conf.settings.SESSION_SAVE_EVERY_REQUEST
+        if self._is_original or not would_save or data == _select_data(self._stored):
+            return False
+        # Either the view has changed the data before its first block, or another request has since.
+        if _is_signed(session) or self._sent_key is None or session.session_key is None:
+            return True
+        has_ended = self._unguarded.session_key is None
+        return not has_ended and self._is_own_change()
+
+    @cached_property
+    def _stored(self) -> dict[str, Any]:
+        self._unguarded._session_key = self._sent_key
+        return dict(self._unguarded.load()) if self._unguarded.session_key else {}
+
+    def _is_own_change(self) -> bool:
+        """A session in the database was saved at its expiry date minus its lifetime."""
+        session, tracked = self._session, get_tracked(self._request)
+        lifetime = self._stored.get("_session_expiry") or session.get_session_cookie_age()
+        if tracked is None or not hasattr(session, "model") or not isinstance(lifetime, int):
+            return bool(session.modified)
+        rows = session.model.objects.filter(session_key=self._sent_key)
+        return not any(
+            tracked.started < expiry.timestamp() - lifetime <= time.time()
+            for expiry in rows.values_list("expire_date", flat=True)
+        )
 
 
 def _select_data(session: Any) -> dict[str, Any]:
@@ -118,13 +162,21 @@ class _Meta(dict[str, Any]):
 
 
 def _has_moved(request: Any) -> bool:
-    """Return whether a new ``SECRET_KEY`` made Django delete the session and store it elsewhere.
+    """Return whether ``cycle_key`` has run, as after a rotation of ``SECRET_KEY``.
 
     Without the new cookie, the user would be logged out.
     """
-    sent = request.COOKIES.get(conf.settings.SESSION_COOKIE_NAME)
-    return (
-        bool(conf.settings.SECRET_KEY_FALLBACKS)
-        and request.session.session_key not in (None, sent)
-        and "_auth_user_id" in request.session
-    )
+    session, sent = request.session, request.COOKIES.get(conf.settings.SESSION_COOKIE_NAME)
+    if not _is_signed(session):
+        return _has_new_key(session, sent)
+    is_rotating = bool(conf.settings.SECRET_KEY_FALLBACKS)
+    return is_rotating and session.session_key != sent and "_auth_user_id" in session
+
+
+def _has_new_key(session: Any, sent: str | None) -> bool:
+    """An expired session has lost its key, and a signed cookie's key is its data and a time."""
+    return not _is_signed(session) and session.session_key not in (None, sent)
+
+
+def _is_signed(session: Any) -> bool:
+    return isinstance(session, signed_cookies.SessionStore)

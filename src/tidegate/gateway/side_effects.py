@@ -52,11 +52,13 @@ class Origin:
             that the request has started keeps a copy of the context.
         route: its URL pattern, if the mark is `SECOND_ORDER`.
         is_stream: it is a poll, or opens a stream.
+        reauthorizing_type: that of its latest event with ``reauthorize``.
     """
 
     mark: int = 0
     route: str = ""
     is_stream: bool = False
+    reauthorizing_type: str = ""
 
 
 class _ThreadOrigin(threading.local):
@@ -80,8 +82,10 @@ def choose_mark(event_type: str, *, reauthorize: bool) -> int:
     origin = find_origin()
     if origin is None:
         return 0
+    if reauthorize:
+        origin.reauthorizing_type = event_type
     if origin.mark == SECOND_ORDER:
-        _log_loop(origin, event_type, reauthorize=reauthorize)
+        log_loop(origin, event_type, reauthorize=reauthorize)
     return origin.mark
 
 
@@ -99,7 +103,8 @@ def read_mark(headers: Mapping[str, str]) -> int:
     return {"1": FIRST_ORDER, "2": SECOND_ORDER}.get(headers.get(SIDE_EFFECT, ""), 0)
 
 
-def _log_loop(origin: Origin, event_type: str, *, reauthorize: bool) -> None:
+def log_loop(origin: Origin, event_type: str, *, reauthorize: bool) -> None:
+    """Explain an event that would have caused a loop, once per route."""
     ends_streams = origin.is_stream and reauthorize
     if (origin.route, ends_streams) in _logged or len(_logged) >= _MAX_LOGGED:
         return

@@ -17,14 +17,15 @@ _GUARD: Final = "tidegate.session_guard"  # in the WSGI environment
 
 class _Guard(NamedTuple):
     session: Any
-    before: object | None  # from `_describe`, unless the session is never stored
+    sid: object  # of a server-side session
+    data: dict[str, Any] | None  # a copy, if a change is to be stored
 
 
 def protect_session(*, stores_changes: bool) -> None:
     """Apply this to the current request, before the application sees it."""
     session = _get_session()
-    before = deepcopy(_describe(session)) if stores_changes else None
-    flask.request.environ[_GUARD] = _Guard(session, before)
+    data = deepcopy(_select_data(session)) if stores_changes else None
+    flask.request.environ[_GUARD] = _Guard(session, getattr(session, "sid", None), data)
     flask.after_this_request(_replace_session)
     flask.request_finished.connect(_on_finish)
 
@@ -48,10 +49,9 @@ def _get_session() -> Any:
     return flask.globals.request_ctx.session
 
 
-def _describe(session: Any) -> object:
-    """Return a session's id and data. Its ``modified`` is also set by ``permanent = True``."""
-    data = {key: value for key, value in session.items() if key != "_flashes"}
-    return getattr(session, "sid", None), data
+def _select_data(session: Any) -> dict[str, Any]:
+    """Return what to compare. A session's ``modified`` is also set by ``permanent = True``."""
+    return {key: value for key, value in session.items() if key != "_flashes"}
 
 
 def _replace_session(response: flask.Response) -> flask.Response:
@@ -67,23 +67,26 @@ def _on_finish(app: flask.Flask, response: flask.Response, **_: object) -> None:
     if (guard := flask.request.environ.get(_GUARD)) is None:
         return
     session = _get_session()
-    if guard.before is None or guard.before == _describe(session):
-        _remove_cookies(app, response)
+    is_refresh = guard.data is not None
+    has_moved = getattr(session, "sid", None) != guard.sid  # the old id is no longer valid
+    if not has_moved and not (is_refresh and _select_data(session) != guard.data):
+        _remove_cookies(app, response, keeps_logout=is_refresh)
     elif isinstance(session, _UnsavedSession):
         guard.session.clear()
         guard.session.update(session)
         app.session_interface.save_session(app, guard.session, response)
-    if guard.before is not None:
+    if is_refresh:
         response.vary.add("Cookie")  # as saving would have
 
 
-def _remove_cookies(app: flask.Flask, response: flask.Response) -> None:
+def _remove_cookies(app: flask.Flask, response: flask.Response, *, keeps_logout: bool) -> None:
     """Remove the cookies of a session interface with its own null session, and of Flask-Login."""
-    names = (
-        app.config["SESSION_COOKIE_NAME"],
-        app.config.get("REMEMBER_COOKIE_NAME", "remember_token"),
-    )
+
+    def is_unwanted(cookie: str) -> bool:
+        name, _, value = cookie.partition(";")[0].partition("=")
+        if name == app.config.get("REMEMBER_COOKIE_NAME", "remember_token"):
+            return bool(value) or not keeps_logout
+        return bool(name == app.config["SESSION_COOKIE_NAME"])
+
     cookies = response.headers.getlist("Set-Cookie")
-    response.headers.setlist(
-        "Set-Cookie", [one for one in cookies if one.partition("=")[0] not in names]
-    )
+    response.headers.setlist("Set-Cookie", [one for one in cookies if not is_unwanted(one)])

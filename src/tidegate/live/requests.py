@@ -13,15 +13,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.gateway.side_effects import FIRST_ORDER, SECOND_ORDER, Origin
+from tidegate.gateway.side_effects import FIRST_ORDER, SECOND_ORDER, Origin, log_loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, MutableMapping
 
 _KEY: Final = "tidegate.request"  # in the WSGI environment or the ASGI scope
 _MAX_ADDRESSES: Final = 10_000
-_CLIENT_PARAMETERS: Final = ("signed=", "channel=", "tidegate_poll=", "tidegate_quiet=")
-"""These change between the requests of one stream."""
 
 _routes: Final[OrderedDict[int, str]] = OrderedDict()
 """The URL patterns of the latest addresses that have rendered a block or served a stream."""
@@ -62,6 +60,8 @@ class TrackedRequest(Origin):
         """Record that this address serves a stream, and mark the rest of this request."""
         _remember(self.stream_key, route)
         self.mark, self.route, self.is_stream = SECOND_ORDER, route, True
+        if self.reauthorizing_type:  # published before the request was known to be a stream
+            log_loop(self, self.reauthorizing_type, reauthorize=True)
 
     def finish(self) -> None:
         """Stop marking events."""
@@ -105,20 +105,20 @@ def find_tracked(request: Mapping[str, Any]) -> TrackedRequest | None:
 
 def _track(path: str, query: str, get_header: Callable[[str], str]) -> TrackedRequest:
     host = get_header("host")
-    stream_query = [part for part in query.split("&") if _is_own_parameter(part)]
-    # One view may answer the same address with a stream or a page, depending on this header.
-    accepts_stream = "text/event-stream" in get_header("accept")
+    stream_query = frozenset(map(_drop_client_value, query.split("&"))) - {""}
+    # One view may answer the same address with a stream or a page.
+    asks_for_stream = "text/event-stream" in get_header("accept") or "tidegate_poll=1" in query
     tracked = TrackedRequest(
         started=time.time(),
         is_refresh=bool(get_header("tidegate-refresh")),
         page_key=hash((host, path, query)),
-        stream_key=hash((host, path, tuple(stream_query), accepts_stream)),
+        stream_key=hash((host, path, stream_query)),
     )
     # A forged header can hide only the side effects of a known page.
     if tracked.is_refresh and (route := _routes.get(tracked.page_key)) is not None:
         is_echo = get_header("tidegate-cause") == "side-effect"
         tracked.mark, tracked.route = SECOND_ORDER if is_echo else FIRST_ORDER, route
-    elif (route := _routes.get(tracked.stream_key)) is not None:
+    elif asks_for_stream and (route := _routes.get(tracked.stream_key)) is not None:
         tracked.mark, tracked.route, tracked.is_stream = SECOND_ORDER, route, True
     elif tracked.is_refresh:
         # Another process may have rendered the page. This mark hides nothing, and with it the
@@ -135,6 +135,9 @@ def _remember(key: int, route: str) -> None:
         _routes.popitem(last=False)
 
 
-def _is_own_parameter(part: str) -> bool:
-    """Return whether a part of a query string is the application's."""
-    return bool(part) and not part.startswith(_CLIENT_PARAMETERS)
+def _drop_client_value(parameter: str) -> str:
+    """Leave out what changes between the requests of one stream."""
+    name = parameter.partition("=")[0]
+    if name in ("tidegate_poll", "tidegate_quiet"):
+        return ""
+    return name if name in ("signed", "channel") else parameter

@@ -97,7 +97,8 @@ register.tag("live", _parse_live)
 
 def _prepare_request(request: Any) -> None:
     check_internals()
-    guard_refresh(getattr(request, "_request", request))  # Django REST Framework wraps it
+    plain = getattr(request, "_request", request)  # Django REST Framework wraps it
+    guard_refresh(plain, before_view=False)
     request._cache_update_cache = False  # a cached page would never change
     if REFRESH_HEADER in request.headers and hasattr(request, "_messages"):
         # Nobody sees this response's messages, so leave them for the next page.
