@@ -1,27 +1,32 @@
-"""Keeps Flask from saving the session of a poll.
+"""Keeps Flask from saving the session of a poll, and the unchanged session of a refresh.
 
-A poll carries the session as it was when the request started. Saving that would undo a logout or a
+Such a request carries the session as it was at its start. Saving that would undo a logout or a
 login that has happened meanwhile, and an open page would keep its session from ever expiring.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from copy import deepcopy
+from typing import Any, Final, NamedTuple
 
 import flask
 from flask.sessions import NullSession
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+_GUARD: Final = "tidegate.session_guard"  # in the WSGI environment
 
 
-_MARK: Final = "_tidegate_leaves_session"
+class _Guard(NamedTuple):
+    session: Any
+    sid: object  # of a server-side session
+    data: dict[str, Any] | None  # a copy, if a change is to be stored
 
 
-def leave_session_alone(view: Callable[..., Any]) -> None:
-    """Apply this to a view's requests, also if a hook or an error handler answers them."""
-    setattr(view, _MARK, True)
-    flask.request_started.connect(_on_start)
+def protect_session(*, stores_changes: bool) -> None:
+    """Apply this to the current request, before the application sees it."""
+    session = _get_session()
+    data = deepcopy(_select_data(session)) if stores_changes else None
+    flask.request.environ[_GUARD] = _Guard(session, getattr(session, "sid", None), data)
+    flask.after_this_request(_replace_session)
     flask.request_finished.connect(_on_finish)
 
 
@@ -40,13 +45,13 @@ class _UnsavedSession(NullSession):
         return getattr(self._original, name)  # such as a server-side session's id
 
 
-def _is_marked(app: flask.Flask) -> bool:
-    return hasattr(app.view_functions.get(flask.request.endpoint or ""), _MARK)
+def _get_session() -> Any:
+    return flask.globals.request_ctx.session
 
 
-def _on_start(app: flask.Flask, **_: object) -> None:
-    if _is_marked(app):
-        flask.after_this_request(_replace_session)
+def _select_data(session: Any) -> dict[str, Any]:
+    """Return what to compare. A session's ``modified`` is also set by ``permanent = True``."""
+    return {key: value for key, value in session.items() if key != "_flashes"}
 
 
 def _replace_session(response: flask.Response) -> flask.Response:
@@ -59,11 +64,29 @@ def _replace_session(response: flask.Response) -> flask.Response:
 
 
 def _on_finish(app: flask.Flask, response: flask.Response, **_: object) -> None:
+    if (guard := flask.request.environ.get(_GUARD)) is None:
+        return
+    session = _get_session()
+    is_refresh = guard.data is not None
+    has_moved = getattr(session, "sid", None) != guard.sid  # the old id is no longer valid
+    if not has_moved and not (is_refresh and _select_data(session) != guard.data):
+        _remove_cookies(app, response, keeps_logout=is_refresh)
+    elif isinstance(session, _UnsavedSession):
+        guard.session.clear()
+        guard.session.update(session)
+        app.session_interface.save_session(app, guard.session, response)
+    if is_refresh:
+        response.vary.add("Cookie")  # as saving would have
+
+
+def _remove_cookies(app: flask.Flask, response: flask.Response, *, keeps_logout: bool) -> None:
     """Remove the cookies of a session interface with its own null session, and of Flask-Login."""
-    if _is_marked(app) and (cookies := response.headers.getlist("Set-Cookie")):
-        names = (
-            app.config["SESSION_COOKIE_NAME"],
-            app.config.get("REMEMBER_COOKIE_NAME", "remember_token"),
-        )
-        kept = [one for one in cookies if one.partition("=")[0] not in names]
-        response.headers.setlist("Set-Cookie", kept)
+
+    def is_unwanted(cookie: str) -> bool:
+        name, _, value = cookie.partition(";")[0].partition("=")
+        if name == app.config.get("REMEMBER_COOKIE_NAME", "remember_token"):
+            return bool(value) or not keeps_logout
+        return bool(name == app.config["SESSION_COOKIE_NAME"])
+
+    cookies = response.headers.getlist("Set-Cookie")
+    response.headers.setlist("Set-Cookie", [one for one in cookies if not is_unwanted(one)])

@@ -1,0 +1,143 @@
+"""What Tidegate knows about a GET request of the application, from its start.
+
+A block's tag runs after the view's reads and writes, and never for a redirect. So each framework
+has a hook that tracks its requests: in `flask_requests`, `asgi_requests` and
+`tidegate.django.requests`. Without a hook, a request has no stamp and its events have no mark.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate.gateway.side_effects import FIRST_ORDER, SECOND_ORDER, Origin, log_loop
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, MutableMapping
+
+_KEY: Final = "tidegate.request"  # in the WSGI environment or the ASGI scope
+_MAX_ADDRESSES: Final = 10_000
+
+_routes: Final[OrderedDict[int, str]] = OrderedDict()
+"""The URL patterns of the latest addresses that have rendered a block or served a stream."""
+
+
+@dataclass(slots=True, kw_only=True)
+class TrackedRequest(Origin):
+    """A GET request.
+
+    Attributes:
+        started: a Unix time before the application saw it.
+        is_refresh: its headers say so. Any client can send them.
+        page_key: identifies its address among those that have rendered a block.
+        stream_key: likewise, among those that have served a stream.
+        is_script: it asks an ASGI application for one of Tidegate's scripts.
+        loaded_session: under Litestar, what a server-side store has returned.
+        stored_session: under Litestar, whether that store was changed.
+    """
+
+    started: float
+    is_refresh: bool
+    page_key: int
+    stream_key: int
+    is_script: bool = False
+    loaded_session: bytes | None = None
+    stored_session: bool = False
+
+    @property
+    def discards_session(self) -> bool:
+        """Whether not even a changed session is stored."""
+        return self.is_stream or self.is_script
+
+    def note_block(self, route: str) -> None:
+        """Record that this address renders a block, so that its refreshes can end a loop."""
+        _remember(self.page_key, route)
+
+    def note_stream(self, route: str) -> None:
+        """Record that this address serves a stream, and mark the rest of this request."""
+        _remember(self.stream_key, route)
+        self.mark, self.route, self.is_stream = SECOND_ORDER, route, True
+        if self.reauthorizing_type:  # published before the request was known to be a stream
+            log_loop(self, self.reauthorizing_type, reauthorize=True)
+
+    def finish(self) -> None:
+        """Stop marking events."""
+        self.mark = 0
+
+
+def track_wsgi_request(environ: MutableMapping[str, Any]) -> TrackedRequest | None:
+    """Start tracking a request if it is a GET."""
+    if environ.get("REQUEST_METHOD") != "GET":
+        return None
+
+    def get_header(name: str) -> str:
+        return str(environ.get(f"HTTP_{name.upper().replace('-', '_')}", ""))
+
+    path = environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")
+    environ[_KEY] = tracked = _track(path, environ.get("QUERY_STRING", ""), get_header)
+    return tracked
+
+
+def track_asgi_request(scope: MutableMapping[str, Any]) -> TrackedRequest | None:
+    """Start tracking a request if it is a GET."""
+    if scope.get("method") != "GET":
+        return None
+    headers = dict(scope.get("headers", ()))
+
+    def get_header(name: str) -> str:
+        return str(headers.get(name.encode(), b"").decode("latin-1"))
+
+    query = scope.get("query_string", b"")
+    if isinstance(query, bytes):  # Django's test client passes a string
+        query = query.decode("latin-1")
+    scope[_KEY] = tracked = _track(scope["path"], query, get_header)
+    return tracked
+
+
+def find_tracked(request: Mapping[str, Any]) -> TrackedRequest | None:
+    """Look in a WSGI environment or an ASGI scope."""
+    tracked: TrackedRequest | None = request.get(_KEY)
+    return tracked
+
+
+def _track(path: str, query: str, get_header: Callable[[str], str]) -> TrackedRequest:
+    host = get_header("host")
+    stream_query = frozenset(map(_drop_client_value, query.split("&"))) - {""}
+    # One view may answer the same address with a stream or a page.
+    asks_for_stream = "text/event-stream" in get_header("accept") or "tidegate_poll=1" in query
+    tracked = TrackedRequest(
+        started=time.time(),
+        is_refresh=bool(get_header("tidegate-refresh")),
+        page_key=hash((host, path, query)),
+        stream_key=hash((host, path, stream_query)),
+    )
+    # A forged header can hide only the side effects of a known page.
+    if tracked.is_refresh and (route := _routes.get(tracked.page_key)) is not None:
+        is_echo = get_header("tidegate-cause") == "side-effect"
+        tracked.mark, tracked.route = SECOND_ORDER if is_echo else FIRST_ORDER, route
+    elif asks_for_stream and (route := _routes.get(tracked.stream_key)) is not None:
+        tracked.mark, tracked.route, tracked.is_stream = SECOND_ORDER, route, True
+    elif tracked.is_refresh:
+        # Another process may have rendered the page. This mark hides nothing, and with it the
+        # loop ends at the first process that knows the address.
+        tracked.mark = FIRST_ORDER
+    return tracked
+
+
+def _remember(key: int, route: str) -> None:
+    _routes[key] = route
+    with suppress(KeyError):  # another thread has evicted it
+        _routes.move_to_end(key)
+    if len(_routes) > _MAX_ADDRESSES:
+        _routes.popitem(last=False)
+
+
+def _drop_client_value(parameter: str) -> str:
+    """Leave out what changes between the requests of one stream."""
+    name = parameter.partition("=")[0]
+    if name in ("tidegate_poll", "tidegate_quiet"):
+        return ""
+    return name if name in ("signed", "channel") else parameter
