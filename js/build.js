@@ -10,6 +10,15 @@ const MAX_BLOCKS_BYTES = 23000;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;
 const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.";
+// The blocks' script exports nothing, so these can be shortened. List no name of the DOM or the wire.
+const INTERNAL_PROPERTIES = `
+  assumeDuration avoidsBuffering cacheToken canRelease clues conflicts current doubtful drafts
+  durationMs emptied fetched fetchPage findRelease getToken hasShifted hold inPanel invalidate
+  isCurrent isEcho isFree isPinned keepOpen listBlocks listed live loadMs maxEventLength
+  minInterval nested newest news olds onAudiences onComment onControl onData onError onEvent
+  onRestart onStatus owned packed pair pairInOrder pairs pairUnique pinned previous proxyRetries
+  rank renumbered repeated restores retargeted reviver reworded score serverMs setAudience
+  setChannels shared signature signatures staleBlocks stallTimeoutMs stamp taken tree trees`;
 const withoutFullClient = {
   name: "features",
   setup: ({ onLoad }) =>
@@ -32,11 +41,16 @@ for (const [source, target, notice] of [
     format: "esm",
     target: "es2022",
     plugins: isBlocks ? [withoutFullClient] : [],
+    mangleProps:
+      source === "src/live.ts"
+        ? new RegExp(`^(${INTERNAL_PROPERTIES.trim().split(/\s+/).join("|")})$`)
+        : undefined,
     write: false,
   });
   let code = outputFiles[0].text;
   // Terser takes about 5 % off the gzipped size of the largest script.
-  if (isBlocks) code = `${(await minify(code, { module: true, compress: { passes: 2 } })).code}\n`;
+  if (isBlocks)
+    code = `${(await minify(code, { module: true, ecma: 2020, compress: { passes: 3 } })).code}\n`;
   const text = `/*! ${notice.replaceAll("\r", "")} */\n${code}`;
   const path = `../src/tidegate/web/${target}`;
   const size = gzipSync(text).length;

@@ -1,9 +1,11 @@
 // A block's baseline is its HTML as the server last sent it. A comment before the block holds a
-// compressed copy: <!--tidegate-html ORIGIN PACKED PADDING STAMP-->. Unlike our own state, the
-// comment is there before any script runs, and survives the snapshots that Turbo and htmx restore.
-import { type Block, findWholeBlocks, getSpan, listContent } from "./blocks.js";
-import { rejectedForms } from "./edits.js";
+// compressed copy: <!--tidegate-html ORIGIN PACKED PADDING STAMP SOURCE DURATION SUBMITTED-->.
+// Unlike our own state, the comment is there before any script runs, and survives the snapshots
+// that Turbo and htmx restore. live/blocks.py describes its fields.
+import { type Block, findBlocks, findWholeBlocks, getSpan, listContent } from "./blocks.js";
+import { crc32 } from "./checksum.js";
 import { attach } from "./morph.js";
+import { protectRejectedForms } from "./rejections.js";
 import { isElement, parseTrees, readLiveTrees, type Tree } from "./tree.js";
 
 const PREFIX = "tidegate-html ";
@@ -31,10 +33,32 @@ function readComment(block: Block): { origin: string; packed: string } {
   return { origin, packed };
 }
 
+function readField(block: Block, index: number): string {
+  return findComment(block)?.data.split(" ")[index] ?? "";
+}
+
+/** Returns NaN for an empty field. */
+function decodeNumber(field: string): number {
+  return Number.parseInt(
+    [...field].map((one) => HEX_DIGITS.indexOf(one).toString(16)).join(""),
+    16,
+  );
+}
+
 /** Returns when the block's request started, by the server's clock, or NaN. */
 export function readStamp(block: Block): number {
-  const digits = [...(findComment(block)?.data.split(" ")[4] ?? "")];
-  return Number.parseInt(digits.map((one) => HEX_DIGITS.indexOf(one).toString(16)).join(""), 16);
+  return decodeNumber(readField(block, 4));
+}
+
+/** Returns hashes of the block's source, and of its template's name and text, if it has them. */
+export function readHashes(block: Block): string[] {
+  return readField(block, 5).match(/.{8}/g) ?? [];
+}
+
+/** Returns how long the server needs for a page, by its own estimate, or NaN. */
+export function readServerMs(page: Document): number {
+  const estimates = findBlocks(page).map((block) => decodeNumber(readField(block, 6)));
+  return Math.max(...estimates.filter(Number.isFinite), 0) / 1000 || Number.NaN;
 }
 
 /** Whether a GET of the current address has sent the block, and not a POST or a partial. */
@@ -49,38 +73,25 @@ function hashAddress(): string {
   try {
     path = decodeURIComponent(path);
   } catch {} // Django keeps invalid escapes too
-  let crc = -1;
-  for (const byte of new TextEncoder().encode(`${path}?${location.search.slice(1)}`)) {
-    crc ^= byte;
-    for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (crc & 1 ? 0xedb88320 : 0);
-  }
-  return (~crc >>> 0).toString(16);
+  return crc32(`${path}?${location.search.slice(1)}`).toString(16);
 }
 
 /** Unpacks the baselines of new blocks, and finds their nodes before the user changes more. */
 export async function loadBaselines(): Promise<void> {
-  const loads = findWholeBlocks(document).map(async (block) => {
+  const blocks = findWholeBlocks(document);
+  const isNew = (block: Block) => baselines.get(block.start)?.packed !== readComment(block).packed;
+  const posted = blocks.filter((block) => isNew(block) && !isFromPage(block));
+  const checksums = posted.flatMap((block) => readField(block, 7).match(/.{8}/g) ?? []);
+  protectRejectedForms(posted, new Set(checksums.map(decodeNumber)));
+  const loads = blocks.map(async (block) => {
     const { packed } = readComment(block);
-    const isLoaded = () => baselines.get(block.start)?.packed === packed;
-    if (isLoaded()) return;
+    if (!isNew(block)) return;
     const html = await unpack(packed).catch(() => undefined);
-    if (isLoaded() || readComment(block).packed !== packed) return;
+    if (!isNew(block) || readComment(block).packed !== packed) return;
     baselines.set(block.start, { packed, html });
-    if (!isFromPage(block)) protectRejectedForms(block);
     if (!block.nested && block.start.isConnected) attach(getBaseline(block) ?? [], getSpan(block));
   });
   await Promise.all(loads);
-}
-
-/** A form that a POST has sent back with errors is a draft. A GET would show it blank. */
-function protectRejectedForms(block: Block): void {
-  const content = listContent(block);
-  for (const form of document.querySelectorAll("form")) {
-    if (!form.querySelector(".errorlist, .is-invalid, [aria-invalid=true]")) continue;
-    const isInside = content.some((node) => node.contains(form));
-    if (isInside) form.setAttribute("data-tidegate-ignore", "");
-    if (isInside || form.contains(block.start)) rejectedForms.add(form);
-  }
 }
 
 function unpack(packed: string): Promise<string> {
@@ -118,7 +129,7 @@ export function findLastTrees({ start }: Block): Tree[] | undefined {
 export function setBaseline(block: Block, trees: Tree[], source?: Block): void {
   const packed = source ? readComment(source).packed : "";
   const comment = findComment(block) ?? new Comment();
-  comment.data = `${PREFIX}${hashAddress()} ${packed}`;
+  comment.data = `${PREFIX}${hashAddress()} ${packed}   ${readField(source ?? block, 5)}`;
   if (!comment.parentNode) block.start.before(comment);
   baselines.set(block.start, { packed, trees });
 }

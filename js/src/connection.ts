@@ -287,7 +287,7 @@ export class Connection {
     const token = `${this.#token ?? (await getToken?.()) ?? ""}`.trim();
     signal.throwIfAborted();
     // It is still sent if possible, because an application's own tokens can have any form.
-    const suspect = getToken && ERROR_PAGE.test(token);
+    const suspect = FULL_CLIENT && getToken && ERROR_PAGE.test(token);
     this.#token = !token || suspect || (getToken && cacheToken === false) ? undefined : token;
     if (FULL_CLIENT && /[^\t -\xff]/.test(token)) throw createTokenError(!getToken);
     const headers = new Headers(this.#options.headers);

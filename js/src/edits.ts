@@ -47,7 +47,7 @@ export function describeValues(form: HTMLFormElement): string {
 function listFields(form: HTMLFormElement): Control[] {
   const controls = listControls(form);
   const selections = new Map<string, boolean>();
-  return controls.filter(({ name, type }) => {
+  const fields = controls.filter(({ name, type }) => {
     if (type !== "checkbox") return !/hidden|submit|button|reset|fieldset|output/.test(type);
     if (!selections.has(name)) {
       const group = controls.filter((one) => one.name === name && one.type === type);
@@ -55,6 +55,17 @@ function listFields(form: HTMLFormElement): Control[] {
     }
     return !selections.get(name);
   });
+  const selectsRows = [...selections].some(([name, isSelecting]) => name && isSelecting);
+  return fields.filter((field) => !isSelectAll(field, selectsRows));
+}
+
+/** Whether it is a list's "select all", although it has a name. */
+function isSelectAll(box: Control, selectsRows: boolean): boolean {
+  if (box.type !== "checkbox" || box.defaultChecked) return false;
+  const isNamedSo = /(\b|_|select|check|toggle)(all|everything)(\b|_)/i.test(
+    `${box.name} ${box.id}`,
+  );
+  return selectsRows && (isNamedSo || !!box.closest("thead, tfoot, th"));
 }
 
 /** Whether the checkboxes of one name select rows, as opposed to storing a value. */

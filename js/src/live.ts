@@ -1,9 +1,11 @@
 // The script that the {% live %} tag includes. It fetches the page and updates its blocks.
-import { isFromPage, loadBaselines } from "./baseline.js";
-import { findBlocks } from "./blocks.js";
+import { isFromPage, loadBaselines, readServerMs } from "./baseline.js";
+import { type Block, findBlocks } from "./blocks.js";
 import { watchEditors } from "./edits.js";
+import { requestPage } from "./fetching.js";
 import { RELEASE_CHECK_MS } from "./forms.js";
 import { type Fetched, type FetchOptions, startRefresher } from "./refresher.js";
+import { watchReleases } from "./releases.js";
 import { getAddress, watchSwaps } from "./swaps.js";
 import { listLiveBlocks, updateBlocks } from "./update.js";
 import { readVisit } from "./visit.js";
@@ -13,35 +15,24 @@ declare const window: {
   htmx?: { process?(element: Element): void; trigger?(element: Element, type: string): void };
 };
 
-/** Unlike DOMParser, XHR suits Trusted Types. */
-function request(address: string, { signal, isEcho }: FetchOptions): Promise<XMLHttpRequest> {
-  return new Promise((resolve) => {
-    const xhr = new XMLHttpRequest();
-    xhr.open("GET", address);
-    xhr.responseType = "document";
-    xhr.setRequestHeader("Accept", "text/html");
-    xhr.setRequestHeader("Cache-Control", "no-cache");
-    xhr.setRequestHeader("Tidegate-Refresh", "1");
-    if (isEcho) xhr.setRequestHeader("Tidegate-Cause", "side-effect");
-    xhr.onloadend = () => resolve(xhr);
-    signal.addEventListener("abort", () => xhr.abort());
-    xhr.send();
-  });
-}
-
 async function fetchPage(options: FetchOptions): Promise<Fetched> {
   const address = getAddress();
-  const { status, response, responseURL } = await request(address, options);
+  const { status, url, page, serverMs } = await requestPage(address, options);
   await loadBaselines();
   if (!status || status >= 500 || status === 408 || status === 429) {
     throw new Error(`Cannot refresh the page: ${status || "network error"}.`);
   }
-  const isDirect = status === 200 && responseURL === address;
-  const isPage = isDirect || (status === 200 && response && sharesBlocks(response));
-  const hasBlocks = response && findBlocks(response).length > 0;
+  const isDirect = status === 200 && url === address;
+  const isPage = isDirect || (status === 200 && page && sharesBlocks(page));
+  const hasBlocks = page && findBlocks(page).length > 0;
   const expectsBlocks = findBlocks(document).some(isFromPage);
-  const doubtful = expectsBlocks && (status === 404 || (isDirect && !hasBlocks));
-  return { page: isPage ? response : null, doubtful };
+  // Another origin may be the login's, or that of a status page.
+  const doubtful = expectsBlocks && (status === 404 || status === 302 || (isDirect && !hasBlocks));
+  return {
+    page: isPage ? page : null,
+    doubtful,
+    serverMs: page && Number.isNaN(serverMs) ? readServerMs(page) : serverMs,
+  };
 }
 
 function sharesBlocks(page: Document): boolean {
@@ -69,12 +60,12 @@ function announce(added: Element[]): void {
 function start(): void {
   let releaseTimer: ReturnType<typeof setInterval> | undefined;
 
-  function apply(page: Document): boolean {
+  function apply(page: Document, forbidden?: Block[]): boolean {
     if (page === document) {
       announce([]);
       return false;
     }
-    const { added, retargeted, emptied, drafts } = updateBlocks(page);
+    const { added, retargeted, emptied, drafts } = updateBlocks(page, forbidden);
     rememberBlocks();
     clearInterval(releaseTimer);
     if (drafts.staleBlocks.size) {
@@ -96,7 +87,7 @@ function start(): void {
     sync();
   });
   const { sync, refresh } = startRefresher(
-    { listBlocks: listLiveBlocks, fetchPage, apply },
+    { listBlocks: listLiveBlocks, fetchPage, findRelease: watchReleases(), apply },
     readVisit(),
   );
   watchEditors();

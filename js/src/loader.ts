@@ -11,8 +11,9 @@ const MAX_SLOW_PAUSE_MS = 30_000;
 const MAX_INTERVAL_MS = 86_400_000;
 /** A round has this much time for each load, so loads keep a server busy for under half of it. */
 const ROUND_PER_LOAD = 2;
-/** Added to a load's duration, for the server's work around it. */
-const OVERHEAD_MS = 5;
+/** Added to a load's round trip, or to the server's own time, for its work around the load. */
+const ROUND_TRIP_OVERHEAD_MS = 5;
+const SERVER_OVERHEAD_MS = 1;
 const MAX_ROUND_MS = 60_000;
 
 export interface LoadOptions<T> {
@@ -22,6 +23,8 @@ export interface LoadOptions<T> {
   onData?: (data: T) => unknown;
   /** The shortest pause between loads, in milliseconds. Default: 1,000. */
   minInterval?: number;
+  /** The server's time for one load, which paces a large audience. Default: the round trip. */
+  loadMs?: number;
   stallTimeoutMs?: number;
 }
 
@@ -33,18 +36,27 @@ export interface Loader {
   /** Loads without a pause, after the load in progress. */
   refresh(): void;
   /** Paces the next loads as if one had taken this long. */
-  assumeDuration(ms: number): void;
+  assumeDuration(roundTripMs: number, serverMs: number): void;
   /** Ends the backoff after a failed load, but not the usual pause. */
   retry(): void;
   close(): void;
 }
 
+/** Returns how long a load occupies the server. `serverMs` is NaN if the server has not said. */
+function estimateCost(roundTripMs: number, serverMs = Number.NaN): number {
+  return serverMs >= 0 ? serverMs + SERVER_OVERHEAD_MS : roundTripMs + ROUND_TRIP_OVERHEAD_MS;
+}
+
 export function createLoader<T>(
-  { load, onData, minInterval = 1000, stallTimeoutMs }: LoadOptions<T>,
+  { load, onData, minInterval = 1000, loadMs, stallTimeoutMs }: LoadOptions<T>,
   report: (error: TidegateError) => void,
+  readServerMs: (data: T) => number | undefined = () => loadMs,
 ): Loader {
   if (!(minInterval >= 0 && minInterval <= MAX_INTERVAL_MS)) {
     throw new TypeError(`Invalid minInterval ${minInterval}. Use milliseconds, up to one day.`);
+  }
+  if (loadMs !== undefined && !(Number.isFinite(loadMs) && loadMs >= 0)) {
+    throw new TypeError(`Invalid loadMs ${loadMs}. Use the server's milliseconds for one load.`);
   }
   let closed = false;
   /** Whether the data may have changed since the latest load started. */
@@ -61,15 +73,15 @@ export function createLoader<T>(
   let outdatedAt = 0;
   let smallestAudience = 0;
   /** Of the last two successful loads. The shorter counts, so one slow response delays nothing. */
-  let durations: number[] = [];
+  let costs: number[] = [];
   let lastRoundAt = -Infinity;
   const place = Math.random();
   /** Aborted when `smallestAudience` falls, which brings the turn forward. */
   let turn: AbortController | undefined;
 
   async function waitForTurn(): Promise<void> {
-    while (smallestAudience && durations.length && !closed) {
-      const perLoad = ROUND_PER_LOAD * (Math.min(...durations) + OVERHEAD_MS);
+    while (smallestAudience && costs.length && !closed) {
+      const perLoad = ROUND_PER_LOAD * Math.min(...costs);
       const roundMs = Math.min(smallestAudience * perLoad, MAX_ROUND_MS);
       const roundAt = Math.max(outdatedAt, lastRoundAt + roundMs);
       const dueAt = Math.min(roundAt + place * roundMs, outdatedAt + roundMs);
@@ -96,7 +108,7 @@ export function createLoader<T>(
       return false;
     }
     loading = undefined;
-    durations = [...durations.slice(-1), Date.now() - startedAt];
+    costs = [...costs.slice(-1), estimateCost(Date.now() - startedAt, readServerMs(data))];
     try {
       if (!closed) await onData?.(data);
     } catch (cause) {
@@ -160,8 +172,8 @@ export function createLoader<T>(
       endPauses();
       invalidate(0);
     },
-    assumeDuration(ms) {
-      durations = [ms];
+    assumeDuration(roundTripMs, serverMs) {
+      costs = [estimateCost(roundTripMs, serverMs)];
     },
     retry: () => failurePause?.abort(),
     close() {

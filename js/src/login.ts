@@ -1,3 +1,5 @@
+import { FULL_CLIENT } from "./features.js";
+
 /** These differ between the tokens of one login. */
 const RENEWED_CLAIMS = ["exp", "iat", "nbf", "jti"];
 
@@ -20,7 +22,7 @@ export function describeLogin(
   // Scripts cannot read a session cookie, so the server sends a hash of it.
   const cookies = response.headers.get("Tidegate-Login");
   if (!token && !cookies && globalThis.location && credentials !== "omit") return undefined;
-  const claims = readClaims(token);
+  const claims = FULL_CLIENT ? readClaims(token) : undefined;
   const lasting = Object.entries(claims ?? {}).filter(([name]) => !RENEWED_CLAIMS.includes(name));
   return JSON.stringify([claims?.sub ? lasting : token, headers, cookies]);
 }

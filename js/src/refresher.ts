@@ -1,7 +1,9 @@
 // Decides when a page is refreshed. Its signed channels share one stream, and each route has one.
-import { findBlocks } from "./blocks.js";
+import { type Block, findBlocks } from "./blocks.js";
+import { isRedirected } from "./fetching.js";
 import { watchChanges } from "./follow.js";
 import { createLoader } from "./loader.js";
+import { listForbiddenBlocks, type Release } from "./releases.js";
 import { isQuiet, type Visit } from "./visit.js";
 import { backoff } from "./waits.js";
 
@@ -16,12 +18,15 @@ const POSTPONE_MS = 1000;
 /** Stands in for the signature of a block that follows a route. */
 const ROUTE = "route";
 const STOPPED = "data-tidegate-stopped";
+const STATUS = "data-tidegate-status";
 
 export interface Fetched {
   /** Null if the page is gone or forbidden. */
   page: Document | null;
   /** Whether a proxy may have sent it during a deploy, or a server may have died while sending. */
   doubtful: boolean;
+  /** How long the server worked on it, or NaN. */
+  serverMs?: number;
 }
 
 export interface FetchOptions {
@@ -41,11 +46,13 @@ export interface LivePage {
   listBlocks(): Marker[];
   /** Rejects if the request should be retried. */
   fetchPage(options: FetchOptions): Promise<Fetched>;
+  /** Compares a response with the document. If they differ, the page may reload. */
+  findRelease(page: Document): Release;
   /**
-   * Updates the blocks. Returns whether it emptied a block that had a signature. `page` is the
-   * document itself if the first refresh is skipped.
+   * Updates the blocks, or only empties those in `forbidden`. Returns whether it emptied one that
+   * had a signature. `page` is the document itself if the first refresh is skipped.
    */
-  apply(page: Document): boolean;
+  apply(page: Document, forbidden?: Block[]): boolean;
 }
 
 export interface Refresher {
@@ -68,10 +75,24 @@ function mapSignatures(blocks: Marker[]): Map<string, string> {
   );
 }
 
+/** A redirect to a login on another origin would look like a network error, and be retried. */
+async function fetchStream(url: URL, init: RequestInit): Promise<Response> {
+  try {
+    return await fetch(url, init);
+  } catch (error) {
+    if (await isRedirected(url, init)) return new Response("", { status: 401 });
+    throw error;
+  }
+}
+
 /** With `visit`, the first refresh is skipped if the channels have been quiet since its start. */
 export function startRefresher(live: LivePage, visit?: Visit): Refresher {
   // It outlives the streams, so loads are paced even if each one changes the channels.
-  const loader = createLoader({ load, onData: show }, console.warn);
+  const loader = createLoader(
+    { load, onData: show },
+    console.warn,
+    ({ fetched }) => fetched?.serverMs,
+  );
   let streams: ReturnType<typeof watchChanges>[] = [];
   /** Routes that have denied access. They are tried again after a swap, or when the tab is shown. */
   const denied = new Set<string>();
@@ -94,6 +115,9 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
   let hasOwnCause = false;
   /** How many streams have yet to report that they were quiet during the visit. */
   let unconfirmed = 0;
+  /** What keeps the page from being current, apart from its streams. */
+  let hasFailedLoad = false;
+  let release: Release = "same";
   let startTimer: Timer;
   /** Starts the next refresh by the clock, or offers a postponed one again. */
   let clockTimer: Timer;
@@ -117,6 +141,18 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
     return 1000 * Math.min(...live.listBlocks().map(({ every }) => every ?? Infinity));
   }
 
+  /** Leaves the attribute as it is while a stream connects for the first time. */
+  function showStatus(): void {
+    const root = document.documentElement;
+    const statuses = streams.map(({ status }) => status);
+    const isWaiting = !followed && listChannels() !== ""; // to try a refused stream again
+    const isDisconnected = followed ? statuses.includes("reconnecting") : isWaiting && refusals > 0;
+    if (root.hasAttribute(STOPPED) || release === "other") root.setAttribute(STATUS, "stopped");
+    else if (hasFailedLoad || isDisconnected) root.setAttribute(STATUS, "reconnecting");
+    else if (!isLive()) root.removeAttribute(STATUS);
+    else if (!isWaiting && !statuses.includes("connecting")) root.setAttribute(STATUS, "live");
+  }
+
   function requestLoad(isSideEffect = false): void {
     hasOwnCause ||= !isSideEffect;
     visit = undefined;
@@ -137,21 +173,24 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
       };
     } catch (error) {
       hasOwnCause ||= !isEcho; // for the retry
+      hasFailedLoad = true;
+      showStatus();
       throw error;
     }
   }
 
   /** Does the other jobs of a first refresh, once every stream has been quiet. */
-  function confirmVisit({ address, at, durationMs }: Visit): void {
+  function confirmVisit({ address, at, durationMs, serverMs }: Visit): void {
     if (--unconfirmed) return;
     visit = undefined;
     overtaken = false;
-    loader.assumeDuration(durationMs);
+    loader.assumeDuration(durationMs, serverMs);
     // Not now, because it can close the stream that is calling.
     clockTimer = setTimeout(show, 0, { address, at, fetched: { page: document, doubtful: false } });
   }
 
   function show({ address, at, fetched }: Awaited<ReturnType<typeof load>>): void {
+    hasFailedLoad = false;
     if (!fetched) return;
     if (address !== readAddress() || (overtaken && discards++ < MAX_DISCARDS)) {
       requestLoad();
@@ -162,20 +201,29 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
     latest = { signatures: mapSignatures(page ? findBlocks(page) : []), address, at };
     onRenewed?.();
     clearTimeout(clockTimer);
+    release = page && page !== document ? live.findRelease(page) : "same";
+    // Of another release's response, only a loss of access counts.
+    const forbidden = page && release !== "same" ? listForbiddenBlocks(page) : undefined;
+    const changesBlocks = page !== null && forbidden?.length !== 0;
     // A page cannot postpone the loss of its access.
     const cancelable = latest.signatures.size > 0 || !mapSignatures(live.listBlocks()).size;
-    if (page && !document.dispatchEvent(new Event("tidegate:before-refresh", { cancelable }))) {
+    const event = new Event("tidegate:before-refresh", { cancelable: cancelable && !forbidden });
+    if (changesBlocks && !document.dispatchEvent(event)) {
       clockTimer = setTimeout(show, POSTPONE_MS, { address, at, fetched });
+      showStatus();
       return;
     }
-    const emptied = page !== null && live.apply(page);
+    const emptied = changesBlocks && live.apply(page, forbidden);
     const channels = listChannels();
     const clockMs = page ? findClockMs() : Infinity;
-    const stopped = !channels && clockMs === Infinity;
+    const stopped = !channels && clockMs === Infinity && !forbidden;
+    const hasStopped = stopped && !(rechecks && document.documentElement.hasAttribute(STOPPED));
     document.documentElement.toggleAttribute(STOPPED, stopped);
-    if (stopped && !rechecks) document.dispatchEvent(new Event("tidegate:stop"));
+    showStatus();
+    if (hasStopped) document.dispatchEvent(new Event("tidegate:stop"));
     // Without Content-Length, a truncated page looks like one that has fewer blocks.
-    rechecks = !channels && (doubtful || emptied) ? rechecks + 1 : 0;
+    // During a deploy, the next response may come from this page's release again.
+    rechecks = forbidden || (!channels && (doubtful || emptied)) ? rechecks + 1 : 0;
 
     const recheckMs = rechecks && rechecks <= MAX_RECHECKS ? backoff(rechecks - 1) : Infinity;
     const delay = Math.min(clockMs, recheckMs);
@@ -187,6 +235,7 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
     }
     stop();
     if (channels) startTimer = setTimeout(start, refusals && backoff(refusals - 1));
+    showStatus();
   }
 
   /** Refreshes now, and again when a replica must have caught up. A later change restarts that. */
@@ -208,7 +257,7 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
     }
     const query = new URLSearchParams(url.search);
     for (const signed of listSigned()) query.append("signed", signed.join("."));
-    const response = await fetch(new URL(`?${query}`, url), init);
+    const response = await fetchStream(new URL(`?${query}`, url), init);
     if (response.ok) {
       lifetimeMs = 1000 * Number(response.headers.get("Tidegate-Signature-Lifetime"));
       lagMs = 1000 * Number(response.headers.get("Tidegate-Replica-Lag"));
@@ -217,7 +266,7 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
   }
 
   async function sendToRoute(route: string, url: URL, init: RequestInit): Promise<Response> {
-    const response = await fetch(url, init);
+    const response = await fetchStream(url, init);
     const { status, redirected, headers } = response;
     const isLoginPage =
       redirected && status === 200 && /html/.test(`${headers.get("Content-Type")}`);
@@ -267,6 +316,7 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
         keepOpen: false,
         onStatus(status) {
           if (status === "open") refusals = 0;
+          showStatus();
         },
         onError(error) {
           if (error.status !== 403) console.warn(error);
@@ -274,6 +324,7 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
           // After a 403, the page has new signatures. Other refusals can end with a deploy.
           refusals++;
           followed = "";
+          showStatus();
           requestLoad();
         },
       },
@@ -284,6 +335,7 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
   function sync(): void {
     overtaken = true;
     rechecks = 0;
+    release = "same";
     denied.clear();
     document.documentElement.removeAttribute(STOPPED);
     clearTimeout(clockTimer);
@@ -292,6 +344,7 @@ export function startRefresher(live: LivePage, visit?: Visit): Refresher {
       if (followed) return;
     }
     if (isLive()) requestLoad();
+    else showStatus();
   }
 
   function isLive(): boolean {

@@ -52,7 +52,7 @@ export function readLiveTrees(nodes: Node[]): Tree[] {
 }
 
 const MASK = "\ufdd0"; // a noncharacter
-const MASK_ATTRIBUTE = "tidegate-tag";
+export const MASK_ATTRIBUTE = "tidegate-tag";
 
 /**
  * Parses `html` as the content of an element like `context`, in a document that runs and loads
@@ -64,8 +64,7 @@ export function parseTrees(html: string, context: Element): Tree[] {
       .createHTMLDocument()
       .createElementNS(context.namespaceURI, context.localName);
   if (!holder.setHTML) {
-    policy ??= window.trustedTypes?.createPolicy("tidegate", { createHTML: (text) => text });
-    holder.innerHTML = policy?.createHTML(html) ?? html;
+    holder.innerHTML = trustHtml(html);
     return readTrees(holder.childNodes);
   }
   // setHTML needs no Trusted Types policy, but drops handlers and some elements, which can be all
@@ -86,6 +85,12 @@ interface Policy {
 }
 declare const window: { trustedTypes?: { createPolicy(name: string, rules: Policy): Policy } };
 let policy: Policy | undefined;
+
+/** Prepares the server's HTML for a parser. Throws if the page's Trusted Types forbid that. */
+export function trustHtml(html: string): string {
+  policy ??= window.trustedTypes?.createPolicy("tidegate", { createHTML: (text) => text });
+  return policy?.createHTML(html) ?? html;
+}
 
 /** Returns the trees and their descendants in document order. */
 export function walk(trees: Tree[], found: Tree[] = []): Tree[] {

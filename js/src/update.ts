@@ -18,12 +18,18 @@ export function listLiveBlocks(): Block[] {
 /**
  * Updates each block from its counterpart in `page`. A block of the page that has none is emptied,
  * and any other stays as it is. `emptied` tells whether one that had a signature was emptied.
+ * With `forbidden`, it only empties those blocks.
  */
-export function updateBlocks(page: Document): Changes & { emptied: boolean; drafts: Drafts } {
+export function updateBlocks(
+  page: Document,
+  forbidden?: Block[],
+): Changes & { emptied: boolean; drafts: Drafts } {
   const changes: Changes = { added: [], retargeted: [], current: new Set() };
   let emptied = false;
-  const blocks = findWholeBlocks(document);
-  const sources = findSources(blocks, findWholeBlocks(page));
+  const isChosen = (block: Block) =>
+    !forbidden || forbidden.some(({ start }) => start === block.start);
+  const blocks = findWholeBlocks(document).filter(isChosen);
+  const sources = findSources(blocks, forbidden ? [] : findWholeBlocks(page));
   const drafts = new Drafts(
     page,
     blocks.flatMap((block) => findLastTrees(block) ?? []),

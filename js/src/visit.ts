@@ -1,6 +1,6 @@
 // Decides whether a page that has just loaded is still current, so that it needs no first refresh.
 // live/quiet.py describes the server's part. Any doubt causes the refresh.
-import { isFromPage, readStamp } from "./baseline.js";
+import { isFromPage, readServerMs, readStamp } from "./baseline.js";
 import { findBlocks } from "./blocks.js";
 import { getAddress } from "./swaps.js";
 
@@ -16,6 +16,8 @@ export interface Visit {
   stamp: number;
   /** How long its request took. */
   durationMs: number;
+  /** How much of that was the server's work, or NaN. */
+  serverMs: number;
 }
 
 /** Returns nothing after Back, a swap or a POST, or if a block has no stamp. */
@@ -27,7 +29,13 @@ export function readVisit(): Visit | undefined {
   const stamp = Math.min(...blocks.map(readStamp));
   if (!Number.isFinite(stamp) || !blocks.every(isFromPage)) return;
   const durationMs = Math.max(entry.responseEnd - entry.requestStart, 0);
-  return { address, at: Date.now() - performance.now(), stamp, durationMs };
+  return {
+    address,
+    at: Date.now() - performance.now(),
+    stamp,
+    durationMs,
+    serverMs: readServerMs(document),
+  };
 }
 
 /** `header` has the server's time, and how long a stream's channels have had no event. */

@@ -5,7 +5,7 @@ import { follow } from "./client.js";
 import { listGaps, simulate } from "./simulation.js";
 
 /** With 1,000 pages and instant loads, a round takes 10 s. This page's turn is at `place` of it. */
-async function start(t, { place = 0.5, loadMs = 0, polls = false } = {}) {
+async function start(t, { place = 0.5, loadMs = 0, serverMs, polls = false } = {}) {
   const { server, wait } = simulate(t);
   Math.random.mock.mockImplementation(() => place);
   Object.assign(server, { channels: ["a", "own"], audiences: { a: 1000 }, polls });
@@ -15,6 +15,7 @@ async function start(t, { place = 0.5, loadMs = 0, polls = false } = {}) {
       loads.push(Date.now());
       return loadMs && new Promise((resolve) => setTimeout(resolve, loadMs));
     },
+    loadMs: serverMs,
     stallTimeoutMs: 1e7,
   });
   t.after(follower.close);
@@ -36,6 +37,8 @@ for (const [options, seconds] of [
   [{ place: 0.9 }, 9],
   [{ loadMs: 10 }, 15],
   [{ loadMs: 500 }, 30],
+  [{ loadMs: 500, serverMs: 9 }, 10],
+  [{ loadMs: 500, serverMs: 0 }, 1],
   [{ polls: true }, 6],
 ]) {
   test(`with ${JSON.stringify(options)}, a change loads after ${seconds} s`, async (t) => {
@@ -43,6 +46,12 @@ for (const [options, seconds] of [
     assert.equal(await measure(server.publish), seconds);
   });
 }
+
+test("an invalid loadMs is refused", () => {
+  for (const loadMs of [-1, Number.NaN, Infinity, "10"]) {
+    assert.throws(() => follow("http://127.0.0.1/live", { load() {}, loadMs }), /Invalid loadMs/);
+  }
+});
 
 test("steady changes cause one load per round, and postpone none", async (t) => {
   const { server, wait, loads } = await start(t, { place: 0.2 });

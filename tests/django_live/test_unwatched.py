@@ -63,6 +63,19 @@ def test_refresh_logs_the_missing_lines_once(project, name):
     assert ADVICE in log
 
 
+def test_refresh_logs_a_watched_table_that_its_page_does_not_follow(project):
+    project.configure("DEBUG = True")
+    watch = '\nfrom tidegate.django import broadcasts\nbroadcasts("tags")(Tag)\n'
+    Path("catalog/models.py").write_text(Path("catalog/models.py").read_text() + watch)
+    project.execute(SET_UP)
+    with project.serve("asgi") as server, log_in(server, "ada") as client:
+        for path in "/", "/reviews", "/reviews":
+            assert client.get(path, headers={"Tidegate-Refresh": "1"}).status_code == 200
+    log = Path("server.log").read_text()
+    assert log.count("follows none") == 1
+    assert ":\n  catalog_tag: it publishes to \"tags\"\nThe page follows ['user:1']." in log
+
+
 def test_assert_watched(project):
     output = project.execute(
         SET_UP

@@ -150,3 +150,48 @@ def test_equal_blocks_differ_in_their_compressed_length():
     request = PageRequest("GET", "/", "", {})
     pages = [render_block(request, "tag", "<p>secret</p>").encode() for _ in range(200)]
     assert len({len(zlib.compress(page)) for page in pages}) > 30
+
+
+@pytest.mark.parametrize("renew_sessions", [False, True])
+def test_a_refused_refresh_flashes_nothing(tmp_path, renew_sessions):
+    engine, app = sa.create_engine(f"sqlite:///{tmp_path}/site.db"), flask.Flask(__name__)
+    app.secret_key = "test"
+    Live(engine, metadata=sa.MetaData(), renew_sessions=renew_sessions).channels(app)(list)
+    app.add_url_rule("/login", "login", lambda: flask.get_flashed_messages())  # noqa: PLW0108
+
+    @app.get("/")
+    def refuse():
+        flask.flash("Please log in")
+        flask.session["next"] = flask.request.full_path  # as Flask-Login can
+        return flask.redirect("/login")
+
+    client = app.test_client()
+    client.get("/")
+    for number in range(2):
+        client.get(f"/?n={number}", headers={"Tidegate-Refresh": "1"})
+    assert client.get("/login").json == ["Please log in"]
+
+
+@pytest.mark.parametrize(("path", "routes"), [("/live", ["/live"]), ("/{team}/live", [])])
+def test_middleware_can_render_a_block(live, path, routes):
+    app, environment = FastAPI(), jinja2.Environment(autoescape=True)
+    live.add_templates(environment)
+    live.channels(app, path)(lambda: ["notes"])
+
+    @app.middleware("http")
+    async def announce_maintenance(request, _call_next):
+        return HTMLResponse(environment.from_string(BLOCK).render(request=request, text="Closed"))
+
+    html = TestClient(app).get("/red/notes").text
+    assert ("<b>Closed</b>" in html, list_routes(html)) == (True, routes)
+
+
+def test_a_post_reveals_no_value_that_its_block_does_not_show(app):
+    def list_checksums(**form):
+        with app.test_request_context("/red/notes/7", method="POST", data=form):
+            source = BLOCK.replace("live %", "live url='/live' %", 1)
+            html = flask.render_template_string(source, text=flask.request.form["title"])
+        return re.search(r"<!--tidegate-html [^>]* (\S+?)-->", html)[1]
+
+    first = list_checksums(title="Tea", pin="1234")
+    assert first == list_checksums(title="Tea", pin="9876") != list_checksums(title="Jam", pin="1")

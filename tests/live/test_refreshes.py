@@ -261,9 +261,20 @@ def test_the_events_of_a_poll_are_marked(site):
 def test_only_a_plain_get_has_a_stamp(site, request):
     def has_stamp(response):
         comment = response.text.partition("<!--tidegate-html ")[2].partition("-->")[0]
-        return len(comment.split(" ")) == 4
+        return comment.split(" ")[3] != ""
 
     is_debug = "DEBUG" in request.node.name
     assert has_stamp(site.visit()) != is_debug
     assert not has_stamp(site.visit("", {"HX-Request": "true"}))
     assert not has_stamp(site.post(f"/pages/{site.name}"))
+
+
+@on(*FRAMEWORKS)
+def test_a_page_tells_the_servers_time(site, request):
+    visit, refresh = site.visit(), site.visit("", {"Tidegate-Refresh": "1"})
+    for response in visit, refresh:
+        comment = response.text.partition("<!--tidegate-html ")[2].partition("-->")[0]
+        assert comment.split(" ")[5] != ""
+    assert "Server-Timing" not in visit.headers
+    if "django" not in request.node.name:
+        assert float(refresh.headers["Server-Timing"].removeprefix("tidegate;dur=")) > 0

@@ -86,6 +86,37 @@ def test_suggestion_warns_of_a_nullable_key(engine, models, watched, suggested, 
     assert f'"{suggested}")  # rows without {key} are not announced; if' in str(failure.value)
 
 
+@pytest.mark.parametrize(
+    ("channel", "is_logged"), [("user:7", False), ("user:Zoë", False), ("news", True)]
+)
+def test_refresh_logs_a_watched_table_that_its_page_does_not_follow(
+    tmp_path, models, caplog, channel, is_logged
+):
+    engine, app = sa.create_engine(f"sqlite:///{tmp_path}/site.db"), flask.Flask(__name__)
+    live, app.debug = Live(engine), True
+    live.watch(models.Item, "user:{owner_id}")
+    models.Base.metadata.create_all(engine)
+    live.add_templates(app.jinja_env)
+    live.channels(app, "/live")(lambda: [channel])
+
+    @app.get("/")
+    def show():
+        with Session(engine) as session:
+            session.query(models.Item).count()
+        return flask.render_template_string("{% live %}{% endlive %}")
+
+    client = app.test_client()
+    client.get("/", headers=REFRESH)  # the route's channels are not known yet
+    assert client.get("/live").status_code == 200
+    for _ in range(2):
+        client.get("/", headers=REFRESH)
+    live.close()
+    engine.dispose()
+    logged = [message for message in caplog.messages if "follows none" in message]
+    assert len(logged) == is_logged
+    assert all('items: it publishes to "user:{owner_id}"' in message for message in logged)
+
+
 def test_assert_watched_sees_joins_and_raw_sql_in_any_thread(live, engine, models):
     def run(query):
         with Session(engine) as session:

@@ -47,6 +47,7 @@ QUICK = {
     "agents/test_adapters.py",
     "browser/test_client.py::test_every_event_arrives_once_through_offline_and_token_expiry",
     "browser/test_dashboard.py::test_a_dead_letter_can_be_inspected_and_requeued",
+    "browser/test_deploys.py::test_a_changed_block_reloads_the_page[added-flask]",
     "browser/test_django_live.py::test_the_example",
     "browser/test_framework_examples.py::test_htmx_escapes_resumes_and_reloads_after_a_gap",
     "browser/test_jinja_pages.py::test_a_draft_waits_until_its_form_is_reset[flask]",

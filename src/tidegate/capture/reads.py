@@ -45,11 +45,13 @@ class Recorder:
 
     Attributes:
         tables: their names in lower case, by the `unwatched.Models` that may describe them.
+        channels: those that the refreshed page follows, if they are known.
     """
 
     def __init__(self, applies: Callable[[], bool] = lambda: True) -> None:
         self.applies = applies
         self.tables: dict[Any, set[str]] = {}
+        self.channels: set[str] = set()
 
 
 def record_query(sql: str, find_models: Callable[[], object]) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from tidegate.capture.channels import DATABASE, SCHEMA
 from tidegate.capture.reads import strip_schema
+from tidegate.capture.unfollowed import list_unfollowed
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -58,6 +59,9 @@ class Models(Protocol):
     def list_covered(self) -> set[str]:
         """Return the tables that are watched, or that need not be."""
 
+    def list_exempt(self) -> set[str]:
+        """Return the tables that need not be watched or followed."""
+
     def format_watch(self, model: Model, template: str) -> str:
         """Return the code that watches a model."""
 
@@ -102,11 +106,11 @@ def list_unwatched(recorder: Recorder, ignored: Set[str]) -> dict[str, str]:
 
 
 def log_unwatched(recorder: Recorder, path: str, logged: set[str], setting: str) -> None:
-    """Log a refresh's unwatched tables, except those in ``logged``, and add them to that."""
+    """Log the tables that cannot update a page, except those in ``logged``, and add them there."""
     # Created late, because Alembic's default env.py disables the loggers that already exist.
     log = logging.getLogger("tidegate.live.unwatched")
     try:
-        found = list_unwatched(recorder, logged)
+        found, unfollowed = list_unwatched(recorder, logged), list_unfollowed(recorder, logged)
     except Exception:  # advice must not fail the request
         log.exception("Could not check whether the tables of %r are watched.", path)
         return
@@ -117,6 +121,14 @@ def log_unwatched(recorder: Recorder, path: str, logged: set[str], setting: str)
             "the page:\n%s\nIf the page need not follow a table, list it in %s. Each is logged "
             "only once.",
             *(path, "\n".join(found.values()), setting),
+        )
+    if unfollowed:
+        logged.update(unfollowed)
+        log.warning(
+            "A refresh of %r read watched tables, but the page follows none of their channels, so "
+            "their changes will not update it:\n%s\nThe page follows %.500s. Add the missing "
+            "channel to it, or list the table in %s. Each is logged only once.",
+            *(path, "\n".join(unfollowed.values()), repr(sorted(recorder.channels)), setting),
         )
 
 

@@ -22,6 +22,12 @@ class SessionGuardMiddleware(MiddlewareMixin):  # type: ignore[misc]
         """Copy the session of a refresh before the view can change it."""
         guard_refresh(request, before_view=True)
 
+    def process_view(self, request: Any, *_: object) -> None:
+        """Store no message of a refresh, such as "Please log in". The user did not cause it."""
+        tracked = get_tracked(request)
+        if tracked and tracked.is_refresh and hasattr(request, "_messages"):
+            request._messages.update = lambda _response: None
+
     def process_response(self, request: Any, response: Any) -> Any:
         """Cover a stream's view that has returned before it called ``stream``."""
         tracked = get_tracked(request)

@@ -43,6 +43,12 @@ def start_refresh(environ: Any = None, scope: Any = None, **_: object) -> None:
     _paths[thread], recorders[thread] = path, Recorder(lambda: threading.get_ident() == thread)
 
 
+def note_channel(channel: str) -> None:
+    """Record that the current refresh's page follows a channel."""
+    if (recorder := recorders.get(threading.get_ident())) is not None:
+        recorder.channels.add(channel)
+
+
 def _finish_refresh(**_: object) -> None:
     if (thread := threading.get_ident()) in _paths:
         log_unwatched(recorders.pop(thread), _paths.pop(thread), _logged, 'TIDEGATE["UNWATCHED"]')

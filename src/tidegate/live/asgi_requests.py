@@ -15,6 +15,7 @@ from starlette.requests import HTTPConnection
 
 from tidegate.gateway.side_effects import context_origin
 from tidegate.live.requests import TrackedRequest, find_tracked, track_asgi_request
+from tidegate.live.timing import format_server_timing
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -54,6 +55,10 @@ class RequestHook:
             if message["type"] == "http.response.start":
                 if tracked.discards_session or tracked.is_refresh:
                     message = await self._protect_session(scope, tracked, message)
+                if tracked.is_refresh:
+                    duration = format_server_timing(tracked.measure_duration()).encode()
+                    headers = [*message.get("headers", ()), (b"server-timing", duration)]
+                    message = {**message, "headers": headers}
                 if tracked.is_stream:
                     tracked.finish()
             await send(message)

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import html
+import math
 import re
 import secrets
 import zlib
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from tidegate.live.submissions import encode_submission
+
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Sequence
 
 REFRESH_HEADER: Final = "Tidegate-Refresh"
+
+ROUTES: Final = "tidegate.routes"
+"""In a request's scope or environment: the paths of the routes that its Jinja blocks follow."""
 
 _MAX_EVERY: Final = 7 * 86400
 """A browser's timer overflows after 24 days."""
@@ -30,7 +36,10 @@ _BASELINE: Final = re.compile(r"<!--tidegate-html [^>]*-->")
 class PageRequest(NamedTuple):
     """The request that renders a block. ``path`` is decoded, and ``query`` is not.
 
-    ``started`` is the Unix time of its start. Without it, the page always refreshes once.
+    Attributes:
+        started: the Unix time of its start. Without it, the page always refreshes once.
+        duration: an estimate of the seconds that the server needs for this address.
+        fields: what a POST has submitted, from `submissions.list_fields`.
     """
 
     method: str
@@ -38,13 +47,25 @@ class PageRequest(NamedTuple):
     query: str
     headers: Any
     started: float | None = None
+    duration: float | None = None
+    fields: Sequence[tuple[str, str]] = ()
 
 
-def render_block(request: PageRequest, marker: str, content: str) -> str:
-    """Return `content` between its markers. `marker` is ``TAG [CHANNEL SIGNATURE] [every=N]``."""
+def hash_source(tokens: Iterable[str]) -> str:
+    """Return eight hex digits for a template's name, or for some of its text."""
+    text = "\0".join(tokens)
+    return f"{zlib.crc32(text.encode(errors='replace')):08x}"
+
+
+def render_block(request: PageRequest, marker: str, content: str, hashes: str = "") -> str:
+    """Return `content` between its markers.
+
+    `marker` is ``TAG [CHANNEL SIGNATURE] [every=N]``, and `hashes` has `hash_source` of the block's
+    source, its template's name and that template's text. A page compares them to notice a deploy.
+    """
     start = _render_marker(request, f"tidegate {marker}")
     if " " in marker or "<" in content:
-        start = _render_marker(request, _pack_baseline(request, content)) + start
+        start = _render_marker(request, _pack_baseline(request, content, hashes)) + start
     return f"{start}{content}{_render_marker(request, '/tidegate')}"
 
 
@@ -72,10 +93,12 @@ def _render_marker(request: PageRequest, data: str) -> str:
     return f"<!--{data}-->{backup if 'HX-Request' in request.headers else ''}"
 
 
-def _pack_baseline(request: PageRequest, content: str) -> str:
+def _pack_baseline(request: PageRequest, content: str, hashes: str) -> str:
     """Return a marker with a compressed copy of `content`, which js/src/baseline.ts reads.
 
     Scripts can change the block before ours runs, and a second render can differ from this one.
+    After the copy and its padding come the request's start in milliseconds, `hashes`, the server's
+    time in microseconds, and what a POST has submitted. Each of these may be empty.
     """
     data = _BASELINE.sub("<!--tidegate-html-->", _BACKUP.sub("", content)).encode(errors="replace")
     packed = zlib.compress(data).hex().translate(_PUNCTUATION)
@@ -83,11 +106,14 @@ def _pack_baseline(request: PageRequest, content: str) -> str:
     padding = secrets.token_hex(secrets.randbelow(_MAX_PADDING)).translate(_PUNCTUATION)
     address = f"{request.path}?{request.query}"
     origin = f"{zlib.crc32(address.encode(errors='replace')):x}" if _is_page(request) else "partial"
-    marker = f"tidegate-html {origin} {packed} {padding}"
-    if request.started is None or not _is_page(request):
-        return marker
-    stamp = f"{int(request.started * 1000):x}".translate(_PUNCTUATION)
-    return f"{marker} {stamp}"
+    started = request.started if _is_page(request) else None
+    details = [
+        "" if started is None else f"{int(started * 1000):x}",
+        hashes,
+        "" if request.duration is None else f"{math.ceil(request.duration * 1e6):x}",
+        encode_submission(request.path, request.fields, content),
+    ]
+    return f"tidegate-html {origin} {packed} {padding} {' '.join(details).translate(_PUNCTUATION)}"
 
 
 def _is_page(request: PageRequest) -> bool:

@@ -18,10 +18,11 @@ from werkzeug.wrappers import Response
 from tidegate.errors import ConfigError
 from tidegate.live.blocks import REFRESH_HEADER, PageRequest
 from tidegate.live.flask_requests import mark_view, track_requests
-from tidegate.live.flask_unwatched import check_refreshes
+from tidegate.live.flask_unwatched import check_refreshes, note_channels
 from tidegate.live.grants import to_grant
 from tidegate.live.polling import build_denial, respond_to_poll
 from tidegate.live.requests import find_tracked
+from tidegate.live.submissions import list_fields
 from tidegate.queries.declaration import BoundQuery
 
 if TYPE_CHECKING:
@@ -114,6 +115,7 @@ def add_routes(
         if _is_response(chosen):
             return chosen
         grant = _add_app_context(to_grant(chosen))
+        note_channels(grant)
         return respond_to_poll(
             get_binding().get_runtime,
             flask.request.environ,
@@ -149,10 +151,13 @@ def list_route_urls(request: flask.Request) -> set[str]:
 def describe_request(request: flask.Request) -> PageRequest:
     """Return what a block needs to know about its request, and note that it has a block."""
     query = request.query_string.decode("latin-1")
-    page = PageRequest(request.method, request.script_root + request.path, query, request.headers)
+    path = request.script_root + request.path
+    fields = list_fields(request.__dict__.get("form"))  # only if the application has read it
+    page = PageRequest(request.method, path, query, request.headers, fields=fields)
     if (tracked := find_tracked(request.environ)) is None:
         return page
     tracked.note_block(str(request.url_rule or request.path))
+    page = page._replace(duration=tracked.estimate_duration())
     # In debug mode, the first refresh logs the unwatched models.
     return page if flask.current_app.debug else page._replace(started=tracked.started)
 

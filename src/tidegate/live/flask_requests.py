@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import flask
 
 from tidegate.gateway.side_effects import context_origin
-from tidegate.live.flask_sessions import protect_session
-from tidegate.live.requests import track_wsgi_request
+from tidegate.live.flask_sessions import keep_message_queue, protect_session
+from tidegate.live.requests import find_tracked, track_wsgi_request
+from tidegate.live.timing import format_server_timing
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,6 +26,7 @@ def track_requests(app: flask.Flask | flask.Blueprint, *, renew_sessions: bool) 
         return
     app.extensions[_RENEWS] = renew_sessions or app.extensions.get(_RENEWS, False)
     flask.request_started.connect(_start)
+    flask.request_finished.connect(_add_server_timing)
     flask.request_tearing_down.connect(_finish_request)
     flask.appcontext_tearing_down.connect(_finish_app_context)
 
@@ -42,12 +44,19 @@ def _start(app: flask.Flask, **_: object) -> None:
     context_origin.set(tracked)
     setattr(flask.g, _OWNER, tracked)
     kind = getattr(app.view_functions.get(request.endpoint or ""), _KIND, None)
+    if tracked and tracked.is_refresh:
+        keep_message_queue()
     if kind is not None:
         protect_session(stores_changes=False)
     elif tracked and tracked.is_refresh and not app.extensions[_RENEWS]:
         protect_session(stores_changes=True)
     if tracked and kind == "poll":
         tracked.note_stream(str(request.url_rule))
+
+
+def _add_server_timing(_app: flask.Flask, response: flask.Response, **_: object) -> None:
+    if (tracked := find_tracked(flask.request.environ)) and tracked.is_refresh:
+        response.headers.add("Server-Timing", format_server_timing(tracked.measure_duration()))
 
 
 def _finish_request(_app: flask.Flask, **_: object) -> None:

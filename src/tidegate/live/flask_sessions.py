@@ -30,6 +30,19 @@ def protect_session(*, stores_changes: bool) -> None:
     flask.request_finished.connect(_on_finish)
 
 
+def keep_message_queue() -> None:
+    """Undo what the current refresh flashes, such as "Please log in". The user did not cause it."""
+    before = list(_get_session().get("_flashes", ()))
+
+    @flask.after_this_request
+    def restore(response: flask.Response) -> flask.Response:
+        session = _get_session()
+        if session.get("_flashes", []) != before:
+            session.pop("_flashes", None)
+            session.update({"_flashes": before} if before else {})
+        return response
+
+
 class _UnsavedSession(NullSession):
     """A copy for ``after_request`` functions. Flask does not pass a null session to its store."""
 

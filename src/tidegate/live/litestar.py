@@ -21,6 +21,7 @@ from tidegate.live import routes
 from tidegate.live.asgi_requests import RequestHook, note_stream, serve_script
 from tidegate.live.litestar_sessions import SessionGuard
 from tidegate.live.service import serve_client
+from tidegate.live.submissions import list_fields
 from tidegate.web import build_blocks_route, build_patch_route
 
 if TYPE_CHECKING:
@@ -111,7 +112,8 @@ def describe_request(request: Request[Any, Any, Any]) -> PageRequest:
     # Litestar has normalized the path, which may no longer be the one that the browser shows.
     raw_path = request.scope.get("raw_path") or b""
     path = unquote(raw_path.partition(b"?")[0]) or request.scope["path"]
-    return routes.describe_request(StarletteRequest({**request.scope, "path": path}))
+    page = routes.describe_request(StarletteRequest({**request.scope, "path": path}))
+    return page._replace(fields=list_fields(getattr(request, "_form", None)))
 
 
 class _DeferredResponse(Response[bytes]):

@@ -10,10 +10,11 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.gateway.side_effects import FIRST_ORDER, SECOND_ORDER, Origin, log_loop
+from tidegate.live import timing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, MutableMapping
@@ -34,6 +35,7 @@ class TrackedRequest(Origin):
         is_refresh: its headers say so. Any client can send them.
         page_key: identifies its address among those that have rendered a block.
         stream_key: likewise, among those that have served a stream.
+        has_block: it has rendered a block, and has not finished.
         is_script: it asks an ASGI application for one of Tidegate's scripts.
         loaded_session: under Litestar, what a server-side store has returned.
         stored_session: under Litestar, whether that store was changed.
@@ -43,9 +45,11 @@ class TrackedRequest(Origin):
     is_refresh: bool
     page_key: int
     stream_key: int
+    has_block: bool = False
     is_script: bool = False
     loaded_session: bytes | None = None
     stored_session: bool = False
+    _began: float = field(default_factory=time.monotonic)
 
     @property
     def discards_session(self) -> bool:
@@ -55,6 +59,18 @@ class TrackedRequest(Origin):
     def note_block(self, route: str) -> None:
         """Record that this address renders a block, so that its refreshes can end a loop."""
         _remember(self.page_key, route)
+        self.has_block = True
+
+    def measure_duration(self) -> float:
+        """Return the seconds since its start."""
+        return time.monotonic() - self._began
+
+    def estimate_duration(self) -> float:
+        """Return the seconds that it will have taken, going by earlier requests of its address."""
+        elapsed = self.measure_duration()
+        usual = timing.estimate_duration(self.page_key) or elapsed
+        # This user's page may cost more than others'. But a first visit may have waited in a crowd.
+        return max(usual, elapsed) if self.is_refresh else usual
 
     def note_stream(self, route: str) -> None:
         """Record that this address serves a stream, and mark the rest of this request."""
@@ -64,8 +80,11 @@ class TrackedRequest(Origin):
             log_loop(self, self.reauthorizing_type, reauthorize=True)
 
     def finish(self) -> None:
-        """Stop marking events."""
+        """Stop marking events, and note how long its page took."""
         self.mark = 0
+        if self.has_block:
+            self.has_block = False
+            timing.record_duration(self.page_key, self.measure_duration())
 
 
 def track_wsgi_request(environ: MutableMapping[str, Any]) -> TrackedRequest | None:

@@ -25,6 +25,7 @@ from tidegate.live.blocks import PageRequest
 from tidegate.live.grants import to_grant
 from tidegate.live.requests import find_tracked
 from tidegate.live.service import serve_client
+from tidegate.live.submissions import list_fields
 from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.responses import deny, refuse
 from tidegate.web import build_blocks_route, build_patch_route
@@ -127,7 +128,11 @@ def add_routes(
 
 def list_route_urls(request: Request) -> set[str]:
     """Return the URLs of the routes above that can be built from a page's path parameters."""
-    router, given, urls = request.scope["router"], request.path_params.items(), set()
+    given, urls = request.path_params.items(), set[str]()
+    # Middleware runs before the router.
+    router = request.scope.get("router") or getattr(request.scope.get("app"), "router", None)
+    if router is None:
+        return urls
     # A route takes exactly its own parameters, and Starlette does not tell which those are.
     subsets = [dict(one) for size in range(len(given) + 1) for one in combinations(given, size)]
     names = product(_list_name_prefixes(router), _blocks_scripts.values())
@@ -145,10 +150,12 @@ def describe_request(request: Request) -> PageRequest:
     # Servers differ in whether the path includes the root path.
     path = path if f"{path}/".startswith(f"{root}/") else root + path
     query = request.scope["query_string"].decode("latin-1")
-    if tracked := find_tracked(request.scope):
-        tracked.note_block(describe_route(request.scope))
-    started = tracked.started if tracked else None
-    return PageRequest(request.method, path, query, request.headers, started)
+    fields = list_fields(getattr(request, "_form", None))  # only if the application has read it
+    page = PageRequest(request.method, path, query, request.headers, fields=fields)
+    if (tracked := find_tracked(request.scope)) is None:
+        return page
+    tracked.note_block(describe_route(request.scope))
+    return page._replace(started=tracked.started, duration=tracked.estimate_duration())
 
 
 def _get_root_path(request: Request) -> str:

@@ -40,9 +40,13 @@ class DjangoModels:
         }
 
     def list_covered(self) -> set[str]:
-        """Return the tables that are watched, that control access, or that the user has listed."""
+        """Return the tables that are watched or exempt."""
+        watched = {strip_schema(n) for n, table in get_graph().tables.items() if table.is_watched}
+        return watched | self.list_exempt()
+
+    def list_exempt(self) -> set[str]:
+        """Return the tables that control access, or that the user has listed or ignores."""
         covered = parse_tables(getattr(conf.settings, "TIDEGATE", {}).get("UNWATCHED", ()))
-        covered |= {strip_schema(n) for n, table in get_graph().tables.items() if table.is_watched}
         tables = [
             one._meta.db_table
             for one in _list_models()

@@ -74,9 +74,14 @@ class SqlalchemyModels:
         return tables
 
     def list_covered(self) -> set[str]:
-        """Return the tables that are watched, that control access, or that the user has listed."""
+        """Return the tables that are watched or exempt."""
         tables = (t for graph in _list_graphs(self.mappers) for t in graph.get_tables().values())
-        covered = {strip_schema(table.name) for table in tables if table.is_watched}
+        watched = {strip_schema(table.name) for table in tables if table.is_watched}
+        return watched | self.list_exempt()
+
+    def list_exempt(self) -> set[str]:
+        """Return the tables that control access, or that the user has listed."""
+        covered: set[str] = set()
         for metadata in _list_metadata(self.mappers):
             covered.update(metadata.info.get(_UNWATCHED, ()))
             covered.update(filter(_ACCESS_TABLE.fullmatch, map(strip_schema, metadata.tables)))

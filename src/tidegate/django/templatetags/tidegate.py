@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import zlib
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Final
 
 from django import conf, template
@@ -15,20 +17,38 @@ from tidegate.django.mounts import find_script_url
 from tidegate.django.requests import describe_route, get_tracked
 from tidegate.django.sessions import guard_refresh
 from tidegate.django.signing import sign_channel
+from tidegate.django.unwatched import note_channel
 from tidegate.gateway.names import is_channel_name
 from tidegate.live.blocks import (
     REFRESH_HEADER,
     PageRequest,
     format_every,
+    hash_source,
     render_block,
     render_script,
 )
+from tidegate.live.submissions import list_fields
 
 register: Final = template.Library()
 
 
+@dataclass
+class _Source:
+    """A block's text, its template's name, and the texts of all that template's tags and blocks."""
+
+    own: list[str]
+    name: str
+    template: list[str]  # shared, and complete only when the template has been parsed
+
+    @cached_property
+    def hashes(self) -> str:
+        return hash_source(self.own) + hash_source([self.name]) + hash_source(self.template)
+
+
 class _LiveNode(template.Node):  # type: ignore[misc]
-    def __init__(self, parts: list[Any], nodelist: Any, tag: int, every: Any) -> None:
+    def __init__(
+        self, parts: list[Any], nodelist: Any, tag: int, every: Any, source: _Source
+    ) -> None:
         self.nodelist = nodelist
         # As in a model's template, only fields are escaped, and only if there are several.
         self._parts = {f"p{n}": part for n, part in enumerate(parts) if not _is_literal(part)}
@@ -37,6 +57,7 @@ class _LiveNode(template.Node):  # type: ignore[misc]
         )
         self._tag = tag
         self._every = every
+        self._source = source
 
     def render(self, context: Any) -> str:
         content: str = self.nodelist.render(context)
@@ -51,12 +72,15 @@ class _LiveNode(template.Node):  # type: ignore[misc]
         marker, script = f"{self._tag:x}", ""
         if channel is not None:
             check_explicit_name(channel)  # fail here rather than in the browser
+            note_channel(channel)
             marker = " ".join([marker, *sign_channel(request, channel)])
             script = _render_script(context, request)
         if self._every is not None and (every := self._every.resolve(context, True)) is not None:
             marker += format_every(every, template.TemplateSyntaxError)
             script = script or _render_script(context, request)
-        return render_block(_describe_request(request), marker, content) + script
+        return (
+            render_block(_describe_request(request), marker, content, self._source.hashes) + script
+        )
 
 
 def _is_literal(part: Any) -> bool:
@@ -82,14 +106,18 @@ def _parse_live(parser: Any, token: Any) -> _LiveNode:
             f"{{% {token.contents} %}} cannot match a model's channel. Pass its parts without "
             'braces or colons, as in {% live "user" user.pk %}.'
         )
+    remaining = list(parser.tokens)  # in reverse order
     nodelist = parser.parse(["endlive"])
+    texts = [inner.contents for inner in remaining[len(parser.tokens) :]]
     parser.delete_first_token()
     # The position tells equal tags apart. Unlike a line number, it survives most deploys.
     earlier = parser.extra_data.setdefault("tidegate", [])
     earlier.append(token.contents)
     name = getattr(parser.origin, "template_name", "")
     tag = zlib.crc32(f"{name} {token.contents} {earlier.count(token.contents)}".encode())
-    return _LiveNode(parts, nodelist, tag, every)
+    all_texts = parser.extra_data.setdefault("tidegate.texts", [])
+    all_texts += [token.contents, *texts]
+    return _LiveNode(parts, nodelist, tag, every, _Source(texts, str(name), all_texts))
 
 
 register.tag("live", _parse_live)
@@ -107,10 +135,12 @@ def _prepare_request(request: Any) -> None:
 
 def _describe_request(request: Any) -> PageRequest:
     query = request.META.get("QUERY_STRING", "")
-    page = PageRequest(request.method, request.path, query, request.headers)
+    fields = list_fields(getattr(request, "_post", None))  # only if the application has read it
+    page = PageRequest(request.method, request.path, query, request.headers, fields=fields)
     if (tracked := get_tracked(request)) is None:
         return page
     tracked.note_block(describe_route(request))
+    page = page._replace(duration=tracked.estimate_duration())
     # With DEBUG, the first refresh logs the unwatched models.
     return page if conf.settings.DEBUG else page._replace(started=tracked.started)
 

@@ -1,0 +1,77 @@
+// The requests of the blocks' script.
+import type { FetchOptions } from "./refresher.js";
+import { MASK_ATTRIBUTE, trustHtml } from "./tree.js";
+
+const REFRESH_HEADERS = {
+  Accept: "text/html",
+  "Cache-Control": "no-cache",
+  "Tidegate-Refresh": "1",
+};
+
+export interface PageResponse {
+  /** 0 after a network error. */
+  status: number;
+  url: string;
+  page: Document | null;
+  /** From `Server-Timing`, or NaN. */
+  serverMs: number;
+}
+
+/** Cleared if Trusted Types forbid it. XHR can always parse, but reports each style's nonce. */
+let canParseText = true;
+
+/** After a failed request, tells a redirect to another origin from a network error. */
+export async function isRedirected(url: URL | string, init: RequestInit): Promise<boolean> {
+  const response = await fetch(url, { ...init, redirect: "manual" }).catch(() => undefined);
+  response?.body?.cancel();
+  return response?.type === "opaqueredirect";
+}
+
+export async function requestPage(
+  address: string,
+  { signal, isEcho }: FetchOptions,
+): Promise<PageResponse> {
+  const headers = { ...REFRESH_HEADERS, ...(isEcho && { "Tidegate-Cause": "side-effect" }) };
+  const xhr = new XMLHttpRequest();
+  const readHeader = (name: string) => xhr.getResponseHeader(name) ?? "";
+  const nonce = document.querySelector<HTMLElement>("style[nonce]")?.nonce;
+  xhr.open("GET", address);
+  for (const [name, value] of Object.entries(headers)) xhr.setRequestHeader(name, value);
+  xhr.onreadystatechange = () => {
+    if (xhr.readyState !== xhr.HEADERS_RECEIVED) return;
+    const hasNonces = nonce || /(style|default)-src[^;]*nonce-/.test(xhr.getAllResponseHeaders());
+    const isMasked = hasNonces && canParseText && /html/.test(readHeader("Content-Type"));
+    xhr.responseType = isMasked ? "text" : "document";
+  };
+  signal.addEventListener("abort", () => xhr.abort());
+  await new Promise((resolve) => {
+    xhr.onloadend = resolve;
+    xhr.send();
+  });
+  const { status, response, responseURL: url } = xhr;
+  if (!status) {
+    const hasLeft = await isRedirected(address, { headers, signal });
+    return { status: hasLeft ? 302 : 0, url, page: null, serverMs: Number.NaN };
+  }
+  const page = typeof response === "string" ? parseMasked(response, nonce) : response;
+  const serverMs = Number(/tidegate;dur=([\d.]+)/.exec(readHeader("Server-Timing"))?.[1]);
+  return { status, url, page, serverMs };
+}
+
+/**
+ * The page's policy applies to a parsed response too, whose styles have another nonce. So they
+ * become elements that are parsed alike, but do nothing. `readTrees` restores their name.
+ */
+function parseMasked(html: string, ownNonce?: string): Document {
+  const masked = html.replace(
+    /<style(\s[^>]*\bnonce=["']?([^\s"'>]*)[^>]*>[\s\S]*?<\/)style/gi,
+    (style, rest, nonce) =>
+      nonce === ownNonce ? style : `<noframes ${MASK_ATTRIBUTE}="style"${rest}noframes`,
+  );
+  try {
+    return new DOMParser().parseFromString(trustHtml(masked), "text/html");
+  } catch (error) {
+    canParseText = false;
+    throw error;
+  }
+}

@@ -1,0 +1,57 @@
+"""Tells a page what its POST submitted, so that it recognizes the form that came back with errors.
+
+js/src/rejections.ts compares the checksums with the forms' controls. A value is included only if
+the block already shows it, so they reveal nothing new.
+"""
+
+from __future__ import annotations
+
+import html
+import zlib
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+_MAX_FIELDS: Final = 500
+"""Each is searched for in the block. Django accepts 1,000 by default."""
+
+_TICKED: Final = "on"
+"""What a checkbox without a value submits."""
+
+
+def list_fields(form: Any) -> list[tuple[str, str]]:
+    """Return the filled text fields of a framework's parsed form data, if there is any."""
+    pairs: Iterable[tuple[str, Any]]
+    if hasattr(form, "multi_items"):  # Starlette and Litestar
+        pairs = form.multi_items()
+    elif hasattr(form, "lists"):  # Django and Flask
+        pairs = ((name, value) for name, values in form.lists() for value in values)
+    else:
+        return []
+    texts = ((name, value.strip()) for name, value in pairs if isinstance(value, str))
+    return list(islice(((name, value) for name, value in texts if value), _MAX_FIELDS))
+
+
+def encode_submission(path: str, fields: Sequence[tuple[str, str]], content: str) -> str:
+    """Return eight hex digits for the path, and for each shown name and ``name=value``."""
+    if not fields or "<" not in content:
+        return ""
+    shown = _normalize_lines(html.unescape(content))
+    texts = {quote(path, safe="/:@!$&'()*+,;=")}
+    for name, given in fields:
+        if name not in shown:
+            continue
+        texts.add(name)
+        value = _normalize_lines(given)
+        if (value == _TICKED or value in shown) and "passw" not in name.lower():
+            texts.add(f"{name}={value}")
+    checksums = sorted(zlib.crc32(text.encode(errors="replace")) for text in texts)
+    return "".join(f"{checksum:08x}" for checksum in checksums)
+
+
+def _normalize_lines(text: str) -> str:
+    """A browser submits CRLF, but a control's value has LF."""
+    return text.replace("\r\n", "\n")
