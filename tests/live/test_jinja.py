@@ -189,9 +189,12 @@ def test_middleware_can_render_a_block(live, path, routes):
 def test_a_post_reveals_no_value_that_its_block_does_not_show(app):
     def list_checksums(**form):
         with app.test_request_context("/red/notes/7", method="POST", data=form):
-            source = BLOCK.replace("live %", "live url='/live' %", 1)
+            inputs = '<input name="title" value="{{ text }}"><input name="pin">'
+            source = f"{{% live url='/live' %}}{inputs}{{% endlive %}}"
             html = flask.render_template_string(source, text=flask.request.form["title"])
         return re.search(r"<!--tidegate-html [^>]* (\S+?)-->", html)[1]
 
     first = list_checksums(title="Tea", pin="1234")
-    assert first == list_checksums(title="Tea", pin="9876") != list_checksums(title="Jam", pin="1")
+    assert (
+        first == list_checksums(title="Tea", pin="9876") != list_checksums(title="Jam", pin="1234")
+    )
