@@ -150,7 +150,7 @@ async def _get_loop() -> asyncio.AbstractEventLoop:
 
 def _build_scope(request: Any) -> Scope:
     """Describe the request without the server's extensions, which would bypass Django."""
-    return {
+    scope = {
         "type": "http",
         "method": "GET",
         "path": request.path,
@@ -161,3 +161,6 @@ def _build_scope(request: Any) -> Scope:
         ],
         "client": (request.META.get("REMOTE_ADDR", ""), 0),
     }
+    if hasattr(request, "scope"):
+        scope["server"] = request.scope.get("server")  # the stream ends when it stops listening
+    return scope

@@ -138,7 +138,7 @@ class Runs:
     def _open(self) -> None:
         self._is_open, self._draining = True, False
         # Not the gateway's drain, which would close the streams before their runs finish.
-        self._streams = Drain()
+        self._streams = Drain(linger_seconds=self._shutdown_timeout)
         self._timer = MergeTimer()
         self._signals = chain_of_loop()
         self._signals.add(self)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
 import random
 import time
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from tidegate.channel.frames import stream_error
 from tidegate.stream.frames import control_bytes, retry_bytes
+from tidegate.stream.listeners import Listener, read_port
 from tidegate.stream.signals import SignalChain, chain_of_loop
 
 if TYPE_CHECKING:
@@ -23,6 +25,7 @@ _log = logging.getLogger("tidegate.stream")
 
 _CLOSE_SECONDS: Final = 1.0
 _SETTLE_SECONDS: Final = 0.5
+_LISTENER_CHECK_SECONDS: Final = 0.5
 _SLICE: Final = 0.002
 _PAUSE: Final = 0.01
 """Streams due within this many seconds of each other are closed together."""
@@ -56,7 +59,11 @@ class Drain:
     Exiting the context also drains, and the last drain to exit restores the signal handlers. It can
     then be entered again, on any loop.
 
-    Without signals, such as in a server thread, await `drain`. A cancelled call can be repeated.
+    A server that stops without a signal, as at its request limit, closes its listening socket. On
+    Linux, the streams that it waits for are then closed in the same way, but all at once. This
+    does not start a drain, because the process may have another server.
+
+    To drain without a signal, await `drain`. A cancelled call can be repeated.
 
     Args:
         seconds: period over which streams are closed.
@@ -65,6 +72,7 @@ class Drain:
         alone: this is the only node, so clients must not reconnect within `seconds`.
         farewell_seconds: time allowed for a stream's closing frames before it is disconnected. A
             blocked stream is disconnected immediately.
+        linger_seconds: how long streams may continue after the server has stopped listening.
         rng: returns a number in [0, 1), for jitter.
         clock: returns Unix time.
     """
@@ -76,6 +84,7 @@ class Drain:
         retry_ms: int = 3000,
         alone: bool = True,
         farewell_seconds: float = _CLOSE_SECONDS,
+        linger_seconds: float = 0.0,
         rng: Callable[[], float] = random.random,
         clock: Callable[[], float] = time.time,
     ) -> None:
@@ -85,7 +94,11 @@ class Drain:
         self._close_seconds = farewell_seconds
         self._rng = rng
         self._clock = clock
-        self._streams: dict[DrainableStream, None] = {}
+        self._linger_seconds = linger_seconds
+        # Each open stream, with its listener if the server would wait for the stream.
+        self._streams: dict[DrainableStream, Listener | None] = {}
+        # The listeners that a timer checks, by its loop and their port.
+        self._listeners: dict[tuple[asyncio.AbstractEventLoop, str], Listener] = {}
         self._count = 0
         self._draining = False
         self._in_progress: asyncio.Future[None] | None = None
@@ -163,7 +176,8 @@ class Drain:
                 await asyncio.sleep(0)
                 until = loop.time() + _SLICE
             if stream in self._streams:  # It may have ended before its turn.
-                self._close(stream, self._closing_frame((number + self._rng()) / len(streams)))
+                fraction = (number + self._rng()) / len(streams)
+                self._close(stream, self._closing_frame(fraction, self._count, self._seconds))
         if not await self._all_ended(self._close_seconds):
             self.disconnect()
             if not await self._all_ended(_SETTLE_SECONDS):
@@ -186,6 +200,35 @@ class Drain:
             self._chain.guard()
         self._streams[stream] = None
 
+    def close_with_listener(self, stream: DrainableStream, scope: Mapping[str, Any]) -> None:
+        """Close a registered stream once the server of its request has stopped listening."""
+        port = read_port(scope)
+        if port is None or stream not in self._streams:
+            return
+        key = asyncio.get_running_loop(), port
+        if key not in self._listeners:
+            self._listeners[key] = Listener(port)
+            _call_later(_LISTENER_CHECK_SECONDS, self._check_listener, self._listeners[key])
+        self._streams[stream] = self._listeners[key]
+
+    def _check_listener(self, listener: Listener) -> None:
+        if listener.is_closed():
+            _call_later(self._linger_seconds, self._close_streams_of, listener)
+        elif listener in self._streams.values():
+            _call_later(_LISTENER_CHECK_SECONDS, self._check_listener, listener)
+            return
+        del self._listeners[asyncio.get_running_loop(), listener.port]
+
+    def _close_streams_of(self, listener: Listener) -> None:
+        streams = [stream for stream, source in self._streams.items() if source is listener]
+        if self._draining or not streams:
+            return
+        _log.info("the server has stopped listening; closing streams: %d", len(streams))
+        # The process is replaced only after its last stream, so only the reconnects are spread.
+        for number, stream in enumerate(streams):
+            fraction = (number + self._rng()) / len(streams)
+            self._close(stream, self._closing_frame(fraction, len(streams), seconds=0.0))
+
     def discard(self, stream: DrainableStream) -> None:
         """Unregister a stream that has ended."""
         self._streams.pop(stream, None)
@@ -194,18 +237,14 @@ class Drain:
 
     def end(self, stream: DrainableStream) -> None:
         """Close a stream that opened after the drain started."""
-        self._close(stream, self._closing_frame(self._rng()))
+        self._close(stream, self._closing_frame(self._rng(), self._count, self._seconds))
 
     def _close(self, stream: DrainableStream, frame: bytes) -> None:
         _get_method(stream, "close_gracefully", "farewell")(frame, self._close_seconds)
 
-    def _closing_frame(self, fraction: float) -> bytes:
+    def _closing_frame(self, fraction: float, count: int, seconds: float) -> bytes:
         retry = reconnect_delay_ms(
-            fraction,
-            self._count,
-            seconds=self._seconds,
-            retry_ms=self._retry_ms,
-            alone=self._alone,
+            fraction, count, seconds=seconds, retry_ms=self._retry_ms, alone=self._alone
         )
         frame = stream_error(
             int(self._clock() * 1000),
@@ -221,6 +260,12 @@ class Drain:
             self._empty = asyncio.get_running_loop().create_future()
         await asyncio.wait([self._empty], timeout=seconds)
         return not self._streams
+
+
+def _call_later(seconds: float, callback: Callable[[Listener], None], listener: Listener) -> None:
+    # An empty context, because the timer outlives the request that started it.
+    context = contextvars.Context()
+    asyncio.get_running_loop().call_later(seconds, callback, listener, context=context)
 
 
 def _get_method(stream: DrainableStream, name: str, released_name: str) -> Any:

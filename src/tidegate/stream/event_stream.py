@@ -417,6 +417,7 @@ class EventStream(Response):
             self._slot.began(asgi_writer)
         if drain is not None:
             drain.add(asgi_writer)
+            drain.close_with_listener(asgi_writer, scope)
             if drain.draining:
                 # The drain started during the failed detach attempt.
                 drain.end(asgi_writer)

@@ -12,8 +12,7 @@ from tidegate.stream._uvicorn.protocol import DetachProtocol
 class GunicornWorker(UvicornWorker):  # type: ignore[misc]
     """A uvicorn worker that detaches streams.
 
-    At ``--max-requests`` the stock worker stops accepting connections and waits for its open
-    responses, which blocks until gunicorn kills it. Detached streams do not delay the restart.
+    Detached streams use less memory, and at ``--max-requests`` the server does not wait for them.
     """
 
     CONFIG_KWARGS: dict[str, Any] = {"loop": "auto", "http": DetachProtocol}  # noqa: RUF012
