@@ -10,12 +10,19 @@ import secrets
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Sequence  # noqa: TC003 - msgspec reads the annotations
-from typing import Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 import msgspec
 
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
 MAX_CHECKPOINT: Final = 16_384
 """The most characters in a checkpoint's value."""
+
+LOG_SOURCE: Final = "log"
+"""Starts the source of a reader of a SQLite database's log; see `LogStore`."""
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -80,6 +87,35 @@ class CheckpointStore(ABC, Generic[_Item, _Result]):
         - The checkpoint becomes ``value`` only if all items are stored. If all results are
           successes, it has, and every copy of the store with that checkpoint has the items.
         """
+
+
+class LogStore(ABC):
+    """A history file into which any of its processes copies the log of a SQLite database.
+
+    An append from a log's source expects the result of `build_log_checkpoint`.
+    """
+
+    path: Path
+
+    @abstractmethod
+    async def read_all_checkpoints(self) -> dict[str, str]:
+        """Return the values by source. The empty source has the store id."""
+
+    @abstractmethod
+    async def restart_history(self, source: str, expected: Checkpoint, value: str) -> bool:
+        """Delete all channels and set a checkpoint, and return false if it was not ``expected``.
+
+        Revocations and the checkpoints of other logs remain.
+        """
+
+
+def build_log_checkpoint(values: Mapping[str, str], source: str) -> Checkpoint:
+    """Return a log's checkpoint. Its store id also changes when a relay appends.
+
+    So a reader's append fails if a relay has overtaken it since it read the database.
+    """
+    others = sorted(item for item in values.items() if not item[0].startswith(LOG_SOURCE))
+    return Checkpoint(f"{zlib.crc32(repr(others).encode()):x}", values.get(source, ""))
 
 
 def partition_of(channel: str, count: int) -> int:

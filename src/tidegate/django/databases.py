@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from django.core.exceptions import ImproperlyConfigured
@@ -12,8 +12,12 @@ from django.db import DEFAULT_DB_ALIAS, connections, router
 
 from tidegate.backends.sql import libpq
 from tidegate.capture.database import VENDORS
+from tidegate.django.atomic_requests import defer_reading_requests
 from tidegate.django.conf import read_settings
 from tidegate.django.tenants import has_shared_outbox
+
+if TYPE_CHECKING:
+    from tidegate.events.transports.outbox.log import Log
 
 IN_MEMORY: Final = ":memory:"
 
@@ -29,12 +33,15 @@ _configured_names: Final[dict[str, str]] = {}
 
 
 def prepare_databases() -> None:
-    """Remember the configured names, and let SQLite transactions wait for the relay's writes."""
+    """Remember the configured names, and let SQLite transactions wait for other writers."""
     for connection in _list_usable():
         _configured_names.setdefault(connection.alias, read_name(connection))
-        if connection.vendor == "sqlite":
+        options = connection.settings_dict["OPTIONS"]
+        if connection.vendor == "sqlite" and "transaction_mode" not in options:
             # A deferred transaction that has read fails at once if another connection writes.
-            connection.settings_dict["OPTIONS"].setdefault("transaction_mode", "IMMEDIATE")
+            options["transaction_mode"] = "IMMEDIATE"
+            if connection.settings_dict["ATOMIC_REQUESTS"]:
+                defer_reading_requests(connection.alias)
 
 
 def list_aliases() -> list[str]:
@@ -56,6 +63,19 @@ def list_aliases() -> list[str]:
             'database in DATABASES that your routers let the app "tidegate" migrate.'
         )
     return aliases
+
+
+def find_log(connection: Any) -> Log | None:
+    """Return the log that takes a SQLite database's events if the settings are the defaults."""
+    from tidegate.events.transports.outbox.log import Log  # noqa: PLC0415 - slow to import
+
+    given, first = read_settings(), connections[list_aliases()[0]]
+    if given.broker or given.options.get("routes"):
+        return None
+    for one in connection, first:
+        if one.vendor != "sqlite" or is_test_database(one) or read_name(one) == IN_MEMORY:
+            return None
+    return Log.beside(read_name(connection), read_name(first))
 
 
 def read_name(connection: Any) -> str:

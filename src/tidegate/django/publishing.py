@@ -15,7 +15,7 @@ from tidegate.capture.catalog import read_facts
 from tidegate.capture.django.recording import Recording
 from tidegate.capture.recording import is_capturing
 from tidegate.django.conf import read_settings
-from tidegate.django.databases import build_url, is_test_database, list_aliases
+from tidegate.django.databases import build_url, find_log, is_test_database, list_aliases
 from tidegate.errors import ConfigError, SchemaMismatch
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
     from tidegate.capture.frames import build_outbox_row  # noqa: PLC0415
 
     connection = connections[alias]
-    writer = _get_writer(build_url(connection), in_tests=is_test_database(connection))
+    writer = _get_writer(alias, build_url(connection), in_tests=is_test_database(connection))
     with join_transaction(alias):
         try:
             writer.write_sync(connection, [build_outbox_row(frame) for _, frame in events])
@@ -107,13 +107,14 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
 
 
 @lru_cache(maxsize=64)
-def _get_writer(url: str, *, in_tests: bool) -> Writer:
+def _get_writer(alias: str, url: str, *, in_tests: bool) -> Writer:
     import sqlalchemy as sa  # noqa: PLC0415
 
     from tidegate.backends.sql.database import Database  # noqa: PLC0415
     from tidegate.config.live import read_outbox_config  # noqa: PLC0415
     from tidegate.events.sql.tables import Tables  # noqa: PLC0415
     from tidegate.events.transports.outbox.backlog_check import BacklogCheck  # noqa: PLC0415
+    from tidegate.events.transports.outbox.log import LogWriter  # noqa: PLC0415
     from tidegate.events.transports.outbox.writer import Writer  # noqa: PLC0415
 
     database, table = Database(url, allow_memory=True), Tables(sa.MetaData()).outbox
@@ -125,4 +126,7 @@ def _get_writer(url: str, *, in_tests: bool) -> Writer:
         config = read_outbox_config({})
     command = f"tidegate outbox flush --django {conf.settings.SETTINGS_MODULE or 'SETTINGS'}"
     check = BacklogCheck(database, config.cleanup_interval, command)
-    return Writer(database, table, notify=config.notify == "on", backlog_check=check)
+    writer = Writer(database, table, notify=config.notify == "on", backlog_check=check)
+    if (log := find_log(connections[alias])) is not None:
+        writer.log = LogWriter(log, config.completed_ttl)
+    return writer

@@ -13,7 +13,7 @@ from django.db import connections
 
 from tidegate.capture.django.warnings import list_collisions, list_unseen_cascades
 from tidegate.django.conf import read_settings
-from tidegate.django.databases import build_url, is_test_database, list_aliases
+from tidegate.django.databases import build_url, find_log, is_test_database, list_aliases
 from tidegate.django.query_scopes import SCOPES
 from tidegate.errors import TidegateError
 from tidegate.events.bus import EventBus
@@ -21,12 +21,14 @@ from tidegate.events.transports.live import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.live.service import LiveService
 from tidegate.stream.signals import chain_of_loop
+from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
     from tidegate.runs import Runs
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 30.0
+_CATCH_UP_SECONDS: Final = 20.0
 _STOP_SECONDS: Final = 10.0
 
 
@@ -45,6 +47,7 @@ class ProjectService(LiveService):
             broker = "memory:"  # the test runner would not delete a history file
         super().__init__(first, broker=broker, max_age=given.max_age, **options)
         self._secondary = {url: alias for url, alias in urls.items() if url != first}
+        self._logs = {url: find_log(connections[alias]) for url, alias in self._secondary.items()}
         self._supervisor: asyncio.Task[None] | None = None
         self.results.scopes = SCOPES
 
@@ -52,9 +55,14 @@ class ProjectService(LiveService):
         """Start in this event loop; see `LiveService.start`."""
         await super().start()
         if self._supervisor is None:
+            # Each is set after the first attempt to catch up with a secondary database's log.
+            self._caught_up = {url: asyncio.Event() for url, log in self._logs.items() if log}
             self._supervisor = asyncio.create_task(self._supervise(), context=contextvars.Context())
             if self.gateway.node.standby and not self.gateway.node.broker.capabilities.shared:
                 _LOG.error('To serve streams from several processes, set TIDEGATE["BROKER"].')
+        for caught_up in self._caught_up.values():
+            if not caught_up.is_set():
+                await wait_for_event(caught_up, _CATCH_UP_SECONDS)
 
     async def get_runs(self) -> Runs:
         """Return the gateway's runs, after starting if necessary. Raises as `start` does."""
@@ -73,7 +81,7 @@ class ProjectService(LiveService):
     async def _flush_outboxes(self) -> None:
         await super()._flush_outboxes()
         for url in self._secondary:
-            async with self._create_bus(outbox := OutboxTransport(url, **self.outbox_settings)):
+            async with self._create_bus(outbox := self._create_outbox(url)):
                 await outbox.flush_backlog()
 
     async def _supervise(self) -> None:
@@ -88,6 +96,12 @@ class ProjectService(LiveService):
         finally:
             chain.remove(relays)
 
+    def _create_outbox(self, url: str) -> OutboxTransport:
+        outbox = OutboxTransport(url, **self.outbox_settings)
+        if (log := self._logs[url]) is not None:
+            outbox.use_log(log)
+        return outbox
+
     def _create_bus(self, outbox: OutboxTransport) -> EventBus:
         bus = EventBus(
             routes=[{"pattern": "*", "transports": ["outbox", "live"]}],
@@ -97,13 +111,16 @@ class ProjectService(LiveService):
         return bus
 
     async def _relay(self, url: str, alias: str, relays: _Relays) -> None:
-        reported = ""
+        reported, caught_up = "", self._caught_up.get(url, asyncio.Event())
         while True:
             try:
-                async with self._create_bus(OutboxTransport(url, **self.outbox_settings)) as bus:
+                async with self._create_bus(outbox := self._create_outbox(url)) as bus:
                     relays.buses.append(bus)
+                    await outbox.catch_up()
+                    caught_up.set()
                     await asyncio.Event().wait()
             except Exception as error:  # noqa: BLE001 - logged and retried
+                caught_up.set()
                 if self._supervisor is None or asyncio.current_task().cancelling():  # type: ignore[union-attr]
                     return
                 if str(error) != reported:

@@ -15,7 +15,7 @@ from tidegate.live.engines import MEMORY, build_engine_url, describe_engine
 from tidegate.live.operations import check_broker_is_shared, submit_in_test, submit_to_runtime
 from tidegate.live.outbox import Outbox
 from tidegate.live.runtime import Runtime
-from tidegate.live.service import LiveService
+from tidegate.live.service import LiveService, choose_log
 from tidegate.live.sqlite import protect_database
 
 if TYPE_CHECKING:
@@ -53,7 +53,8 @@ class Binding:
         self._options = options
         self._runtime: Runtime[LiveService] | None = None  # from the first poll or operation
         self._lock = threading.Lock()
-        self.outbox = Outbox(engine, self._url, read_outbox_config(options))
+        log = choose_log(self._url, broker=options.get("broker"), routes=options.get("routes"))
+        self.outbox = Outbox(engine, self._url, read_outbox_config(options), log)
         self.use_schema(schema)
         protect_database(engine)
 

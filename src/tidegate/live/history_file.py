@@ -10,13 +10,15 @@ import zlib
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
-from tidegate.checkpoints import Checkpoint
+from tidegate.backends.sql.sqlite_watcher import is_busy
+from tidegate.checkpoints import LOG_SOURCE, Checkpoint
 from tidegate.errors import BrokerUnavailable, ConfigError
+from tidegate.events.transports.outbox.log import FROM_LOG_ROW, Log, Position
 from tidegate.events.transports.outbox.relay.journal import Sent
 from tidegate.events.transports.outbox.relay.partitions import CheckpointValue
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.sqlite.schema import connect
-from tidegate.gateway.brokers.sqlite.shared import SharedSqliteBroker, select_checkpoints
+from tidegate.gateway.brokers.sqlite.shared import SharedSqliteBroker
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.node.losses import LossMonitor
 
@@ -69,8 +71,8 @@ class HistoryFileGateway(HostedGateway):
 class _HistoryFile(SharedSqliteBroker):
     def __init__(self, database: Path) -> None:
         self._database = database
-        # No fsync competes with the application's. The relay resends what a power failure loses.
-        super().__init__(f"{database}-tidegate-history", synchronous="normal")
+        # No fsync competes with the application's. What a power failure loses is sent again.
+        super().__init__(Log.beside(str(database)).history, synchronous="normal")
 
     async def start(self, sink: BrokerSink) -> None:
         if not await asyncio.to_thread(self._database.parent.exists):  # it may be mounted later
@@ -89,9 +91,14 @@ class _HistoryFile(SharedSqliteBroker):
         self._write_context.database = self._database
 
     async def _check_contents(self) -> None:
-        """Delete a history that describes data which the database no longer has."""
-        checkpoints = await self._read(select_checkpoints)
+        """Delete the history of another database, before the gateway loads its revocations.
+
+        This also finds a restore that has lost a relay's rows. `LogReader` checks the logged ones.
+        """
+        checkpoints = await self.read_all_checkpoints()
         self._opened = True
+        for source in [one for one in checkpoints if one.startswith(f"{LOG_SOURCE}-")]:
+            del checkpoints[source]  # that of a Django project's other database
         if not any(checkpoints):
             return
         if (change := await self._read(lambda *_: self._find_change(checkpoints))) is None:
@@ -112,7 +119,8 @@ class _HistoryFile(SharedSqliteBroker):
             with closing(connect(self._database)) as file:
                 file.execute("BEGIN")  # another process's relay may be recording a batch
                 batches = dict(file.execute("SELECT source, batch FROM tidegate_outbox_target"))
-                if not (known := batches.keys() & checkpoints.keys()):
+                known = (batches.keys() & checkpoints.keys()) - {LOG_SOURCE}
+                if not (known or _has_same_log(file, checkpoints)):
                     return "is new"
                 lost = any(_has_lost_rows(file, batches[one], checkpoints[one]) for one in known)
                 return "was restored" if lost else None
@@ -120,6 +128,14 @@ class _HistoryFile(SharedSqliteBroker):
             if _is_temporary(error):
                 raise
             return None  # the outbox reports it, and the next start checks again
+
+
+def _has_same_log(database: sqlite3.Connection, checkpoints: dict[str, str]) -> bool:
+    """Return whether the history has read the log of this database, or of a backup of it."""
+    ids = database.execute(f"SELECT destination {FROM_LOG_ROW}").fetchall()
+    if (position := Position.parse(checkpoints.get(LOG_SOURCE))) is None:
+        return bool(ids) and LOG_SOURCE in checkpoints  # its first append was interrupted
+    return (position.database_id,) in ids
 
 
 def _has_lost_rows(database: sqlite3.Connection, last_batch: int, checkpoint: str) -> bool:
@@ -144,5 +160,4 @@ def _has_lost_rows(database: sqlite3.Connection, last_batch: int, checkpoint: st
 
 
 def _is_temporary(error: BaseException | None) -> bool:
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    return isinstance(error, TimeoutError) or code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL}
+    return isinstance(error, TimeoutError) or is_busy(error)

@@ -14,6 +14,7 @@ from tidegate.capture.frames import build_outbox_row
 from tidegate.capture.recording import is_capturing
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.outbox.backlog_check import BacklogCheck
+from tidegate.events.transports.outbox.log import LogWriter
 from tidegate.events.transports.outbox.writer import Writer
 from tidegate.live.engines import MEMORY, describe_engine
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
     from tidegate.config.events import OutboxTransportConfig
     from tidegate.events.transports.base import Frame
+    from tidegate.events.transports.outbox.log import Log
 
 
 MIGRATION_ADVICE: Final = (
@@ -43,18 +45,22 @@ class Outbox:
         engine: the application's engine.
         url: the URL that the relay connects to.
         config: the outbox's settings.
+        log: takes the events instead of the outbox table; see `choose_log`.
 
     Raises:
         InvalidConfig: the URL is invalid, or the database is not supported.
     """
 
-    def __init__(self, engine: sa.Engine, url: str, config: OutboxTransportConfig) -> None:
+    def __init__(
+        self, engine: sa.Engine, url: str, config: OutboxTransportConfig, log: Log | None = None
+    ) -> None:
         self._config = config
         self._engine = engine
         self._url = describe_engine(engine)
         self._in_memory = self._url.database == MEMORY
         self._database = Database(str(self._url) if self._in_memory else url, allow_memory=True)
         self._database.migration_advice = MIGRATION_ADVICE
+        self._log = None if log is None or self._in_memory else LogWriter(log, config.completed_ttl)
         self._known: WeakKeyDictionary[sa.Pool, bool] = WeakKeyDictionary()
         self._warned = False
         self.use_schema(None)
@@ -65,7 +71,9 @@ class Outbox:
         table = Tables(sa.MetaData(schema=schema)).outbox
         check = BacklogCheck(self._database, self._config.cleanup_interval, _FLUSH_COMMAND)
         notify = self._config.notify == "on"
-        self._writer = Writer(self._database, table, notify=notify, backlog_check=check)
+        self._writer = Writer(
+            self._database, table, notify=notify, backlog_check=check, log=self._log
+        )
 
     def is_reached_by(self, bind: sa.Engine | sa.Connection) -> bool:
         """Return whether an engine uses this database. Like the bus, this ignores hosts."""

@@ -29,6 +29,7 @@ from tidegate.events.bus import EventBus
 from tidegate.events.envelope import MAX_BODY_BYTES
 from tidegate.events.transports.live import LiveTransport
 from tidegate.events.transports.outbox import OutboxTransport
+from tidegate.events.transports.outbox.log import Log
 from tidegate.gateway import Gateway, Grant
 from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.gateway.hosted import HostedGateway
@@ -137,6 +138,7 @@ class LiveService:
         """A thread that runs the service only for gateway operations. An ASGI server takes over."""
         self._url, self._schema = url, schema
         self._routes, self._transports = [*routes, _ROUTE], [*transports]
+        self._log = choose_log(url, broker=broker, routes=self._routes[:-1])
         self._task: asyncio.Task[None] | None = None
         self._problem = ""
         self._in_lifespan = False
@@ -164,7 +166,10 @@ class LiveService:
 
     @cached_property
     def _outbox(self) -> OutboxTransport:
-        return OutboxTransport(self._url, schema=self._schema, **self.outbox_settings)
+        outbox = OutboxTransport(self._url, schema=self._schema, **self.outbox_settings)
+        if self._log is not None:
+            outbox.use_log(self._log)
+        return outbox
 
     @cached_property
     def runs(self) -> Runs:
@@ -213,6 +218,7 @@ class LiveService:
         """
         bus = self.bus
         async with self.gateway, bus:
+            await self._outbox.catch_up()
             if self.gateway.node.standby is not None:
                 return  # a running server process has the outbox, and wakes every hour
             async with self.gateway.subscribe(IDLE_CHANNEL):  # keeps this process awake
@@ -300,6 +306,7 @@ class LiveService:
         async with self.gateway, bus:
             self._problem = ""
             await self._check()
+            await self._outbox.catch_up()
             self.gateway.run_closers = set()
             self.results.start()
             self._started.set_result(None)
@@ -333,6 +340,13 @@ class LiveService:
             if isinstance(error, TablesMissing):
                 problem = f"{error.problem} {self.migration_advice}"
             _LOG.error("Live updates are not running: %s", problem, exc_info=trace)
+
+
+def choose_log(url: str, *, broker: object, routes: object) -> Log | None:
+    """Return the log of a SQLite file, which takes the events if the settings are the defaults."""
+    if broker or routes or not isinstance(database := _choose_broker(url, None), Path):
+        return None
+    return Log.beside(str(database))
 
 
 def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:

@@ -326,11 +326,7 @@ class Database:
         url = sa.URL.create(f"{self.dialect}+{driver}", database=self.name or None)
         options: dict[str, Any] = {"hide_parameters": True}
         if self.dialect == "sqlite":
-            options["connect_args"] = {"timeout": CONNECT_TIMEOUT}
-            options["poolclass"] = sa.AsyncAdaptedQueuePool  # not the default before 2.0.38
-            engine = create_async_engine(url, **options | self._options)
-            follow_file(engine.sync_engine, self.name)
-            return engine
+            return self._create_sqlite_engine(url, options | self._options)
         if self.max_connections is not None:
             options |= {"pool_size": self.max_connections, "max_overflow": 0}
         options["isolation_level"] = "READ COMMITTED"
@@ -350,6 +346,17 @@ class Database:
             sa.event.listen(engine.pool, "connect", _use_default_isolation, insert=True)
         return engine
 
+    def _create_sqlite_engine(self, url: sa.URL, options: dict[str, Any]) -> AsyncEngine:
+        """Keep no idle connection; ``sqlite_watcher.py`` explains their harm."""
+        from tidegate.backends.sql.sqlite_driver import QuietConnection  # noqa: PLC0415 - an extra
+
+        options = {name: options[name] for name in options.keys() - {"pool_size", "max_overflow"}}
+        options["poolclass"] = sa.NullPool
+        arguments = {"timeout": CONNECT_TIMEOUT, "async_creator_fn": QuietConnection.open}
+        engine = create_async_engine(url, connect_args=arguments, **options)
+        follow_file(engine.sync_engine, self.name)
+        return engine
+
 
 def _use_default_isolation(connection: Any, _record: object) -> None:
     """Older SQLAlchemy releases override the database's level, even if the engine has none."""
@@ -360,14 +367,11 @@ def _use_default_isolation(connection: Any, _record: object) -> None:
 @asynccontextmanager
 async def _borrow(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
     """Like ``engine.connect()``, which in SQLAlchemy 2.0 abandons its close if cancelled."""
-    connection, pool = engine.connect(), engine.pool
+    connection = engine.connect()
     # A SQLite connection whose setup is cancelled stays open, and opening a file never takes long.
-    # An idle connection opens it again after a fork.
-    may_open_file = engine.dialect.name == "sqlite" and (
-        not isinstance(pool, sa.QueuePool) or pool.checkedin() > 0 or pool.overflow() < 0
-    )
+    opens_file = engine.dialect.name == "sqlite"
     try:
-        await (_complete(connection.start()) if may_open_file else connection.start())
+        await (_complete(connection.start()) if opens_file else connection.start())
         yield connection
     finally:
         if connection.sync_connection is not None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from collections import Counter
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
@@ -52,7 +54,8 @@ class SqliteController:
             nodes = dict(execute("SELECT id, info FROM nodes_v1"))
             if not node.relay and node.id not in nodes:
                 store.send([ALL_NODES], b"", now)  # its streams depend on the others' relays
-            nodes[node.id] = msgspec.json.encode(node)
+            process = {"host": socket.gethostname(), "pid": os.getpid()}  # for `outbox status`
+            nodes[node.id] = msgspec.json.encode(msgspec.to_builtins(node) | process)
             execute("REPLACE INTO nodes_v1 VALUES (?, ?, ?)", (node.id, now + ttl, nodes[node.id]))
             return [msgspec.json.decode(info, type=NodeInfo) for info in nodes.values()]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence  # noqa: TC003 - msgspec reads it
 from contextlib import closing
 from datetime import datetime  # noqa: TC003 - msgspec reads it
@@ -14,7 +14,7 @@ import sqlalchemy as sa
 
 from tidegate.backends.sql.database import as_utc
 from tidegate.events.dlq_admin import DeadLetter
-from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+from tidegate.events.sql.database import unit_of_work
 from tidegate.events.sql.migrations import is_upgraded
 from tidegate.events.transports.outbox.handlers.admin import (
     HandlerInfo,
@@ -22,13 +22,14 @@ from tidegate.events.transports.outbox.handlers.admin import (
     list_handlers,
 )
 from tidegate.events.transports.outbox.handlers.registry import addressees
+from tidegate.events.transports.outbox.log import LOGGED_TARGETS, MIN_RETENTION, TARGET, Progress
 from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
 from tidegate.events.transports.outbox.relay.legacy import has_claims
 from tidegate.events.transports.outbox.relay.store import CHUNK
 from tidegate.events.transports.outbox.replay import Replay
 from tidegate.events.transports.outbox.replay_plan import Plan
 from tidegate.events.transports.outbox.row import REQUEUED, accepted_targets, unescape_error
-from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
+from tidegate.events.transports.outbox.writer import EVENT_COLUMNS, SLOTS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.sql.tables import Tables
+    from tidegate.events.transports.outbox.database import OutboxDatabase
     from tidegate.events.transports.outbox.handlers.registry import Registry
     from tidegate.events.transports.outbox.writer import Writer
 
@@ -97,14 +99,14 @@ class OutboxRecord(msgspec.Struct, frozen=True, kw_only=True):
 class OutboxAdmin:
     """Available as ``OutboxTransport.admin``. Bulk changes run in chunks of 1,000 rows.
 
-    An empty ``ids`` selects no rows.
+    An empty ``ids`` selects no rows. On SQLite, the unread rows of the log count as pending.
 
     Attributes:
         on_queued: wakes this process's relay after rows have become sendable. Any thread calls it.
     """
 
     def __init__(
-        self, database: BackgroundDatabase, tables: Tables, writer: Writer, registry: Registry
+        self, database: OutboxDatabase, tables: Tables, writer: Writer, registry: Registry
     ) -> None:
         self.on_queued: Callable[[], None] = lambda: None
         self._registry = registry
@@ -126,9 +128,15 @@ class OutboxAdmin:
         upgraded = await self.is_upgraded()
         # One statement, because events move between the two tables.
         counts = [_count(outbox.c.status), *([_count(job.c.handler)] if upgraded else [])]
+        progress = await self._find_progress()
+        if progress.read is not None:
+            counts.append(self._count_unread(progress))
         async with self._database.connect() as connection:
             groups = (await connection.execute(sa.union_all(*counts))).all()
-            rows = {name: count for name, count, *_ in groups if not name.startswith("@")}
+            rows: Counter[str] = Counter()
+            for name, count, *_ in groups:
+                if not name.startswith("@"):
+                    rows[name] += count
             jobs = {name: count for name, count, *_ in groups if name.startswith("@")}
             handlers = []
             if upgraded:
@@ -144,7 +152,7 @@ class OutboxAdmin:
                 unclaimed=sum(jobs.values()) - queued,
                 backlog=sum(one[1] for one in waiting),
                 oldest_seconds=max([0, *((now - one[2]).total_seconds() for one in waiting)]),
-                relays=await self._list_relays(connection),
+                relays=_add_readers(await self._list_relays(connection), progress),
                 handlers=handlers,
             )
 
@@ -165,12 +173,21 @@ class OutboxAdmin:
         """
         if status in _JOBS and not await self.is_upgraded():
             return []
-        table, conditions = self._filter(status, ids, event_type)
-        query = sa.select(*(column for column in table.c if column.name != "frame"))
-        order = table.c.id.desc() if newest_first else table.c.id
-        query = query.where(table.c.id > after, *conditions).order_by(order).limit(limit)
+        sources = [self._filter(status, ids, event_type)]
+        if (progress := await self._find_progress()).read is not None:
+            history, conditions = self._filter("completed", ids, event_type)
+            if status == "completed":
+                sources = [(history, [*conditions, ~self._is_unread(progress)])]
+            elif status in (None, "pending"):
+                sources.append((history, [*conditions, self._is_unread(progress)]))
         async with self._database.connect() as connection:
-            rows = (await connection.execute(query)).mappings().all()
+            rows: list[sa.RowMapping] = []
+            for table, conditions in sources:
+                query = sa.select(*(column for column in table.c if column.name != "frame"))
+                order = table.c.id.desc() if newest_first else table.c.id
+                query = query.where(table.c.id > after, *conditions).order_by(order).limit(limit)
+                rows += (await connection.execute(query)).mappings()
+            rows = sorted(rows, key=lambda row: row["id"], reverse=newest_first)[:limit]
             owners = [
                 row.get("handler") or next(iter(addressees(row.get("delivered"))), None)
                 for row in rows
@@ -185,7 +202,7 @@ class OutboxAdmin:
                 event_id=row["event_id"],
                 type=row["event_type"],
                 key=row["event_key"] and row["event_key"].decode(errors="replace"),
-                status=row.get("status", status),
+                status=row.get("status", status or "pending"),
                 attempts=row.get("attempts", 0),
                 targets=row["targets"].split(),
                 channels=row["channels"].split(),
@@ -262,6 +279,8 @@ class OutboxAdmin:
         if older_than:
             time = table.c.completed_at if status == "completed" else table.c.created_at
             conditions.append(time < self._database.now(-older_than))
+        if status == "completed":
+            conditions += self._spare_unread(await self._find_progress())
         if status == "unclaimed":
             return await self._registry.purge(*conditions) if await self.is_upgraded() else 0
         return await self._in_chunks(
@@ -295,6 +314,36 @@ class OutboxAdmin:
         if self._writer.notifier is not None:
             async with self._database.begin() as connection:
                 await connection.execute(sa.select(sa.func.pg_notify(NOTIFY_CHANNEL, "")))
+
+    @unit_of_work
+    async def _find_progress(self) -> Progress:
+        if self._database.dialect != "sqlite" or not await self.is_upgraded():
+            return Progress()
+        async with self._database.connect() as connection:
+            return await self._database.find_progress(connection)
+
+    def _is_unread(self, progress: Progress) -> sa.ColumnElement[bool]:
+        history = self._tables.history
+        return (history.c.id > progress.read) & (history.c.targets == LOGGED_TARGETS)
+
+    def _count_unread(self, progress: Progress) -> sa.Select[*tuple[Any, ...]]:
+        """Like `_count`, for the log."""
+        history = self._tables.history
+        columns = sa.func.count().label("size"), sa.func.min(history.c.id).label("first")
+        group = sa.select(*columns).where(self._is_unread(progress)).subquery()
+        query = sa.select(sa.literal("pending"), group.c.size, history.c.created_at)
+        return query.join_from(group, history, history.c.id == group.c.first)
+
+    def _spare_unread(self, progress: Progress) -> list[sa.ColumnElement[bool]]:
+        """Return the conditions under which a row of the history table may be deleted."""
+        history = self._tables.history
+        if progress.read is None:
+            return []
+        conditions = [~self._is_unread(progress)]
+        if progress.history.position is not None:  # its reader takes any hole for a lost event
+            is_old = history.c.completed_at < self._database.now(-MIN_RETENTION)
+            conditions.append((history.c.id <= progress.read) | is_old)
+        return conditions
 
     async def _archive_accepted(self, connection: AsyncConnection, ids: Sequence[int]) -> None:
         """Keep the place of dead rows for a replay to the targets that have accepted them."""
@@ -370,6 +419,13 @@ class OutboxAdmin:
             first = chunk[-1] + 1
             total += len(chunk)
         return total
+
+
+def _add_readers(relays: list[RelayInfo], progress: Progress) -> list[RelayInfo]:
+    """Add the processes that read the log, which have no registration."""
+    found = {(relay.host, relay.pid) for relay in relays}
+    readers = {(one.host, one.pid) for one in progress.history.processes if one.relay and one.pid}
+    return relays + [RelayInfo(*reader, SLOTS, [TARGET]) for reader in sorted(readers - found)]
 
 
 def _count(column: sa.Column[Any]) -> sa.Select[*tuple[Any, ...]]:

@@ -4,6 +4,8 @@ The check runs after the commit, on the driver's connection, so the application'
 its statements nor its errors. It reads the start of two indexes, and gives up if it has to wait.
 """
 
+# ruff: noqa: S608 - the statements are built from constants
+
 from __future__ import annotations
 
 import logging
@@ -18,9 +20,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.backends.postgres.schema import quote_name
 from tidegate.backends.sql.database import IN_MEMORY
+from tidegate.events.transports.outbox.log import IS_LOGGED, find_progress
 from tidegate.events.transports.outbox.notifier import call_on_release
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     import sqlalchemy as sa
 
     from tidegate.backends.sql.database import Database
@@ -41,6 +46,9 @@ SELECT /*+ MAX_EXECUTION_TIME(250) */ 1 FROM (SELECT 1) one
 WHERE (SELECT created_at FROM {table} WHERE status = 'pending' ORDER BY id LIMIT 1) < {cutoff}
 OR (SELECT due_at FROM {table} WHERE due_at IS NOT NULL AND status <> 'dead'
     ORDER BY due_at LIMIT 1) < {cutoff}"""
+_FIND_OVERDUE_IN_LOG: Final = f"""
+SELECT 1 WHERE (SELECT created_at FROM tidegate_outbox_history WHERE id > ? AND {IS_LOGGED}
+    ORDER BY id LIMIT 1) < {_CUTOFF["sqlite"]}"""
 
 
 class BacklogCheck:
@@ -90,6 +98,13 @@ class BacklogCheck:
                 *(self._database, _OVERDUE_MINUTES, self._command),
             )
 
+    def _has_overdue_logged_row(self, connection: sqlite3.Connection) -> bool:
+        def execute(query: str, values: Sequence[Any]) -> list[Any]:
+            return connection.execute(query, values).fetchall()
+
+        read = find_progress(execute, self._database.name).read
+        return read is not None and bool(execute(_FIND_OVERDUE_IN_LOG, [read]))
+
     def _has_overdue_row(self, schema: str, connection: Any) -> bool:
         dialect = self._database.dialect
         quoted = f"`{schema.replace('`', '``')}`" if dialect == "mysql" else quote_name(schema)
@@ -97,7 +112,7 @@ class BacklogCheck:
         if dialect == "sqlite":  # the application's connection would wait for other writers
             uri = f"{Path(self._database.name).as_uri()}?mode=rw"
             with closing(sqlite3.connect(uri, timeout=0.05, uri=True)) as own:
-                return bool(own.execute(query).fetchall())
+                return bool(own.execute(query).fetchall()) or self._has_overdue_logged_row(own)
         begins = dialect == "postgresql" and connection.autocommit
         with closing(connection.cursor()) as cursor:
             try:

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from tidegate.backends.postgres.shared import SharedPostgres
 from tidegate.backends.sql import database as sql
 from tidegate.events.sql.database import BackgroundDatabase
+from tidegate.events.transports.outbox.log import find_progress
 from tidegate.tasks import is_periodic
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
     from contextlib import AbstractAsyncContextManager
 
     import sqlalchemy as sa
-    from sqlalchemy.ext.asyncio import AsyncEngine
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
     from tidegate.errors import DatabaseUnavailable, SchemaMismatch
+    from tidegate.events.transports.outbox.log import Execute, Progress
 
 
 class OutboxDatabase(BackgroundDatabase):
@@ -64,6 +68,21 @@ class OutboxDatabase(BackgroundDatabase):
             self.shared.translate(error)  # which replaces the connections to a read-only server
         return super().translate(error)
 
+    @contextmanager
+    def translate_sqlite_errors(self) -> Iterator[None]:
+        """Apply `translate` to the errors of a connection that SQLAlchemy does not manage."""
+        try:
+            yield
+        except sqlite3.Error as error:
+            raise self.translate(error) from error
+
+    async def find_progress(self, connection: AsyncConnection) -> Progress:
+        """On SQLite, return how far the log has been delivered; see `log.find_progress`."""
+        with self.translate_sqlite_errors():
+            return await connection.run_sync(
+                lambda one: find_progress(bind_execute(one), self.name)
+            )
+
     def compile(self, statement: Any, values: dict[str, Any]) -> tuple[str, list[object]]:
         """Return the SQL and arguments for asyncpg. The caller reuses the statement object."""
         if statement not in self._compiled:
@@ -104,3 +123,13 @@ class OutboxDatabase(BackgroundDatabase):
     async def _select(self, statement: sa.Executable, values: dict[str, Any]) -> Sequence[Any]:
         async with self.connect() as connection:
             return (await connection.execute(statement, values)).all()
+
+
+def bind_execute(connection: sa.Connection) -> Execute:
+    """Return a function that runs SQL with positional parameters, and returns any rows."""
+
+    def execute(query: str, values: Sequence[Any]) -> Sequence[Any]:
+        result = connection.exec_driver_sql(query, tuple(values))
+        return result.all() if result.returns_rows else []
+
+    return execute

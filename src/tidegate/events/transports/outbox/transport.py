@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import sqlalchemy as sa
 from msgspec.structs import asdict
 
+from tidegate.checkpoints import LogStore
 from tidegate.config import load_config
 from tidegate.errors import (
     BusStopped,
@@ -27,11 +30,14 @@ from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxDeadLette
 from tidegate.events.transports.outbox.database import OutboxDatabase
 from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
 from tidegate.events.transports.outbox.handlers.registry import Registry
+from tidegate.events.transports.outbox.log import TARGET, Log, LogWriter
 from tidegate.events.transports.outbox.notifier import announce_write
 from tidegate.events.transports.outbox.relay import legacy
 from tidegate.events.transports.outbox.relay.lane import retry_policy
+from tidegate.events.transports.outbox.relay.log_reader import LogReader, RelayControl
 from tidegate.events.transports.outbox.relay.relay import Relay, lease_seconds
 from tidegate.events.transports.outbox.writer import Writer, build_row
+from tidegate.events.transports.relay_target import RelayTarget
 from tidegate.health import Monitored, Problems
 from tidegate.tasks import Jobs, on_the_second
 
@@ -107,6 +113,8 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._upgraded = False  # as at the relay's last start; see relay/legacy.py
         self._queue: HandlerQueue | None = None
         self._relay: Relay | None = None
+        self._log: Log | None = None  # see `use_log`
+        self._reader: LogReader | None = None  # on SQLite, if the broker is the log's history file
         self._jobs, self._upkeep = Jobs(_LOG), Jobs(_LOG)  # the second pauses during sleep
         self._counts: Counter[tuple[str, str]] = Counter()
         self._status: OutboxStatus | None = None
@@ -134,6 +142,10 @@ class OutboxTransport(PreparesRelay, Monitored):
         """Before `start`, set the most connections to a database server; at least 3."""
         self._database.max_connections = limit
 
+    def use_log(self, log: Log) -> None:
+        """Before `start`, on SQLite: write to the log, and run the relay only on demand."""
+        self._log, self._writer.log = log, LogWriter(log, self._config.completed_ttl)
+
     def bind(self, context: BusContext) -> None:
         """Attach the transport to its bus."""
         self._context = context
@@ -157,7 +169,14 @@ class OutboxTransport(PreparesRelay, Monitored):
                     queue.targets.add(name)
 
     async def prepare_relay(self) -> None:
-        """Register the relay, unless `runs_relay` is off."""
+        """Register the relay, unless `runs_relay` is off or the relay runs only on demand."""
+        if self._queue is None or self._context is None:
+            return
+        self._reader = self._reader or self._create_reader(self._context)
+        if not self._is_on_demand:
+            await self._register_relay()
+
+    async def _register_relay(self) -> None:
         if self._queue is None or self._context is None:
             return
         if self._upgraded:
@@ -165,25 +184,35 @@ class OutboxTransport(PreparesRelay, Monitored):
         elif self.standalone:
             legacy.check_standalone_routes(self._context.router)
         parts = self._database, self._tables, self._writer, self._context, self._config
+        may_sleep = not (self.standalone or self._is_on_demand)
         self._relay = Relay(
-            *parts, upgraded=self._upgraded, upkeep=self._upkeep, may_sleep=not self.standalone
+            *parts, upgraded=self._upgraded, upkeep=self._upkeep, may_sleep=may_sleep
         )
-        self._relay.add_lanes(self._counts, self._queue if self._upgraded else None)
+        self._relay.add_lanes(self._counts, self._queue if self._upgraded else None, self._reader)
         await self._relay.register()
 
     def start_relay(self) -> None:
         """Start the relay, unless `runs_relay` is off. Also works after `stop_relay`."""
         if self._queue is None:
             return
+        pause = partial(on_the_second, _STATUS_INTERVAL)
+        if self._reader is not None and self._is_on_demand:
+            self._reader.start()
+            self._reader.jobs.repeat("The outbox status query", self._refresh_status, pause)
+            return
         if not self._queue.closed:
             self._start_relay()
         self._upkeep.resume()
-        pause = partial(on_the_second, _STATUS_INTERVAL)
         self._jobs.repeat("The outbox relay restart", self._restart, pause)
         self._upkeep.repeat("The outbox cleanup", self._clean_up, self._config.cleanup_interval)
         self._upkeep.repeat("The outbox status query", self._refresh_status, pause)
         if not self._upgraded:
             legacy.warn_not_upgraded(self._database)
+
+    async def catch_up(self) -> None:
+        """On SQLite, wait until the logged events are in the history file, or a timeout."""
+        if self._reader is not None:
+            await self._reader.catch_up()
 
     async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         """Finish the sends in flight and release the slots. Unsent rows stay in the table.
@@ -191,6 +220,9 @@ class OutboxTransport(PreparesRelay, Monitored):
         Running handlers keep their jobs, and with them the lease, until `stop`.
         """
         jobs = self._jobs.cancel() + self._upkeep.cancel()
+        if self._reader is not None:
+            await self._reader.stop()
+            jobs += self._jobs.cancel()  # it may have started the relay meanwhile
         if self._queue is not None:
             self._queue.close()
         if self._queue is not None and self._relay is not None and self._queue.busy:
@@ -207,7 +239,7 @@ class OutboxTransport(PreparesRelay, Monitored):
             await self.stop_relay(timeout / 2)
             await self._stop_relay(timeout / 2)
         finally:
-            self._queue = None
+            self._queue = self._reader = None
             await self._database.close()
 
     async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
@@ -259,15 +291,22 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     def find_problems(self) -> Problems:
         """Return the state of the database, the relay's lanes and the durable handlers."""
-        relay, queue = self._relay, self._queue
-        return {**relay.find_problems(), **queue.find_problems()} if relay and queue else {}
+        relay, queue, reader = self._relay, self._queue, self._reader
+        found = {**relay.find_problems(), **queue.find_problems()} if relay and queue else {}
+        if reader is not None:
+            name = f"relay to {TARGET}"
+            found = {"database": None, **found, name: found.get(name) or reader.jobs.problem}
+        return found
 
     def readings(self) -> dict[str, Any]:
         """Return the backlog and repair metrics, for ``gateway.metrics(outbox.readings)``."""
         status, relay, self._status_wanted = self._status, self._relay, True
-        lanes = {} if relay is None else relay.lanes.copy()
+        lanes = set() if relay is None else set(relay.lanes.copy())
+        if self._reader is not None:
+            lanes.add(TARGET)
         found: dict[str, Any] = {
-            name: {(target,): self._counts[name, target] for target in lanes} for name in _COUNTERS
+            name: {(target,): self._counts[name, target] for target in sorted(lanes)}
+            for name in _COUNTERS
         }
         found["outbox_up"] = int(status is not None)
         if status is not None:
@@ -281,7 +320,7 @@ class OutboxTransport(PreparesRelay, Monitored):
     async def _insert(self, rows: list[dict[str, Any]]) -> None:
         # Not `begin`, which on SQLite would wait for a transaction that the caller has open.
         async with self._database.connect() as connection, connection.begin():
-            await connection.execute(self._writer.insert, rows)
+            await connection.run_sync(self._writer.insert_rows, rows, {})
             if self._writer.notifier is not None and connection.sync_connection is not None:
                 self._writer.notifier.after_release(connection.sync_connection)
 
@@ -295,7 +334,58 @@ class OutboxTransport(PreparesRelay, Monitored):
     def _announce(self) -> None:
         announce_write(self._database.name)
 
+    @property
+    def _is_on_demand(self) -> bool:
+        """Whether the relay, which writes, runs only while ``tidegate_outbox`` has rows for it."""
+        return self._log is not None and self._reader is not None
+
+    def _create_reader(self, context: BusContext) -> LogReader | None:
+        """Return a reader if this process can copy the log straight into its history file."""
+        target = context.transports.get(TARGET)
+        if not (self._upgraded and self._database.dialect == "sqlite"):
+            return None
+        log, store = self._log or Log.beside(self._database.name), None
+        if isinstance(target, RelayTarget):
+            with suppress(BusStopped):  # the transport has nothing to send in this process
+                store = target.direct_store
+        if not (isinstance(target, RelayTarget) and isinstance(store, LogStore)):
+            return None
+        if store.path != Path(log.history).resolve():
+            return None
+        return LogReader(
+            *(self._database, log, target, store),
+            relay=RelayControl(self._set_running, self._wake_relay, self._wake_lanes),
+            on_demand=[] if self._log is None else list(context.transports),
+            counts=self._counts,
+        )
+
+    async def _set_running(self, running: bool) -> None:
+        if self._queue is None or running == (self._relay is not None):
+            return
+        if not running:
+            self._queue.close()
+            await self._jobs.cancel_tasks()
+            await self._stop_relay(_RESTART_TIMEOUT)
+            return
+        self._queue.reopen()
+        try:
+            await self._register_relay()
+        except Exception:
+            await self._stop_relay(_RESTART_TIMEOUT)
+            raise
+        self._start_relay()
+
+    async def _wake_relay(self) -> None:
+        if self._relay is not None:
+            await self._relay.wake()
+
+    def _wake_lanes(self) -> None:
+        if self._relay is not None:
+            self._relay.wake_lanes()
+
     def _start_relay(self) -> None:
+        if self._reader is not None:
+            self._reader.start()
         if self._relay is not None and self._queue is not None:
             self._relay.start()
             if self._relay.upgraded:
@@ -339,7 +429,8 @@ class OutboxTransport(PreparesRelay, Monitored):
     async def _refresh_status(self) -> None:
         """Count the rows for `readings`. An application that never calls it gets one count."""
         clock, relay = asyncio.get_running_loop().time, self._relay
-        unwanted = relay and relay.hosts_gateway and not (self.standalone or self._status_wanted)
+        hosts_gateway = self._is_on_demand or (relay is not None and relay.hosts_gateway)
+        unwanted = hosts_gateway and not (self.standalone or self._status_wanted)
         if (started := clock()) < self._status_at or (unwanted and self._status is not None):
             return
         try:

@@ -10,9 +10,10 @@ from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
@@ -22,14 +23,17 @@ from sqlalchemy.util import await_only
 from tidegate.backends.sql.database import DIALECTS, Database, describe_connection, is_missing_table
 from tidegate.errors import DatabaseUnavailable, MissingExtra, SchemaMismatch, TxRequired
 from tidegate.events.codec import encode
+from tidegate.events.sql.tables import Tables
+from tidegate.events.transports.outbox.log import LOGGED_TARGETS, TARGET
 from tidegate.events.transports.outbox.notifier import Notifier, announce_write
 from tidegate.events.transports.outbox.sessions import run_after_flush
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from tidegate.events.transports.base import Frame
     from tidegate.events.transports.outbox.backlog_check import BacklogCheck
+    from tidegate.events.transports.outbox.log import LogWriter
 
 
 SLOTS: Final = 64
@@ -53,6 +57,7 @@ _SCHEMAS: Final = (
     "SELECT nspname::text, pg_table_is_visible(c.oid) FROM pg_class c "
     "JOIN pg_namespace n ON n.oid = relnamespace WHERE relname = 'tidegate_outbox'"
 )
+_first_logged: Final[WeakKeyDictionary[Any, int]] = WeakKeyDictionary()  # ids, by root transaction
 
 
 def build_row(frame: Frame, targets: Sequence[str]) -> dict[str, Any]:
@@ -74,7 +79,11 @@ def build_row(frame: Frame, targets: Sequence[str]) -> dict[str, Any]:
 
 
 class Writer:
-    """Builds the statements that add or delete rows, and validates callers' transactions."""
+    """Builds the statements that add or delete rows, and validates callers' transactions.
+
+    Attributes:
+        log: if set, undelayed rows for the gateway alone go to the log; see ``log.py``.
+    """
 
     def __init__(
         self,
@@ -83,7 +92,9 @@ class Writer:
         *,
         notify: bool,
         backlog_check: BacklogCheck | None = None,
+        log: LogWriter | None = None,
     ) -> None:
+        self.log = log
         self._backlog_check = backlog_check
         self._database = database
         self._table = table
@@ -154,7 +165,53 @@ class Writer:
                         self._table.insert().values(values), execution_options=options
                     )
             else:
-                connection.execute(self.insert, rows, execution_options=options)
+                self.insert_rows(connection, rows, options)
+
+    def insert_rows(
+        self, connection: sa.Connection, rows: list[dict[str, Any]], options: dict[str, Any]
+    ) -> None:
+        """Insert rows into the outbox or the log, with execution options and no checks."""
+        logged, queued = self._separate(rows)
+        if queued:
+            connection.execute(self.insert, queued, execution_options=options)
+        if logged:
+            connection.execute(self._insert_logged, logged, execution_options=options)
+            find_first = partial(_first_logged.setdefault, connection.get_transaction())
+            self._finish_logging(connection.connection, len(logged), find_first)
+
+    def _separate(
+        self, rows: list[dict[str, Any]]
+    ) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+        """Return the rows for the log, with its columns, and those for the outbox."""
+        if self.log is None:
+            return [], rows
+        logged, queued = [], []
+        for row in rows:
+            if (row["status"], row["targets"]) == ("pending", TARGET):
+                columns = {name: row[name] for name in EVENT_COLUMNS}
+                logged.append(columns | {"targets": LOGGED_TARGETS})
+            else:
+                queued.append(row)
+        return logged, queued
+
+    @cached_property
+    def _insert_logged(self) -> sa.Insert:
+        table, now = Tables(sa.MetaData()).history, self._database.now()
+        values = {name: sa.bindparam(name, type_=table.c[name].type) for name in EVENT_COLUMNS}
+        return table.insert().inline().values(**values, created_at=now, completed_at=now)
+
+    def _finish_logging(self, driver: Any, count: int, find_first: Callable[[int], int]) -> None:
+        """Use the driver's connection, so that the ORM's count of statements does not vary."""
+        assert self.log is not None  # noqa: S101 - rows were logged
+        with closing(driver.cursor()) as cursor:
+            if isinstance(cursor, sqlite3.Cursor):
+                cursor.row_factory = None
+
+            def execute(sql: str, values: Sequence[Any]) -> Any:
+                cursor.execute(sql, values)
+                return cursor.fetchall()
+
+            self.log.finish_insert(execute, count, find_first)
 
     @cached_property
     def _insert_arrays(self) -> sa.Insert:
@@ -214,7 +271,7 @@ class Writer:
     def _execute(self, connection: sa.Connection, rows: list[dict[str, Any]]) -> None:
         options = {"schema_translate_map": {self._table.schema: self._schema}}
         with self._translate_errors():
-            connection.execute(self.insert, rows, execution_options=options)
+            self.insert_rows(connection, rows, options)
 
     def _choose_connection(self, session: Session, rows: list[dict[str, Any]]) -> sa.Connection:
         """Return the session's connection to the outbox's database."""
@@ -304,12 +361,16 @@ class Writer:
                     cursor.row_factory = lambda _: tuple  # psycopg 3
                 cursor.execute(_SCHEMAS)
                 self._schema = self._choose_schema(cursor.fetchall(), rows)
-        with closing(tx.cursor()) as cursor:
-            for sql, values in self._list_statements(dialect, rows):
-                is_qmark = isinstance(tx, sqlite3.Connection)
-                cursor.execute(
-                    sql.replace("%s", "?").replace("%%", "%") if is_qmark else sql, values
-                )
+        logged, queued = self._separate(rows)
+        if queued:
+            _execute_all(tx, self._list_statements(dialect, self.insert, queued))
+        if logged:
+            _execute_all(tx, self._list_statements(dialect, self._insert_logged, logged))
+            if isinstance(tx, sqlite3.Connection):  # which does not identify its transaction
+                self._finish_logging(tx, len(logged), lambda first: first)
+            else:
+                with tx.wrap_database_errors:
+                    self._finish_logging(tx.connection, len(logged), partial(_find_first, tx))
         if self.notifier is not None and hasattr(tx, "in_atomic_block"):
             self.notifier.after_django_commit(tx)
         if self._backlog_check is not None and hasattr(tx, "in_atomic_block"):
@@ -317,7 +378,7 @@ class Writer:
         announce_write(self._database.name)
 
     def _list_statements(
-        self, dialect: str, rows: list[dict[str, Any]]
+        self, dialect: str, insert: sa.Insert, rows: list[dict[str, Any]]
     ) -> Iterator[tuple[str, list[Any]]]:
         """Yield inserts with positional parameters, which Django's execute wrappers expect."""
         for batch in _split(rows, _SQLITE_ROWS if dialect == "sqlite" else len(rows)):
@@ -326,16 +387,12 @@ class Writer:
                 arrays = _build_arrays(batch)
                 yield sql, [arrays.get(name, default) for name, default in names]
                 continue
-            sql, names = self._compile(dialect, self.insert)
+            sql, names = self._compile(dialect, insert)
             if dialect == "postgresql":
                 yield from ((sql, [row.get(*name) for name in names]) for row in batch)
                 continue
             start, _, placeholders = sql.partition(" VALUES ")
-            dated = [
-                row | {"due_at": f"{row['due_at']:%Y-%m-%d %H:%M:%S.%f}"} if row["due_at"] else row
-                for row in batch
-            ]
-            values = [row.get(*name) for row in dated for name in names]
+            values = [row.get(*name) for row in map(_format_due_at, batch) for name in names]
             yield f"{start} VALUES {', '.join([placeholders] * len(batch))}", values
 
     def _compile(self, dialect: str, insert: sa.Insert) -> tuple[str, list[tuple[str, Any]]]:
@@ -369,6 +426,37 @@ class Writer:
                 "the connection is in AUTOCOMMIT mode, so a rollback would not undo the event. "
                 "Begin a transaction first; in Django, use transaction.atomic().",
             )
+
+
+class _FirstLogged(NamedTuple):
+    """An ``on_commit`` callback that does nothing. Django drops it with its transaction."""
+
+    row: int
+
+    def __call__(self) -> None:
+        pass
+
+
+def _find_first(connection: Any, row: int) -> int:
+    """Return the first id that the transaction of Django's connection has logged."""
+    for _savepoints, callback, _robust in connection.run_on_commit:
+        if isinstance(callback, _FirstLogged):
+            return callback.row
+    if connection.in_atomic_block:
+        connection.on_commit(_FirstLogged(row))
+    return row
+
+
+def _execute_all(tx: Any, statements: Iterator[tuple[str, list[Any]]]) -> None:
+    is_qmark = isinstance(tx, sqlite3.Connection)
+    with closing(tx.cursor()) as cursor:
+        for sql, values in statements:
+            cursor.execute(sql.replace("%s", "?").replace("%%", "%") if is_qmark else sql, values)
+
+
+def _format_due_at(row: dict[str, Any]) -> dict[str, Any]:
+    due_at = row.get("due_at")
+    return row if due_at is None else row | {"due_at": f"{due_at:%Y-%m-%d %H:%M:%S.%f}"}
 
 
 def _split(rows: list[dict[str, Any]], limit: int) -> Iterator[list[dict[str, Any]]]:

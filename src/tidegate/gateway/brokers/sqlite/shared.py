@@ -15,10 +15,10 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from tidegate.activity import Sleeper
-from tidegate.checkpoints import Checkpoint
+from tidegate.checkpoints import LOG_SOURCE, Checkpoint, LogStore
 from tidegate.gateway.brokers.base import BrokerCapabilities
 from tidegate.gateway.brokers.sqlite.broker import SqliteBroker
-from tidegate.gateway.brokers.sqlite.shared_store import read_log, read_log_end
+from tidegate.gateway.brokers.sqlite.shared_store import read_log, read_log_end, select_checkpoints
 from tidegate.gateway.brokers.sqlite.shared_workers import SharedReader, SharedWriter
 from tidegate.gateway.cluster.base import ClusterStores
 from tidegate.gateway.cluster.sqlite import (
@@ -32,7 +32,6 @@ from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
     import os
-    import sqlite3
     from collections.abc import Callable, Iterable, Sequence
     from contextlib import AbstractAsyncContextManager
 
@@ -58,7 +57,7 @@ _ONLY_WHEN_WOKEN: Final = 3600.0
 _RETRY: Final = 0.5
 
 
-class SharedSqliteBroker(SqliteBroker, Sleeper):
+class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
     """A broker that the processes of one host share. It takes the arguments of `SqliteBroker`.
 
     It cannot start while a `SqliteBroker` has the file, nor the other way round.
@@ -117,6 +116,27 @@ class SharedSqliteBroker(SqliteBroker, Sleeper):
         if self._writer.is_idle and "" in (values := await self._read(select_checkpoints)):
             return [Checkpoint(values[""], values.get(source, ""))]
         return await super().read_checkpoints(source)
+
+    async def read_all_checkpoints(self) -> dict[str, str]:
+        """See `LogStore.read_all_checkpoints`."""
+        return await self._read(select_checkpoints)
+
+    async def restart_history(self, source: str, expected: Checkpoint, value: str) -> bool:
+        """See `LogStore.restart_history`."""
+
+        def restart(store: SharedStore, _: float) -> bool:
+            if store.read_checkpoint(source) != expected:
+                return False
+            values = select_checkpoints(store.connection) | {source: value}
+            store.clear(revocations=False)
+            for name, kept in values.items():
+                if kept and name.startswith(LOG_SOURCE):
+                    store.write_checkpoint(name, kept)
+            return True
+
+        is_restarted = await self._write_shared(restart)
+        self._read_soon()
+        return is_restarted
 
     def open_cluster_stores(self) -> AbstractAsyncContextManager[ClusterStores]:
         """Open the node registry, presence and revocations in the history file."""
@@ -202,8 +222,3 @@ class SharedSqliteBroker(SqliteBroker, Sleeper):
                 turn_events = turn_bytes = 0
                 announced.clear()
                 await asyncio.sleep(0)
-
-
-def select_checkpoints(connection: sqlite3.Connection, _now: float) -> dict[str, str]:
-    """Return the checkpoints by source. The empty source has the store id."""
-    return dict(connection.execute("SELECT source, value FROM checkpoints_v1"))

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from tidegate.checkpoints import LOG_SOURCE, build_log_checkpoint
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head, Publication
 from tidegate.gateway.brokers.sqlite.store import SqliteStore
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable, Container
 
+    from tidegate.checkpoints import Checkpoint
     from tidegate.gateway.brokers.base import PublishRequest, PublishResult
     from tidegate.gateway.cluster.base import Revocation
 
@@ -73,6 +75,11 @@ class LogPage(NamedTuple):
     lost: bool = False  # entries have expired, or the file was replaced
 
 
+def select_checkpoints(connection: sqlite3.Connection, _now: float = 0.0) -> dict[str, str]:
+    """Return the checkpoints by source. The empty source has the store id."""
+    return dict(connection.execute("SELECT source, value FROM checkpoints_v1"))
+
+
 def read_log_end(connection: sqlite3.Connection) -> LogCursor:
     """Return the cursor after the newest entry."""
     return LogCursor(*connection.execute(_SELECT_END).fetchall()[0])
@@ -111,6 +118,12 @@ class SharedStore(SqliteStore):
         """Also drop the cached channels, which another process may have changed."""
         self._channels.clear()
         super().begin(isolated=isolated)
+
+    def read_checkpoint(self, source: str) -> Checkpoint:
+        """Also know the checkpoints of a `LogStore`."""
+        if source.startswith(LOG_SOURCE):
+            return build_log_checkpoint(select_checkpoints(self._connection), source)
+        return super().read_checkpoint(source)
 
     def send(self, channels: list[str], message: bytes, now: float) -> None:
         """Pass a control message to the processes that follow the channels."""

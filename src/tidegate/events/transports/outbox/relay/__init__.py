@@ -8,6 +8,8 @@ process may work on (``claims.py``). The lane repeats three steps:
 2. Send them (``sender.py``). ``checkpoint_sender.py`` explains how a lost batch is repaired.
 3. Record the results in one transaction, together with the batch's journal entry (``journal.py``).
 
+On SQLite, events for the default broker bypass all this: see ``../log.py`` and ``log_reader.py``.
+
 A row has one of these states for each of its targets (see ``../row.py``)::
 
     delayed -> pending    its time has come, and it gets a new id (delayed.py)

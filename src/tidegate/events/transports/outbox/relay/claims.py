@@ -35,6 +35,7 @@ class Claim:
         after_crash: set when slots of a relay that crashed are taken over. The user clears it.
         destinations: the recent ids of this process's broker, the current one last.
         rival: the id of another broker that gets the events instead; empty if there is none.
+        reader: on SQLite, the id of a history file whose processes read the log without a claim.
         contested: a relay with another broker waits for this work, and would take it if released.
         shared: other processes can use this process's broker.
         resigned_until: until this monotonic time, another relay is preferred.
@@ -53,7 +54,7 @@ class Claim:
         self.changed: Callable[[], None] = lambda: None
         self.after_crash = False
         self.destinations: deque[str] = deque(maxlen=16)
-        self.rival = ""
+        self.rival = self.reader = ""
         self.contested = False
         self.shared = False
         self.resigned_until = 0.0
@@ -80,6 +81,8 @@ class Claim:
         """Return what to hold, given the other running relays, and update `rival`."""
         if self.leaving:
             return Holder(frozenset(), "spare", self.destination)
+        if not held and self.is_foreign(self.reader):
+            others = [*others, Holder(allowed, "member", self.reader)]
         owners = [one for one in others if one.slots]
         members = [one for one in others if one.role == "member"]
         # Between two owners, the broker stays the one that the remaining members use.

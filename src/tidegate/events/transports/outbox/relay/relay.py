@@ -14,6 +14,8 @@ import sqlalchemy as sa
 from tidegate import activity
 from tidegate.errors import DatabaseUnavailable, SchemaMismatch, TidegateError
 from tidegate.events.transports.memory import MemoryTransport
+from tidegate.events.transports.outbox.log import TARGET
+from tidegate.events.transports.outbox.relay.adoption import Adoption
 from tidegate.events.transports.outbox.relay.delayed import DelayedRows
 from tidegate.events.transports.outbox.relay.journal import Journal
 from tidegate.events.transports.outbox.relay.lane import BASE_ROWS, MAX_APPEND_ROWS, Lane
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
     from tidegate.events.transports.outbox.database import OutboxDatabase
     from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
     from tidegate.events.transports.outbox.relay.claims import Claim
+    from tidegate.events.transports.outbox.relay.log_reader import LogReader
     from tidegate.events.transports.outbox.writer import Writer
 
 
@@ -110,8 +113,11 @@ class Relay(activity.Sleeper):
         self._journals: list[tuple[Journal, RelayTarget]] = []
         self._gateways: dict[Claim, RelayTarget] = {}  # the routed targets that have channels
         self._standby: set[Claim] = set()  # those that refuse streams, because of a `Claim.rival`
+        self._adoption: Adoption | None = None  # on SQLite, unless this process reads the log
 
-    def add_lanes(self, counts: Counter[tuple[str, str]], queue: HandlerQueue | None) -> None:
+    def add_lanes(
+        self, counts: Counter[tuple[str, str]], queue: HandlerQueue | None, reader: LogReader | None
+    ) -> None:
         """Create a lane for each transport. ``queue`` takes the rows for in-process handlers.
 
         A transport that no route names gets rows only while no other relay has a route for it.
@@ -152,6 +158,10 @@ class Relay(activity.Sleeper):
             store = store_type(
                 self._database, self._tables, self._writer, self.lease, target=name, history=history
             )
+            if name == TARGET and reader is not None:
+                store.select_ready = reader.keep_older
+            elif name == TARGET and self._has_log:
+                self._adoption = Adoption(self._database, self.lease, claim)
             lane = Lane(
                 store,
                 sender,
@@ -213,6 +223,10 @@ class Relay(activity.Sleeper):
         )
         repeat("The outbox poll", wakeups.poll, self._poll_interval, wait_first=True, periodic=True)
         repeat("The outbox journal cleanup", self.prune_journals, self._config.cleanup_interval)
+        if self._adoption is not None:
+            wakeups.on_log = repeat(
+                "The outbox scan for logged rows", self._adopt, wakeups.interval
+            )
         for claim, transport in self._gateways.items():
             identify, pause = partial(self._identify, claim), partial(self._check_interval, claim)
             repeat("The gateway check", identify, pause, wait_first=True, periodic=True)
@@ -222,7 +236,7 @@ class Relay(activity.Sleeper):
                 wakeups.on_write = transport.gateway_activity.touch
         wakeups.may_sleep = lambda: any(not one.is_used() for one in self._activities)
         self._database.set_awake(awake=True)  # its predecessor may have stopped in its sleep
-        if self._has_sqlite_peers:
+        if self._has_log:
             wakeups.watch_file()
         wakeups.start(notify=self._config.notify == "on")
 
@@ -308,9 +322,17 @@ class Relay(activity.Sleeper):
         # After a failure or a timeout, streams wait for their events as in any outage.
         deadline = time.monotonic() + _CATCH_UP_TIMEOUT
         await wait_for_event(self._rebalanced, _CATCH_UP_TIMEOUT)
+        if self._adoption is not None:
+            with contextlib.suppress(TidegateError):  # the periodic job repeats and reports it
+                if await self._adopt():
+                    self._adoption.claim.changed()  # so that the lane has to catch up again
         for lane in self.lanes.values():
             if lane.has_slots and not lane.spare:
                 await wait_for_event(lane.caught_up, deadline - time.monotonic())
+
+    def wake_lanes(self) -> None:
+        """Make the lanes read."""
+        self._wakeups.wake_lanes()
 
     async def stop_lanes(self, timeout: float) -> None:  # noqa: ASYNC109
         """Finish the sends in flight. Unsent rows stay in the table for another relay."""
@@ -340,13 +362,26 @@ class Relay(activity.Sleeper):
                 await self.lease.release()
 
     async def _rebalance(self) -> None:
+        adoption = self._adoption
         try:
+            had_slots = adoption is None or adoption.claim.slots
+            if adoption is not None:
+                await adoption.find_rival()
             with contextlib.suppress(LeaseLost):  # the next call registers again
                 await self.lease.rebalance()
+            if adoption is not None and adoption.claim.slots and not had_slots:
+                self._wakeups.on_log()
             self._wakeups.update()
             await self._update_standby()
         finally:
             self._rebalanced.set()
+
+    async def _adopt(self) -> bool:
+        with contextlib.suppress(LeaseLost):
+            if self._adoption is not None and await self._adoption.adopt():
+                self.wake_lanes()
+                return True
+        return False
 
     async def _yield_to_sleepers(self) -> None:
         """Let sleeping gateways of another shared broker take their claim back first."""
@@ -359,6 +394,11 @@ class Relay(activity.Sleeper):
     async def _check_neighbors(self) -> None:
         if self.lease.has_exited_neighbor():
             self.lease.changed()
+
+    @property
+    def _has_log(self) -> bool:
+        """Whether writers may add rows to the log; see ``../log.py``."""
+        return self.upgraded and self._database.dialect == "sqlite"
 
     @property
     def _has_sqlite_peers(self) -> bool:

@@ -29,7 +29,7 @@ from tidegate.events.transports.outbox.row import (
 from tidegate.events.transports.outbox.writer import EVENT_COLUMNS
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
@@ -69,6 +69,7 @@ class Store:
         active_poll: the most seconds between reads while there have been rows lately.
         reads_ahead: whether reading the next batch during a send saves time.
         rest: the seconds to let rows collect after a small batch. It is zero except on SQLite.
+        select_ready: on SQLite, cuts pending rows off where a row of the log has to go first.
     """
 
     active_poll = 0.1
@@ -88,6 +89,7 @@ class Store:
         self._slots = self._encode_slots(frozenset())
         self.lease_id = ""
         self.rest = 0.0
+        self.select_ready: Callable[[list[Row]], Awaitable[list[Row]]] | None = None
         self._database = database
         self._tables = tables
         self._writer = writer
@@ -178,7 +180,7 @@ class Store:
             self._floor = min(self._floor, sending[0] - 1)
         if rows:
             self._seen = max(self._seen, rows[-1].id)
-        return rows
+        return rows if self.select_ready is None else await self.select_ready(rows)
 
     async def read_past(
         self, channels: list[str], position: int, limit: int
@@ -190,6 +192,8 @@ class Store:
         values = self._scope() | {"channels": channels}
         found = await self._fetch(self._past, limit=limit, last=position + _LOOKAHEAD_IDS, **values)
         rows = [Row(*row) for row in found]
+        if self.select_ready is not None:
+            rows = await self.select_ready(rows)
         if not (keys := list({row.event_key for row in rows} - {None})):
             return rows, []
         found = await self._fetch(self._skipped_keys, keys=keys, last=rows[-1].id, **values)

@@ -4,16 +4,23 @@ Three things do: a notification from the database, a write in this process while
 not arrive, and a slow safety poll. The last finds rows that were inserted without a notification,
 as by a trigger. The lane then polls by itself for a while.
 
-On SQLite, ``sqlite_watcher.py`` stands in for notifications between processes that share a broker.
+On SQLite, a `SqliteWatcher` stands in for notifications.
 """
+
+# ruff: noqa: S608 - the statements are built from constants
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+import logging
+import sqlite3
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tidegate.activity import MAX_SLEEP
 from tidegate.backends.postgres.listener import Subscription
+from tidegate.backends.sql.sqlite_watcher import SqliteWatcher
+from tidegate.events.transports.outbox.log import FROM_LOG_ROW
 from tidegate.events.transports.outbox.notifier import (
     CLAIMS_CHANNEL,
     NOTIFY_CHANNEL,
@@ -21,22 +28,37 @@ from tidegate.events.transports.outbox.notifier import (
     WAKE_UP,
     local_relays,
 )
+from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from tidegate.events.transports.outbox.database import OutboxDatabase
     from tidegate.events.transports.outbox.relay.lane import Lane
-    from tidegate.events.transports.outbox.relay.sqlite_watcher import SqliteWatcher, Summary
 
 
+_LOG: Final = logging.getLogger("tidegate.events")
 _LISTENING_POLL: Final = 1.0
 _ONLY_POLL: Final = 0.5
 _WATCHED_POLL: Final = 5.0
-_WATCH_ROWS: Final = 0.07
-_WATCH_CLAIMS: Final = 0.5
 _SPARE_TURN: Final = 15
 """Polls between the reads of spare lanes, if nothing else would show a row of theirs."""
+
+_SELECT_SUMMARY: Final = f"""
+SELECT (SELECT max(id) FROM tidegate_outbox WHERE status = 'pending'),
+    (SELECT max(id) FROM tidegate_outbox WHERE status = 'delayed'),
+    (SELECT (SELECT max(id) FROM tidegate_outbox_history) {FROM_LOG_ROW}),
+    (SELECT group_concat(relay || name || slots || role || destination) FROM tidegate_outbox_claim)
+"""
+
+
+class _Summary(NamedTuple):
+    """The parts of a SQLite database whose changes give a relay work."""
+
+    last_pending: int | None = None
+    last_delayed: int | None = None
+    last_in_log: int | None = None
+    claims: str | None = None
 
 
 class Wakeups:
@@ -50,6 +72,7 @@ class Wakeups:
         on_write: called when rows may have been added.
         on_claims: called when another relay has changed its claims or stopped.
         on_delayed: called when the watcher has seen a new delayed row.
+        on_log: called when it has seen a new row in the log.
         may_sleep: returns whether the process is unused, and so has to hear of rows in any case.
         asleep: report every local write, because the connection may have been lost unnoticed.
     """
@@ -58,6 +81,7 @@ class Wakeups:
         self.on_write: Callable[[], None] = lambda: None
         self.on_claims: Callable[[], None] = lambda: None
         self.on_delayed: Callable[[], None] = lambda: None
+        self.on_log: Callable[[], None] = lambda: None
         self.may_sleep: Callable[[], bool] = lambda: False
         self.asleep = False
         self._database = database
@@ -68,6 +92,8 @@ class Wakeups:
         self._claims = Subscription(CLAIMS_CHANNEL, self._on_claims, self._on_lost)
         self._write_reported = False  # `_on_local_write` is scheduled
         self._watcher: SqliteWatcher | None = None
+        self._summary = _Summary()  # as last read
+        self._jobs = Jobs(_LOG)
         self._polls = 0
         self._last_poll: tuple[int | None, int] = None, 0  # the first pending id, and the floor
         self._repeats = 0  # how many polls in a row have found the same
@@ -83,16 +109,14 @@ class Wakeups:
 
     def watch_file(self) -> None:
         """Before `start`, on SQLite: also notice the commits of other processes promptly."""
-        from tidegate.events.transports.outbox.relay import sqlite_watcher  # noqa: PLC0415
-
-        self._watcher = sqlite_watcher.SqliteWatcher(self._database.name, self._on_commit)
+        read_soon = self._jobs.repeat("The outbox watcher", self._read_summary, MAX_SLEEP)
+        self._watcher = SqliteWatcher(self._database.name, read_soon)
 
     def update(self) -> None:
         """Listen for rows only if they matter here: each notification costs every listener CPU."""
         relaying = any(lane.has_slots and not lane.spare for lane in self._lanes)
         if self._watcher is not None:
-            seconds = _WATCH_ROWS if relaying else _WATCH_CLAIMS
-            self._watcher.set_interval(None if self.asleep else seconds)
+            self._watcher.set_paused(paused=self.asleep)
         if self._listener is None:
             return
         if self.may_sleep() or relaying:
@@ -109,7 +133,10 @@ class Wakeups:
             listener.unsubscribe(self._claims)
         watcher, self._watcher = self._watcher, None
         if watcher is not None:
-            await watcher.stop()
+            try:
+                await self._jobs.cancel_tasks()
+            finally:
+                await watcher.stop()
 
     def is_listening(self) -> bool:
         """Return whether notifications arrive. Thread-safe."""
@@ -126,7 +153,7 @@ class Wakeups:
     def interval(self) -> float:
         """Return the seconds between safety polls."""
         if self._watcher is not None:  # a delayed row becomes due without a commit
-            return _LISTENING_POLL if self._watcher.summary.last_delayed else _WATCHED_POLL
+            return _LISTENING_POLL if self._summary.last_delayed else _WATCHED_POLL
         return _LISTENING_POLL if self.is_listening() else _ONLY_POLL
 
     def wake_lanes(self, *, again: bool = False) -> None:
@@ -164,11 +191,21 @@ class Wakeups:
         if payload == WAKE_UP:  # a relay has stopped and may have left rows, or a rival has started
             self.on_write()
 
-    def _on_commit(self, old: Summary, new: Summary) -> None:
+    async def _read_summary(self) -> None:
+        """Ignore errors. The relay's slower polls report them, and find whatever this misses."""
+        if self._watcher is not None:
+            with contextlib.suppress(sqlite3.Error):
+                new = _Summary(*await self._watcher.read(_SELECT_SUMMARY, {}))
+                old, self._summary = self._summary, new
+                self._on_commit(old, new)
+
+    def _on_commit(self, old: _Summary, new: _Summary) -> None:
         if new.last_pending not in (None, old.last_pending):
             self.wake_lanes()
         if new.last_delayed not in (None, old.last_delayed):
             self.on_delayed()
+        if new.last_in_log != old.last_in_log:
+            self.on_log()
         if new.claims != old.claims:
             self.on_claims()
 

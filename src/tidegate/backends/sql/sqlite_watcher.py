@@ -1,0 +1,174 @@
+"""Notices commits to a SQLite file, and reads it without keeping a connection.
+
+A connection that stays open keeps the WAL from being folded into the file, so copies miss commits.
+And if the application opens and closes that file itself, the process loses its POSIX locks, and
+another process deletes the WAL that is in use. So every read here opens, reads and closes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sqlite3
+import threading
+import time
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from functools import cache
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from tidegate.backends.sql.sqlite_file import OpenedFile, is_old_file_in_use
+from tidegate.forking import ForkGuard
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+
+POLL_SECONDS: Final = 0.05
+_SLOWEST_SECONDS: Final = 5.0
+_ATTEMPTS: Final = 50
+_RETRY_SECONDS: Final = 0.001
+
+
+class _FileState(NamedTuple):
+    inode: int
+    size: int
+    changed_ns: int
+
+
+class SqliteWatcher:
+    """Calls ``on_change`` in the event loop whenever the database may have a new commit.
+
+    A thread polls the file's metadata, which takes no lock and does not wake the event loop. A
+    commit becomes visible some time after it has changed the file, so each change is reported again
+    at doubling intervals. That ends after 5 s, unless a WAL remains: its writer may be suspended.
+    """
+
+    def __init__(self, path: str, on_change: Callable[[], None]) -> None:
+        self._path, self._wal = path, f"{path}-wal"
+        self._on_change = on_change
+        self._loop = asyncio.get_running_loop()
+        self._jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._paused = self._stopping = False
+        self._stopped = asyncio.Event()
+        self._seen: object = None  # the state of both files at the last poll
+        self._changed_at = self._report_at = 0.0  # monotonic
+        threading.Thread(target=self._run, name="tidegate sqlite watcher", daemon=True).start()
+
+    def set_paused(self, *, paused: bool) -> None:
+        """Stop or continue polling. `read` works either way."""
+        if paused != self._paused:
+            self._paused = paused
+            self._jobs.put(lambda: None)
+
+    async def read(self, query: str, values: Mapping[str, Any]) -> Any:
+        """Run `read_row` in the watcher's thread, which never needs the application's loop."""
+        future: Future[Any] = Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(read_row(self._path, query, values))
+                except Exception as error:  # noqa: BLE001 - raised in the caller
+                    future.set_exception(error)
+
+        self._jobs.put(run)
+        return await asyncio.wrap_future(future)
+
+    async def stop(self) -> None:
+        """Wait for a read in progress, so that the caller may copy or delete the files."""
+        self._stopping = True
+        self._jobs.put(lambda: None)
+        await self._stopped.wait()
+
+    def _run(self) -> None:
+        poll_at = 0.0
+        while not (self._stopping or self._loop.is_closed()):
+            now = time.monotonic()
+            if now >= poll_at and not self._paused:
+                self._poll(now)
+                poll_at = now + POLL_SECONDS
+            try:
+                job = self._jobs.get(timeout=None if self._paused else max(0.0, poll_at - now))
+            except Empty:
+                continue
+            job()
+        self._call_on_loop(self._stopped.set)
+
+    def _poll(self, now: float) -> None:
+        wal = _read_state(self._wal, is_wal=True)
+        if (state := (_read_state(self._path, is_wal=False), wal)) != self._seen:
+            self._seen, self._changed_at, self._report_at = state, now, now
+        if now < self._report_at:
+            return
+        age = now - self._changed_at
+        if age > _SLOWEST_SECONDS and wal is None:
+            self._report_at = float("inf")
+        else:
+            self._report_at = now + min(age, _SLOWEST_SECONDS)
+        self._call_on_loop(self._on_change)
+
+    def _call_on_loop(self, function: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # the loop has closed
+            self._loop.call_soon_threadsafe(function)
+
+
+def read_row(path: str, query: str, values: Mapping[str, Any]) -> Any:
+    """Open an existing file, return the first row of a query or ``None``, and close the file.
+
+    Select only one row: each further one holds the read lock while it waits for the GIL.
+
+    Raises:
+        sqlite3.Error: the file is unusable, or it stayed locked for about 50 ms; see `is_busy`.
+    """
+    guard, file = _get_fork_guard(os.getpid()), OpenedFile(path)
+    # Not ``mode=ro``: if this connection closes last, it has to fold the WAL into the file.
+    uri = f"{Path(path).as_uri()}?mode=rw"
+    with guard.lock, closing(sqlite3.connect(uri, timeout=0, uri=True)) as connection:
+        connection.execute("PRAGMA query_only = ON")
+        # SQLite's own wait backs off, and would miss the gaps in a burst of commits.
+        for attempts_left in reversed(range(_ATTEMPTS)):
+            try:
+                return _fetch_first(connection, file, query, values)
+            except sqlite3.Error as error:
+                if not (attempts_left and is_busy(error)):
+                    raise
+            time.sleep(_RETRY_SECONDS)
+    return None
+
+
+def is_busy(error: BaseException | None) -> bool:
+    """Return whether an error comes from another connection's lock."""
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    return code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL}
+
+
+def _fetch_first(
+    connection: sqlite3.Connection, file: OpenedFile, query: str, values: Mapping[str, Any]
+) -> Any:
+    """Run a query unless the file was replaced; ``sqlite_file.py`` explains the danger."""
+    if is_old_file_in_use(file.path) or not file.acquire():
+        raise sqlite3.OperationalError("the file was replaced")
+    try:
+        return next(iter(connection.execute(query, values).fetchall()), None)
+    finally:
+        file.release()
+
+
+@cache
+def _get_fork_guard(_pid: int) -> ForkGuard:
+    """Return the guard through which a fork waits for this process's read in progress."""
+    return ForkGuard(Path("a SQLite database"), lambda: None)
+
+
+def _read_state(path: str, *, is_wal: bool) -> _FileState | None:
+    try:
+        found = os.stat(path)  # noqa: PTH116 - half the cost of `Path.stat`
+    except OSError:
+        return None
+    if not is_wal:  # unlike the modification time, no copy can preserve this one
+        return _FileState(found.st_ino, found.st_size, max(found.st_ctime_ns, found.st_mtime_ns))
+    # Any reader creates an empty WAL, and under root it sets the WAL's owner.
+    return _FileState(found.st_ino, found.st_size, found.st_mtime_ns) if found.st_size else None
