@@ -191,8 +191,10 @@ class Database:
 
     def take_events(self):
         """Empty the outbox, and return each event's channel, type and data."""
-        rows = self.run("SELECT channels, event_type, frame FROM tidegate_outbox")
-        self.run("DELETE FROM tidegate_outbox")
+        rows = []
+        for table in "tidegate_outbox", "tidegate_outbox_history":  # the second is SQLite's log
+            rows += self.run(f"SELECT channels, event_type, frame FROM {table}")
+            self.run(f"DELETE FROM {table}")
         return [(channel, kind, json.loads(bytes(frame))["data"]) for channel, kind, frame in rows]
 
 

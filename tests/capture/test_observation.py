@@ -48,6 +48,7 @@ def test_an_error_of_ours_is_reported_and_the_write_runs(
 def test_a_missing_outbox_fails_the_write(engine, items):
     with engine.begin() as connection:
         connection.exec_driver_sql("ALTER TABLE tidegate_outbox RENAME TO elsewhere")
+        connection.exec_driver_sql("ALTER TABLE tidegate_outbox_history RENAME TO elsewhere_too")
     with pytest.raises(SchemaMismatch):
         run(engine, sa.delete(items))
     assert read_owners(engine) == [1, 2]

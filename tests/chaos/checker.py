@@ -8,7 +8,9 @@ from itertools import product
 from tests.chaos.deployment import ALL_CLIENTS, DIRECT, RELAYED, SUBSCRIPTIONS
 from tests.chaos.oracle import Loss, Oracle, Violation
 from tests.chaos.processes import start
+from tests.chaos.programs.application import MAX_EVENT_BYTES
 from tests.chaos.programs.writer import APIS, SHAPES
+from tidegate.events.transports.outbox.log import IS_LOGGED
 
 STALL_SECONDS = 90
 NEW_CHANGES = """
@@ -16,6 +18,9 @@ SELECT id, api, padding <> '' FROM changes WHERE channel = :channel AND number >
 ORDER BY number
 """
 OUTBOX_ROWS = "SELECT status, count(*) FROM tidegate_outbox GROUP BY status"
+REJECTED_IN_LOG = f"""
+SELECT count(*) FROM tidegate_outbox_history WHERE {IS_LOGGED} AND length(frame) > {MAX_EVENT_BYTES}
+"""
 
 
 class Checker:
@@ -83,7 +88,7 @@ class Checker:
             self._check_records()
             outstanding = list(oracle.find_outstanding(final=final))
             if final and not outstanding:
-                outstanding = list(oracle.find_unsettled_rows(dict(deployment.query(OUTBOX_ROWS))))
+                outstanding = list(oracle.find_unsettled_rows(self._count_rows()))
             if not outstanding:
                 return
             if progress != (arrived := oracle.totals["delivered"] + oracle.totals["handled"]):
@@ -91,6 +96,15 @@ class Checker:
             if time.monotonic() > deadline:
                 raise Violation("\n".join(outstanding))
             time.sleep(0.1)
+
+    def _count_rows(self):
+        """Count the outbox's rows by status. In the log, a rejected event leaves no dead row."""
+        deployment = self.deployment
+        counts = Counter(dict(deployment.query(OUTBOX_ROWS)))
+        if deployment.uses_log:
+            ((rejected,),) = deployment.query(REJECTED_IN_LOG)
+            counts += Counter(dead=rejected, pending=deployment.count_unread())
+        return counts
 
     def _read_truth(self):
         deployment, oracle = self.deployment, self.oracle

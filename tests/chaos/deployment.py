@@ -16,6 +16,8 @@ from tests.chaos.processes import TIMEOUT, Process, start
 from tests.chaos.programs.application import MAX_EVENT_BYTES, Change
 from tests.support.databases import postgres_server
 from tests.support.redis_servers import HOST, free_port
+from tidegate.events.transports.outbox.database import bind_execute
+from tidegate.events.transports.outbox.log import IS_LOGGED, find_progress
 
 SOURCE = Path(tidegate.__file__).parents[1]
 # The last channel of each list is quiet: it gets events only when the checker asks for them.
@@ -39,6 +41,7 @@ ACTIVE_RELAY = """
 SELECT pid FROM tidegate_outbox_claim JOIN tidegate_outbox_relay ON relay = id
 WHERE name = 'live' AND slots <> ''
 """
+UNREAD = f"SELECT count(*) FROM tidegate_outbox_history WHERE id > ? AND id <= ? AND {IS_LOGGED}"
 
 
 class Deployment:
@@ -52,6 +55,11 @@ class Deployment:
         without: a key of `programs.defects.DEFECTS`.
         live: ``"http"`` or ``"broker"`` to run only standalone relays of that kind.
     """
+
+    uses_log = False
+    """Whether this is SQLite with the default broker, so that `Live` writes to the log."""
+    mixes_tables = False
+    """Whether the writers' bus then still uses the outbox table, and so needs a relay."""
 
     def __init__(self, stack, folder, broker, *, source=SOURCE, without=None, live=None):
         self.stack, self.folder, self.broker, self.source = stack, folder, broker, source
@@ -99,6 +107,11 @@ class Deployment:
     def _add(self, name, arguments, **options):
         process = Process(self.folder / name, self.source, arguments, **options)
         process.env["CHAOS_WITHOUT"] = self.without
+        if self.engine.name == "sqlite" and not self.uses_log:
+            # With default settings, a writer's `Live` and its bus would use different tables.
+            process.env["CHAOS_BROKER"] = "memory:"
+        elif self.uses_log and not self.mixes_tables:
+            process.env["CHAOS_LIVE_BUS"] = "1"
         self.stack.callback(process.kill)
         self.processes.append(process)
         return process
@@ -172,6 +185,15 @@ class Deployment:
         command = [sys.executable, "-m", "tidegate", *arguments, "--config", self.writers[0].config]
         env = {**os.environ, "PYTHONPATH": self.source}
         subprocess.run(command, env=env, stdout=subprocess.DEVNULL, timeout=TIMEOUT, check=True)
+
+    def count_unread(self, last=2**62):
+        """Count the rows of the log, up to an id, that the history file has not received."""
+        if not self.uses_log:
+            return 0
+        with self.engine.connect() as connection:
+            execute = bind_execute(connection)
+            read = find_progress(execute, self.engine.url.database).read
+            return execute(UNREAD, [read, last])[0][0]
 
     def find_active_relay(self):
         """Return the process that relays to ``live``, if any."""

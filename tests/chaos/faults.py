@@ -67,6 +67,8 @@ class BaseFaults:
         ((last,),) = query("SELECT coalesce(max(id), 0) FROM tidegate_outbox")
         backlog = "SELECT 1 FROM tidegate_outbox WHERE status <> 'dead' AND id <= :last"
         wait_until(lambda: not query(backlog, last=last), TIMEOUT)
+        ((last,),) = query("SELECT coalesce(max(id), 0) FROM tidegate_outbox_history")
+        wait_until(lambda: not self.deployment.count_unread(last), TIMEOUT)
 
     @contextmanager
     def _killed(self, *processes):

@@ -12,6 +12,7 @@ from tests.chaos.processes import TIMEOUT
 from tests.chaos.programs.control import DONE
 from tests.chaos.programs.writer import APIS, SQL_APIS
 from tests.support.redis_servers import HOST, free_port
+from tidegate.events.transports.outbox.log import Log
 
 SILENCE = 2.5
 """A process that is awake uses its database more often than every so many seconds."""
@@ -21,6 +22,7 @@ LAST_STATEMENT = """
 SELECT max(state_change) FROM pg_stat_activity
 WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
 """
+AWAKE = "SELECT count(*) FROM nodes_v1 WHERE expires > ?"
 TRIGGER = """
 CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     PERFORM tidegate_publish(
@@ -46,6 +48,7 @@ class LiveDeployment(Deployment):
         in_memory = self.broker.url == "memory:"
         banner = "INFO:     Uvicorn running" if self.site == "site" else DONE
         self.on_postgres = self.engine.name == "postgresql"
+        self.uses_log = not (self.on_postgres or in_memory)
         self.transport, self.apis = None, APIS + SQL_APIS * self.on_postgres
         ports = {f"site-{n}": free_port() for n in range(2 if in_memory else 3)}
         self.urls = {name: f"http://{HOST}:{port}" for name, port in ports.items()}
@@ -89,6 +92,9 @@ class LiveDeployment(Deployment):
         """Yield a function whose result grows when another process uses the database."""
         if self.on_postgres:
             yield lambda: self.query(LAST_STATEMENT)[0][0]
+        elif self.uses_log:  # Nothing writes the database, but an awake process is registered.
+            with closing(sqlite3.connect(Log.beside(self.engine.url.database).history)) as history:
+                yield lambda: history.execute(AWAKE, [time.time()]).fetchone()[0] and time.time()
         else:
             with closing(sqlite3.connect(self.engine.url.database, TIMEOUT)) as database:
                 yield lambda: database.execute("PRAGMA data_version").fetchone()[0]

@@ -26,6 +26,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 BEFORE_CHECKPOINTS = "b845c70"
 BEFORE_SLEEP = "6d90cc0"
 BEFORE_HISTORY_FILE = "a7f89c3"
+BEFORE_LOG = "829b22e"
 
 
 def check_out(commit, folder):
@@ -127,3 +128,32 @@ def test_workers_on_sqlite_change_to_the_history_file_with_one_resync(tmp_path):
         restart_from(SOURCE, checker, others[1], *deployment.writers)
         WorkerFaults(deployment, rng).run_round(checker, ["kill_all"])
         assert checker.oracle.resyncs.total() == sum(map(len, SUBSCRIPTIONS))  # one per channel
+
+
+def test_workers_on_sqlite_change_to_the_log_without_a_resync(tmp_path):
+    rng, released = random.Random(0), check_out(BEFORE_LOG, tmp_path)
+    with WorkerFaults.run_broker() as broker, ExitStack() as stack:
+        deployment = LiveDeployment(stack, tmp_path, broker, source=released)
+        checker = Checker(deployment, rng)
+        for process in *deployment.nodes, *deployment.writers:
+            restart_from(SOURCE, checker, process)
+        WorkerFaults(deployment, rng).run_round(checker, ["kill_all"])
+        wait_until(lambda: not deployment.query("SELECT 1 FROM tidegate_outbox_relay"), 60)
+        restart_from(released, checker, deployment.nodes[0])  # a rollback keeps the history
+
+
+def test_an_old_relay_that_overtakes_the_log_causes_a_resync(tmp_path):
+    rng, released = random.Random(0), check_out(BEFORE_LOG, tmp_path)
+    with WorkerFaults.run_broker() as broker, ExitStack() as stack:
+        deployment = LiveDeployment(stack, tmp_path, broker, source=released)
+        checker = Checker(deployment, rng)
+        wait_until(deployment.find_active_relay, 60)
+        relay = deployment.find_active_relay()
+        first, second = (node for node in deployment.nodes if node is not relay)
+        restart_from(SOURCE, checker, first)
+        checker.oracle.may_overtake = True
+        for process in deployment.writers[0], second, deployment.writers[1]:
+            restart_from(SOURCE, checker, process, loss=Loss.ANY)
+        checker.oracle.may_overtake = False
+        restart_from(SOURCE, checker, relay)  # no resync follows the last old writer
+        WorkerFaults(deployment, rng).run_round(checker, ["kill_all"])

@@ -4,14 +4,16 @@ import time
 from contextlib import contextmanager
 from types import SimpleNamespace
 
-from tests.chaos.deployment import RELAYED
+from tests.chaos.deployment import RELAYED, SOURCE
 from tests.chaos.faults import BEYOND_LEASE, BaseFaults, fault
 from tests.chaos.live_deployment import LiveDeployment
+from tests.chaos.oracle import Violation
 from tests.chaos.processes import start
 
 
 class PollingDeployment(LiveDeployment):
     site = "wsgi_site"
+    mixes_tables = True
 
 
 class WorkerFaults(BaseFaults):
@@ -23,6 +25,13 @@ class WorkerFaults(BaseFaults):
     @contextmanager
     def run_broker():
         yield SimpleNamespace(url="sqlite:///unused")  # `Live` chooses the file
+
+    def run_round(self, checker, names):
+        super().run_round(checker, names)
+        deployment = self.deployment
+        is_pure = deployment.source == SOURCE and not deployment.mixes_tables
+        if is_pure and deployment.query("SELECT 1 FROM tidegate_outbox_slot"):
+            raise Violation("background write: a relay has registered in the database")
 
     def _pick_node(self):
         return self.rng.choice(self.deployment.nodes)

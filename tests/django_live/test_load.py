@@ -19,7 +19,8 @@ from django.db import connection
 from tidegate.django import publish
 publish("news", "said")
 publish("news", "said")
-connection.cursor().execute("UPDATE tidegate_outbox SET created_at = '2020-01-01 00:00:00'")
+for table in "tidegate_outbox", "tidegate_outbox_history":
+    connection.cursor().execute(f"UPDATE {table} SET created_at = '2020-01-01 00:00:00'")
 """
 
 

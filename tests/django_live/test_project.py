@@ -128,7 +128,7 @@ call_command("makemigrations", "--check")
 cursor = connection.cursor()
 if {database == "postgres"}:
     cursor.execute("SELECT tidegate_publish('a', 'b', '1')")
-cursor.execute("SELECT count(*) FROM tidegate_outbox")
+cursor.execute("SELECT count(*) FROM tidegate_outbox{"_history" * (database == "sqlite")}")
 print("rows:", cursor.fetchone()[0])
 """)
     assert "Run `manage.py migrate --database default`" in output

@@ -9,6 +9,8 @@ import pytest
 import sqlalchemy as sa
 
 from tidegate.capture.misses import read_metrics
+from tidegate.events.transports.outbox.database import bind_execute
+from tidegate.events.transports.outbox.log import IS_LOGGED, find_progress
 
 on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 on_postgres = pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
@@ -33,13 +35,33 @@ def _set_driver(url, **drivers):
     return url.set(drivername=f"{backend}+{drivers[backend]}")
 
 
+def list_event_sources(engine):
+    """Return where a writer may have put its events, as the ends of ``SELECT ... FROM``."""
+    log = ["tidegate_outbox_history WHERE targets = ' live'"] if engine.name == "sqlite" else []
+    return ["tidegate_outbox", *log]
+
+
 def take_events(engine):
     """Remove the committed outbox rows, and return their channel, type and data."""
-    query = sa.text("SELECT channels, event_type, frame FROM tidegate_outbox ORDER BY id")
+    rows = []
     with engine.begin() as connection:
-        rows = connection.execute(query).all()
-        connection.execute(sa.text("DELETE FROM tidegate_outbox"))
+        for source in list_event_sources(engine):
+            query = f"SELECT channels, event_type, frame FROM {source} ORDER BY id"
+            rows += connection.execute(sa.text(query))
+            connection.execute(sa.text(f"DELETE FROM {source}"))
     return [(channel, kind, json.loads(bytes(frame)).get("data")) for channel, kind, frame in rows]
+
+
+def count_waiting(engine):
+    """Count the events that are not delivered yet, in the outbox and in SQLite's log."""
+    with engine.connect() as connection:
+        count = connection.scalar(sa.text("SELECT count(*) FROM tidegate_outbox"))
+        if engine.name != "sqlite":
+            return count
+        execute = bind_execute(connection)
+        read = find_progress(execute, engine.url.database).read
+        unread = f"SELECT count(*) FROM tidegate_outbox_history WHERE id > ? AND {IS_LOGGED}"
+        return count + execute(unread, [read])[0][0]
 
 
 @contextmanager

@@ -33,7 +33,7 @@ def set_journal_mode(engine, mode):
 
 @asynccontextmanager
 async def expect_events(database_url, count):
-    service = LiveService(database_url)
+    service = LiveService(database_url, broker="memory:")  # whose relay writes
     async with service.lifespan(), service.gateway.subscribe("user:1") as events:
         assert (await anext(events)).type == "stream_open"
         yield

@@ -39,7 +39,7 @@ async def test_relay_leaves_the_new_journal_alone(live, engine, database_url, br
 
 
 SLOW_RELAY = """
-CREATE TRIGGER slow AFTER UPDATE ON tidegate_outbox BEGIN
+CREATE TRIGGER slow AFTER DELETE ON tidegate_outbox BEGIN
     SELECT (WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 3e6) SELECT max(i) FROM n);
 END
 """
@@ -53,7 +53,7 @@ async def test_file_is_replaced_during_a_relay_transaction(live, engine, databas
     shutil.copy(database, empty := database.with_name("empty"))
     with engine.begin() as connection:
         connection.exec_driver_sql(SLOW_RELAY)
-    service = LiveService(database_url)
+    service = LiveService(database_url, broker="memory:")  # whose relay writes
     async with service.lifespan(), service.gateway.subscribe("user:1") as events:
         said = (one.data async for one in events if one.type == "said")
         with engine.begin() as connection:

@@ -13,7 +13,7 @@ import httpx
 import pytest
 import sqlalchemy as sa
 
-from tests.live.helpers import on_postgres, on_sqlite
+from tests.live.helpers import count_waiting, on_postgres, on_sqlite
 from tests.support.postgres_servers import query
 from tests.support.servers import eventually
 from tidegate import EventBus, Namespace
@@ -129,7 +129,7 @@ async def test_resume_after_sleep_and_a_dropped_connection(start, database_url, 
 async def test_notification_wakes(start, database_url, engine):
     await until_asleep(await start())
     await write_elsewhere(database_url, "a")
-    await eventually(lambda: count_rows(engine, "outbox_history") == 1)
+    await eventually(lambda: count_waiting(engine) == 0)
 
 
 async def test_local_write_wakes(start, live, engine, database_url):
@@ -137,7 +137,7 @@ async def test_local_write_wakes(start, live, engine, database_url):
     await eventually(lambda: not service.gateway.node.activity.awake, 60)
     with engine.begin() as connection:
         live.publish(connection, "user:1", "said")
-    await eventually(lambda: count_rows(engine, "outbox_history") == 1)
+    await eventually(lambda: count_waiting(engine) == 0)
 
 
 @on_sqlite
@@ -147,7 +147,7 @@ async def test_delayed_row_wakes(start, engine):
     )
     due = datetime.now(UTC) + timedelta(seconds=6)
     await service.bus.publish(RawEvent("said", {}), deliver_at=due)
-    await eventually(lambda: count_rows(engine, "outbox_history") == 1)
+    await eventually(lambda: count_waiting(engine) == 0)
 
 
 @on_sqlite
@@ -155,7 +155,7 @@ async def test_periodic_wake_relays_unannounced_rows(start, database_url, engine
     monkeypatch.setattr("tidegate.activity.MAX_SLEEP", 4.0)
     await until_asleep(await start())
     await write_elsewhere(database_url, "a")
-    await eventually(lambda: count_rows(engine, "outbox_history") == 1)
+    await eventually(lambda: count_waiting(engine) == 0)
 
 
 @on_postgres
@@ -182,7 +182,7 @@ async def test_other_shared_broker_prevents_sleep(start, database_url, redis_url
     await start(broker=redis_url)
     await asyncio.sleep(2.5)
     await write_elsewhere(database_url, "a")
-    await eventually(lambda: count_rows(engine, "outbox_history") == 1)
+    await eventually(lambda: count_waiting(engine) == 0)
 
 
 @on_postgres

@@ -8,12 +8,14 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.live.helpers import async_url, on_postgres, on_sqlite, sync_url
+from tests.live.helpers import async_url, count_waiting, on_postgres, on_sqlite, sync_url
 from tests.live.test_routes import publish
 from tests.live.test_sleep import count_rows
 from tests.support.servers import wait_until
 from tidegate import Live
 from tidegate.events.sql.tables import Tables
+from tidegate.events.transports.outbox.database import bind_execute
+from tidegate.events.transports.outbox.log import move_to_outbox
 
 pytestmark = pytest.mark.slow
 
@@ -36,9 +38,15 @@ def create_app():
 
 
 def leave_row(live, engine, **values):
+    """Change the events so far. On SQLite they stay in the log, unless it lacks a column."""
     publish(live, engine, "news")
+    tables = Tables(sa.MetaData())
     with engine.begin() as connection:
-        connection.execute(Tables(sa.MetaData()).outbox.update().values(**values))
+        if engine.name == "sqlite" and values.keys() == {"created_at"}:
+            connection.execute(tables.history.update().values(**values))
+        elif engine.name == "sqlite":
+            move_to_outbox(bind_execute(connection), 0, 100)
+        connection.execute(tables.outbox.update().values(**values))
 
 
 @pytest.fixture
@@ -68,7 +76,7 @@ def test_an_overdue_row_is_reported_once(live, engine, caplog, values, warnings)
     for _ in range(3):
         publish(writer, engine, "news")
     assert caplog.text.count(REMEDY) == warnings
-    assert (count_rows(engine, "outbox"), count_rows(engine, "outbox_relay")) == (4, 0)
+    assert (count_waiting(engine), count_rows(engine, "outbox_relay")) == (4, 0)
 
 
 @on_sqlite
@@ -86,7 +94,7 @@ async def test_an_async_writer_reports_it(live, engine, database_url, caplog):
         async with own.begin() as connection:
             await connection.run_sync(writer.publish, "news", "said")
     await own.dispose()
-    assert (caplog.text.count(REMEDY), count_rows(engine, "outbox")) == (1, 3)
+    assert (caplog.text.count(REMEDY), count_waiting(engine)) == (1, 3)
 
 
 def test_a_locked_table_neither_fails_nor_blocks_the_write(live, engine, caplog):
@@ -99,7 +107,7 @@ def test_a_locked_table_neither_fails_nor_blocks_the_write(live, engine, caplog)
             blocker.exec_driver_sql(locks.get(engine.name, "LOCK TABLES tidegate_outbox WRITE"))
         blocker.invalidate()
     assert "Cannot check the outbox" in caplog.text
-    assert count_rows(engine, "outbox") == 1
+    assert count_waiting(engine) == 1
 
 
 @on_postgres
@@ -140,4 +148,4 @@ def test_flush_explains_a_failure(live, engine, flush, arguments, status, advice
     leave_row(live, engine, created_at=OLD, targets="elsewhere")
     done = flush(arguments)
     assert (done.returncode, advice in done.stderr) == (status, True), done.stderr
-    assert count_rows(engine, "outbox") == 1
+    assert count_waiting(engine) == 1

@@ -42,8 +42,11 @@ class Writer:
         self.engine, self.legacy = create_engine(url), legacy
         self.bus = tidegate.EventBus.from_config(config)
         if not legacy:
+            options["broker"] = options.get("broker") or os.environ.get("CHAOS_BROKER")
             self.live = tidegate.Live(self.engine, **options)
             self.live.watch(Change, "{channel}", fields=["id", "padding"])
+        if "CHAOS_LIVE_BUS" in os.environ:
+            self.bus = self.live.bus
 
     def commit(self, channels, *, api=None, shape=None, event_id=None, hold=False):
         """Run one transaction, and return whether it committed.

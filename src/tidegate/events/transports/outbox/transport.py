@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -341,16 +340,16 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     def _create_reader(self, context: BusContext) -> LogReader | None:
         """Return a reader if this process can copy the log straight into its history file."""
-        target = context.transports.get(TARGET)
-        if not (self._upgraded and self._database.dialect == "sqlite"):
+        target: object = context.transports.get(TARGET)
+        has_log = self._upgraded and self._database.dialect == "sqlite"
+        if not (has_log and isinstance(target, RelayTarget)):
             return None
-        log, store = self._log or Log.beside(self._database.name), None
-        if isinstance(target, RelayTarget):
-            with suppress(BusStopped):  # the transport has nothing to send in this process
-                store = target.direct_store
-        if not (isinstance(target, RelayTarget) and isinstance(store, LogStore)):
+        try:
+            store = target.direct_store
+        except (BusStopped, RuntimeError):  # it has nothing to send, or its gateway starts later
             return None
-        if store.path != Path(log.history).resolve():
+        log = self._log or Log.beside(self._database.name)
+        if not isinstance(store, LogStore) or store.path != Path(log.history).resolve():
             return None
         return LogReader(
             *(self._database, log, target, store),

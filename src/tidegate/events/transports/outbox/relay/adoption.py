@@ -9,7 +9,7 @@ then sends them like any other. If the history file is used again, its reader fi
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.events.sql.database import unit_of_work
 from tidegate.events.transports.outbox.database import bind_execute
@@ -69,7 +69,8 @@ class Adoption:
             read, history = await self._database.find_progress(connection)
             if read is None:
                 return False
-            end, last, age = (await connection.exec_driver_sql(_SELECT_RANGE, (read,))).one()
+            found: Any = (await connection.exec_driver_sql(_SELECT_RANGE, (read,))).one()
+        end, last, age = found
         if last is None and end < read + CHUNK:
             return False  # beyond that, raising the floor spares each check a long scan
         if last and history.store in self.claim.destinations and age < _READERS_TURN:

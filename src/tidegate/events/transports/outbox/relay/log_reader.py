@@ -248,10 +248,10 @@ class LogReader(Sleeper):
 
         After a failure or a timeout, streams wait for their events as in any outage.
         """
-        started, self._oldest = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S.%f}", ""
+        started = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S.%f}"
         now = time.monotonic()
         deadline, stalled_at, oldest = now + _CATCH_UP_SECONDS, now + _STALL_SECONDS, ""
-        self._read_soon()
+        self._start_over()
         while await wait_for_event(self._stepped, min(deadline, stalled_at) - time.monotonic()):
             if self.jobs.problem or self._oldest is None or self._oldest > started:
                 return
@@ -294,6 +294,10 @@ class LogReader(Sleeper):
     def _read_soon(self) -> None:
         self._changed = True
         self._trigger()
+
+    def _start_over(self) -> None:
+        self._oldest = ""
+        self._read_soon()
 
     def _report_write(self) -> None:
         """Wake a sleeping process. Any thread calls it."""
@@ -345,8 +349,7 @@ class LogReader(Sleeper):
         if await self._check(page, position, expected):
             self._oldest = await self._deliver(page, position, expected)
         else:
-            self._oldest = ""
-            self._read_soon()
+            self._start_over()
         await self._update_relay(page, is_needed=bool(page.has_unsent))
         if page.oldest_pending is not None:
             self._relay.wake_lanes()
