@@ -15,6 +15,7 @@ from starlette.applications import Starlette
 
 from tests.live.helpers import (
     async_url,
+    count_waiting,
     next_event,
     on_postgres,
     on_sqlite,
@@ -215,11 +216,10 @@ def test_starts_once_the_tables_exist(engine, models):
 def test_a_failed_start_is_retried_without_a_request(engine, models, monkeypatch):
     monkeypatch.setattr("tidegate.live.service._RETRY_SECONDS", 0.05)
     live = Live(engine, metadata=models.Base.metadata)
-    with serve(add_stream(live, FastAPI())), engine.connect() as connection:
+    with serve(add_stream(live, FastAPI())):
         models.Base.metadata.create_all(engine)
         publish(live, engine, "user:1")
-        pending = sa.text("SELECT count(*) FROM tidegate_outbox WHERE status = 'pending'")
-        wait_until(lambda: connection.scalar(pending) == 0, 60)
+        wait_until(lambda: count_waiting(engine) == 0, 60)
 
 
 @on_postgres

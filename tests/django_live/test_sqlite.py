@@ -1,0 +1,148 @@
+"""The Django app on SQLite: the write lock under ``ATOMIC_REQUESTS``, and several databases."""
+
+import subprocess
+import sys
+
+import pytest
+
+SITE = """
+import asyncio, sqlite3, sys, threading, django
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from django.conf import settings
+
+def describe(name, **more):
+    return {{"ENGINE": "django.db.backends.sqlite3", "NAME": name, **more}}
+
+settings.configure(
+    SECRET_KEY="test", ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__,
+    INSTALLED_APPS=["tidegate.django"],
+    DATABASES={{
+        "default": describe("site.db", ATOMIC_REQUESTS=True, OPTIONS={options}),
+        "other": describe("other.db"),
+    }},
+)
+django.setup()
+from django.core.management import call_command
+from django.db import connection, connections, transaction
+from django.http import HttpResponse
+from django.test import AsyncClient, Client
+from django.urls import path
+from tidegate.django import publish
+
+def run(sql, *values, using="default"):
+    return connections[using].cursor().execute(sql, values or None).fetchall()
+
+def is_locked(request):
+    run("SELECT * FROM counter")
+    with closing(sqlite3.connect("site.db", timeout=0)) as other:
+        try:
+            other.execute("BEGIN IMMEDIATE")
+        except sqlite3.OperationalError:
+            return HttpResponse("locked")
+    return HttpResponse("free")
+
+def count(request):
+    ((value,),) = run("SELECT value FROM counter")
+    threading.Event().wait(0.01)
+    try:
+        run("UPDATE counter SET value = %s", value + 1)
+    except Exception:
+        pass
+    return HttpResponse()
+
+urlpatterns = [
+    path("locked", is_locked),
+    path("own", transaction.non_atomic_requests(transaction.atomic(is_locked))),
+    path("count", count),
+]
+for alias in connections:
+    call_command("migrate", database=alias, verbosity=0)
+run("CREATE TABLE counter AS SELECT 0 AS value")
+"""
+
+
+@pytest.fixture
+def execute(tmp_path):
+    def execute(source, **options):
+        command = [sys.executable, "-c", SITE.format(options=options) + source]
+        done = subprocess.run(
+            command, cwd=tmp_path, capture_output=True, text=True, timeout=200, check=False
+        )
+        assert (done.returncode, done.stderr) == (0, ""), done.stderr
+        return done.stdout.split()
+
+    return execute
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, "free free locked locked"),
+        ({"transaction_mode": "IMMEDIATE"}, "locked locked locked locked"),
+        ({"transaction_mode": None}, "free free free free"),
+    ],
+)
+def test_only_the_transaction_of_a_safe_request_is_deferred(execute, options, expected):
+    source = """
+print(Client().get("/locked").text, asyncio.run(AsyncClient().get("/locked")).text)
+print(Client().post("/locked").text, Client().get("/own").text)
+"""
+    assert execute(source, **options) == expected.split()
+
+
+@pytest.mark.parametrize("journal", ["delete", "wal"])
+def test_contended_views_neither_fail_nor_lose_a_write(execute, journal):
+    source = f"""
+from django.core.handlers.asgi import ASGIHandler
+import httpx
+
+async def get_with_asgi():
+    transport = httpx.ASGITransport(ASGIHandler())
+    async with httpx.AsyncClient(transport=transport, base_url="http://site") as client:
+        return await asyncio.gather(*(client.get("/count") for _ in range(10)))
+
+run("PRAGMA journal_mode = {journal}")
+with ThreadPoolExecutor(4) as pool:
+    responses = list(pool.map(lambda name: getattr(Client(), name)("/count"), ["get", "post"] * 20))
+responses += asyncio.run(get_with_asgi())
+print(*{{one.status_code for one in responses}}, *run("SELECT value FROM counter")[0])
+"""
+    assert execute(source) == ["200", "50"]
+
+
+def test_no_database_is_written_in_the_background(execute):
+    source = """
+from tidegate.django.service import ProjectService
+from tidegate.events.transports.outbox import OutboxTransport
+
+def read_versions():
+    return [run("PRAGMA data_version", using=alias) for alias in connections]
+
+async def serve():
+    async with (service := ProjectService()).lifespan():
+        print(*sorted(one.type for one in (await service.gateway.history("news")).publications))
+    await (outbox := OutboxTransport("sqlite:///other.db")).start()
+    print((await outbox.admin.status()).pending)
+    await outbox.stop(0)
+
+for alias in connections:
+    publish("news", alias, using=alias)
+before = read_versions()
+asyncio.run(serve())
+asyncio.run(serve())
+print(read_versions() == before)
+"""
+    assert execute(source) == [*["default", "other", "0"] * 2, "True"]
+
+
+def test_a_transaction_prunes_only_the_rows_of_earlier_ones(execute):
+    source = """
+for _ in range(2):
+    with transaction.atomic():
+        for _ in range(150):
+            publish("news", "said")
+            run("UPDATE tidegate_outbox_history SET completed_at = '2020-01-01'")
+    print(*run("SELECT min(id) FROM tidegate_outbox_history")[0])
+"""
+    assert execute(source) == ["1", "151"]
