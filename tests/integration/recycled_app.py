@@ -23,7 +23,7 @@ async def lifespan(_):
     with socket.create_server(("127.0.0.1", 0)):
         async with Drain(seconds=1000) as drain, gateway, runs:
             yield {STATE_KEY: drain}
-    print(f"process {os.getpid()} has shut down", flush=True)
+    print(f"process {os.getpid()} has shut down")  # noqa: T201
 
 
 app = FastAPI(lifespan=lifespan)
@@ -51,7 +51,7 @@ async def wait_for_listener_to_close(request):
 
 @app.get("/late")
 async def stream_after_a_slow_login(request: Request) -> EventStream:
-    print("a login is waiting", flush=True)
+    print("a login is waiting")  # noqa: T201
     await wait_for_listener_to_close(request)
     return await stream(request)
 
@@ -65,7 +65,7 @@ async def stream_an_answer(request: Request, seconds: float):
         yield "last"
 
     async def save(status, _):
-        print(f"the answer is saved as {status}", flush=True)
+        print(f"the answer is saved as {status}")  # noqa: T201
 
     run = await runs.start("chat", generate(), user=1, on_end=save)
     return run.stream(request)

@@ -186,10 +186,10 @@ def test_a_process_on_a_unix_socket_exits(command, tmp_path_factory):
         stream.sendall(b"GET /stream HTTP/1.1\r\nHost: localhost\r\n\r\n")
         pid = read_pid(stream)
         assert DRAINING not in read_until(stream, HEARTBEAT)
-        with httpx.Client(transport=httpx.HTTPTransport(uds=path), timeout=20) as client:
-            with suppress(httpx.TransportError):
-                for _ in range(LIMIT):
-                    client.get("http://localhost/healthz")
+        client = httpx.Client(transport=httpx.HTTPTransport(uds=path), timeout=20)
+        with client, suppress(httpx.TransportError):
+            for _ in range(LIMIT):
+                client.get("http://localhost/healthz")
         read_until(stream, DRAINING)
         wait_until(lambda: has_exited(pid), 60)
 

@@ -1,0 +1,1 @@
+"""The Django site. Running this package creates its tables."""
