@@ -44,11 +44,13 @@ def is_locked(request):
 
 def count(request):
     ((value,),) = run("SELECT value FROM counter")
+    unread = connection.cursor().execute("SELECT 1 FROM sqlite_master")
     threading.Event().wait(0.01)
     try:
         run("UPDATE counter SET value = %s", value + 1)
     except Exception:
         pass
+    unread.close()
     return HttpResponse()
 
 urlpatterns = [

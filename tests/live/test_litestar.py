@@ -141,7 +141,7 @@ def test_the_application_adds_headers_but_cannot_allow_caching(brief):
 
 
 def test_live_runs_inside_the_applications_lifespan(engine, models, caplog):
-    live, relays = Live(engine, metadata=models.Base.metadata), []
+    live, relays = Live(engine, broker="memory:", metadata=models.Base.metadata), []
 
     def count_relays():
         with engine.connect() as connection:

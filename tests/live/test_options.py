@@ -15,7 +15,7 @@ from tidegate.errors import ConfigError
 @on_sqlite
 def test_outbox_settings_apply(engine, models):
     settings = {"completed_ttl": 0, "cleanup_interval": "1s", "max_retries": 20}
-    live = Live(engine, metadata=models.Base.metadata, **settings)
+    live = Live(engine, broker="memory:", metadata=models.Base.metadata, **settings)
     models.Base.metadata.create_all(engine)
     count = "SELECT (SELECT count(*) FROM tidegate_outbox) + count(*) FROM tidegate_outbox_history"
     with serve(add_stream(live, FastAPI())) as url, read_stream(f"{url}/live", headers=ADA) as got:

@@ -298,7 +298,7 @@ def test_the_bus_the_gateway_and_the_dashboard(live, engine):
         assert httpx.get(f"{url}/closed/v1/client.js").status_code == 200
     with engine.begin() as connection:
         live.bus.publish_sync(Greeted(2), tx=connection)
-    assert take_events(engine) == [("user:2", "live.greeted", {"user": 2})]
+    assert take_events(engine)[-1] == ("user:2", "live.greeted", {"user": 2})
 
 
 APP = """

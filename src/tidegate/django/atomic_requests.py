@@ -12,6 +12,7 @@ from __future__ import annotations
 import sqlite3
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django import conf
@@ -41,6 +42,7 @@ class _Attempt:
     def __init__(self) -> None:
         self._connections: list[Any] = []
         self._begun: list[Any] = []
+        self._cursors = WeakSet[sqlite3.Cursor]()
         self._has_ended = False  # a later transaction has begun, so the view's may have committed
 
     def install(self, connection: Any) -> None:
@@ -60,13 +62,25 @@ class _Attempt:
             if not self._has_ended:
                 self._begun.append(context["connection"])
                 sql = "BEGIN"
+        if isinstance(cursor := context["cursor"].cursor, sqlite3.Cursor):
+            self._cursors.add(cursor)
         try:
             return execute(sql, params, many, context)
         except (OperationalError, sqlite3.OperationalError) as error:
             code = getattr(error.__cause__ or error, "sqlite_errorcode", 0) & 0xFF
             if code == sqlite3.SQLITE_BUSY and self._can_repeat():
+                self._close_cursors()
                 raise _WriteConflict from error
             raise
+
+    def _close_cursors(self) -> None:
+        """Do not leave them to the garbage collector, which may run in any thread.
+
+        One with unread rows keeps its read lock, and resetting it waits for its busy connection.
+        """
+        for cursor in list(self._cursors):
+            with suppress(sqlite3.ProgrammingError):  # the view has closed its connection
+                cursor.close()
 
     def _can_repeat(self) -> bool:
         is_open = all(connection.in_atomic_block for connection in self._begun)
