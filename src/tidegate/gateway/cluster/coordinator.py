@@ -139,9 +139,7 @@ class Coordinator(Sleeper):
             self._repeat(self._tasks, _BATCH_SECONDS, "The user limit refresh", self._limit.refresh)
         if self._tracker.enabled:
             self._streams.on_change = self._tracker.record
-            pause = _BATCH_SECONDS if self._shared else 0.0
-            self._repeat(self._tasks, pause, "The presence update", self._tracker.write_changes)
-            self._tasks.repeat("A presence callback", self._tracker.run_callback, 0.0)
+            self._start_presence_jobs()
         node = self._node
         node.health.sources.append(self._find_problems)
         node.activity.parts.append(self)
@@ -242,6 +240,11 @@ class Coordinator(Sleeper):
     ) -> None:
         jobs.repeat(what, job, pause, wait_first=True, retry=_RETRY_SECONDS, periodic=pause > 0)
 
+    def _start_presence_jobs(self) -> None:
+        pause = _BATCH_SECONDS if self._shared else 0.0
+        self._repeat(self._tasks, pause, "The presence update", self._tracker.write_changes)
+        self._tasks.repeat("A presence callback", self._tracker.run_callback, 0.0)
+
     def _is_needed(self) -> bool:
         return any(
             not node.relay or (node.streams and self._tracker.reports_departures)
@@ -291,6 +294,10 @@ class Coordinator(Sleeper):
         try:
             async with asyncio.timeout(_LEAVE_SECONDS if self._node.available else 1.0):
                 if self._tracker.enabled:
+                    # Without a lifespan, a server stops the node by cancelling every task.
+                    if all(task.cancelling() for task in self._tasks.running):
+                        await self._tasks.cancel_tasks()
+                        self._start_presence_jobs()
                     await self._tracker.withdraw()
                 await self._timers.cancel_tasks()
                 await self._tasks.cancel_tasks()
