@@ -1,7 +1,8 @@
 """Three workers of a `Live` application on SQLite, with default settings under stock uvicorn.
 
 Each worker has its own port, so that each gets a third of the streams. Another process commits at
-random times, which is the slowest case: no worker hears of those rows from its own code.
+random times, which is the slowest case: no worker hears of those rows from its own code. It also
+commits as fast as it can, in turns to that database and to one that no server reads.
 """
 
 from __future__ import annotations
@@ -43,6 +44,9 @@ _UVICORN = "-m uvicorn --factory --no-access-log --timeout-graceful-shutdown 1"
 _NOTE = re.compile(rb'"data":\{"id":(\d+)')
 _P95 = "commit to client: p95, ms"
 _BUSIEST = "idle streams: busiest worker, % of a core"
+_SLOWDOWN = "burst of writes: loss of rate against no server, %"
+_BURST_TURNS = 5
+_WARM_UP = 50
 
 
 def create_app() -> FastAPI:
@@ -76,6 +80,27 @@ def _write(url: str, events: int) -> dict[int, float]:
     return committed
 
 
+def _time_burst(url: str, commits: int) -> float:
+    """Return the seconds for commits without a pause."""
+    apps.watch_notes(engine := sa.create_engine(url))
+    started = 0.0
+    for number in range(-_WARM_UP, commits):
+        if number == 0:
+            started = time.monotonic()
+        with Session(engine) as session, session.begin():
+            session.add(apps.Note(owner=number % USERS))
+    return time.monotonic() - started
+
+
+def _measure_burst(url: str, unserved: str, commits: int) -> dict[str, float]:
+    """The streams are not read meanwhile, so that their client takes no CPU."""
+    turns = [
+        [in_new_process(_time_burst, one, commits) for one in (unserved, url)]
+        for _ in range(_BURST_TURNS)
+    ]
+    return {_SLOWDOWN: 100 * (1 - statistics.median(alone / served for alone, served in turns))}
+
+
 def _measure_idle(pids: list[int], seconds: float) -> dict[str, float]:
     before = {pid: read_cpu_seconds(pid) for pid in pids}
     time.sleep(seconds)
@@ -103,7 +128,9 @@ def _measure_delays(url: str, streams: selectors.BaseSelector, events: int) -> d
 def _run(options: Options) -> Report:
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         url, ports, pids = f"sqlite:///{folder}/notes.db", [], []
-        in_new_process(_create_tables, url)
+        unserved = f"sqlite:///{folder}/unserved.db"
+        for one in url, unserved:
+            in_new_process(_create_tables, one)
         for _ in range(WORKERS):
             ports.append(port := free_port())
             command = sys.executable, *_UVICORN.split(), f"{__name__}:create_app", f"--port={port}"
@@ -120,10 +147,12 @@ def _run(options: Options) -> Report:
         time.sleep(options.size(3, 1))
         idle = [_measure_idle(pids, options.size(20, 1)) for _ in range(options.passes)]
         passes = [one | _measure_delays(url, streams, options.size(100, 10)) for one in idle]
+        passes = [one | _measure_burst(url, unserved, options.size(1500, 50)) for one in passes]
     figures = {row: Summary.of([one[row] for one in passes]) for row in passes[0]}
     rows: list[list[str | Summary]] = [[row, value] for row, value in figures.items()]
-    goals = [Goal(row, figures[row].median, most) for row, most in ((_P95, 150), (_BUSIEST, 1))]
+    limits = {_P95: 150, _BUSIEST: 0.6, _SLOWDOWN: 5}
+    goals = [Goal(row, figures[row].median, most) for row, most in limits.items()]
     return Report([Table("Live on SQLite", ["", f"{WORKERS} workers"], rows)], goals)
 
 
-BENCHMARK = Benchmark("live_sqlite", "delay and idle CPU of three workers on SQLite", _run)
+BENCHMARK = Benchmark("live_sqlite", "delay and costs of three workers on SQLite", _run)

@@ -7,12 +7,11 @@ a crashed process and deletes it, and the application's commit fails with "disk 
 A transaction that is already running cannot be stopped, and its commit deletes the journal by name
 too. So new connections in this process, the application's included, wait until it has ended.
 
-A fork also waits for a pool's connections, and closes them; ``forking.py`` explains why.
+A fork also waits until Tidegate's connections have closed; ``forking.py`` explains why.
 """
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sqlite3
 import threading
@@ -23,7 +22,6 @@ from typing import Any, Final
 from weakref import WeakSet
 
 import sqlalchemy as sa
-from sqlalchemy.util import await_only
 
 from tidegate.forking import warn_of_open_connection
 
@@ -31,8 +29,8 @@ FILE: Final = "tidegate.file"  # a key of a pooled connection's `record_info`
 _FORK_WAIT_SECONDS: Final = 1.0
 _RETRY_SECONDS: Final = 0.001
 _in_use: Final[set[OpenedFile]] = set()
-_connections: Final[WeakSet[_Connection]] = WeakSet()  # changes under `_fork_lock`
-_fork_lock: Final = threading.RLock()  # held during a fork, so that no pool starts another use
+_connections: Final[WeakSet[_Connection]] = WeakSet()  # grows under `_fork_lock`
+_fork_lock: Final = threading.RLock()  # held during a fork, so that no connection opens
 
 
 class OpenedFile:
@@ -57,32 +55,19 @@ class OpenedFile:
         _in_use.discard(self)
 
 
-class _PooledFile(OpenedFile):
-    """Also tells a fork about the state of the connection."""
-
-    def __init__(self, path: str) -> None:
-        super().__init__(path)
-        self.is_idle = False  # the setup of a new connection counts as a use
-        self.is_closed = False
-        # The thread of the current use; `None` once a fork has given up on it.
-        self.thread: int | None = threading.get_ident()
-
-
 class _Connection(sqlite3.Connection):
-    """A connection that neither opens nor closes during a fork."""
+    """A connection that does not open during a fork, and that a fork can wait for."""
 
-    def __init__(self, file: _PooledFile, *args: Any, **options: Any) -> None:
-        self.file = file
+    def __init__(self, file: OpenedFile, thread: int, *args: Any, **options: Any) -> None:
+        self.file, self.is_closed = file, False
+        self.thread: int | None = thread  # of its event loop; `None` once a fork has given up on it
         with _fork_lock:
             super().__init__(*args, **options)
             _connections.add(self)
 
     def close(self) -> None:
-        self.file.is_idle = True  # a fork may be waiting for this with the lock
-        with _fork_lock:
-            super().close()
-            self.file.is_closed = True
-            _connections.discard(self)
+        super().close()
+        self.is_closed = True
 
 
 def is_old_file_in_use(path: str) -> bool:
@@ -92,7 +77,7 @@ def is_old_file_in_use(path: str) -> bool:
 
 
 def follow_file(engine: sa.Engine, path: str) -> None:
-    """Make a pool reconnect when its file is replaced, and never create a deleted one again."""
+    """Keep an unpooled engine off a replaced file, and never create a deleted one again."""
     existed = False
     _register_fork_hooks()
 
@@ -100,8 +85,9 @@ def follow_file(engine: sa.Engine, path: str) -> None:
     def identify(_dialect: object, record: Any, _args: object, options: dict[str, Any]) -> None:
         nonlocal existed
         release(None, record)
-        file = record.record_info[FILE] = _PooledFile(path)
-        options.update(factory=partial(_Connection, file), check_same_thread=False)
+        file = record.record_info[FILE] = OpenedFile(path)
+        factory = partial(_Connection, file, threading.get_ident())
+        options.update(factory=factory, check_same_thread=False)
         if existed and file.identity is None:
             raise FileNotFoundError("the file was deleted")
         if is_old_file_in_use(path):
@@ -110,47 +96,33 @@ def follow_file(engine: sa.Engine, path: str) -> None:
 
     @sa.event.listens_for(engine, "checkout")
     def acquire(_connection: object, record: Any, _proxy: object) -> None:
-        file = record.record_info[FILE]
-        if file.is_idle:
-            while not _fork_lock.acquire(blocking=False):
-                await_only(asyncio.sleep(_RETRY_SECONDS))  # the fork may be waiting for this loop
-            file.is_idle, file.thread = False, threading.get_ident()
-            _fork_lock.release()
-        if file.is_closed or not file.acquire():
+        if not record.record_info[FILE].acquire():
             raise sa.exc.DisconnectionError
 
+    @sa.event.listens_for(engine, "checkin")
     @sa.event.listens_for(engine, "detach")  # a connection that was never returned
     def release(_connection: object, record: Any) -> None:
         if file := record.record_info.get(FILE):
             file.release()
-
-    @sa.event.listens_for(engine, "checkin")
-    def check_in(connection: object | None, record: Any) -> None:
-        release(connection, record)
-        if connection is not None:  # an invalidated one may still run a statement until it closes
-            record.record_info[FILE].is_idle = True
 
 
 @cache
 def _register_fork_hooks() -> None:
     if hasattr(os, "register_at_fork"):
         release = _fork_lock.release
-        os.register_at_fork(before=_close_all, after_in_parent=release, after_in_child=release)
+        os.register_at_fork(before=_wait_for_all, after_in_parent=release, after_in_child=release)
 
 
-def _close_all() -> None:
+def _wait_for_all() -> None:
     _fork_lock.acquire()
     deadline = time.monotonic() + _FORK_WAIT_SECONDS
     for connection in [one for one in _connections if one.file.pid == os.getpid()]:
-        file = connection.file
-        if file.thread not in (None, threading.get_ident()):
-            while not file.is_idle and time.monotonic() < deadline:
+        if connection.thread not in (None, threading.get_ident()):
+            while not connection.is_closed and time.monotonic() < deadline:
                 time.sleep(_RETRY_SECONDS)
-            file.thread = None  # it may be waiting for the caller, who may fork many times
-        if file.is_idle:
-            connection.close()
-        else:
-            warn_of_open_connection(file.path)
+            connection.thread = None  # it may be waiting for the caller, who may fork many times
+        if not connection.is_closed:
+            warn_of_open_connection(connection.file.path)
 
 
 def _identify_file(path: str) -> tuple[int, int] | None:
