@@ -116,6 +116,8 @@ class Oracle:
             reader.last += 1
             reader.highest, reader.moved_in_round = max(reader.last, reader.highest), True
             return True
+        if reader.after_resync and self.loss is Loss.ANY:
+            return bool(gaps)  # The resync may have replaced the events before it.
         # A replay can start with any gap that the client has passed.
         return reader.after_resync and any(number <= reader.highest for number in gaps)
 
