@@ -21,7 +21,7 @@ runs = Runs(gateway, shutdown_timeout=float(os.environ.get("SHUTDOWN_TIMEOUT", "
 async def lifespan(_):
     # The listener stands for a metrics port, which stays open. The drain must not be waited for.
     with socket.create_server(("127.0.0.1", 0)):
-        async with Drain(seconds=1000) as drain, gateway, runs:
+        async with Drain(seconds=1000, linger_seconds=0) as drain, gateway, runs:
             yield {STATE_KEY: drain}
     print(f"process {os.getpid()} has shut down")  # noqa: T201
 
@@ -54,6 +54,20 @@ async def stream_after_a_slow_login(request: Request) -> EventStream:
     print("a login is waiting")  # noqa: T201
     await wait_for_listener_to_close(request)
     return await stream(request)
+
+
+@app.get("/finite")
+async def stream_a_channel_that_ends(request: Request) -> EventStream:
+    finite = Channel("finite")
+
+    async def publish():
+        await wait_for_listener_to_close(request)
+        await asyncio.sleep(1.5)
+        finite.publish("note", "last")
+        finite.close()
+
+    app.state.publisher = asyncio.create_task(publish())
+    return EventStream(finite, request, drain=Drain())
 
 
 @app.get("/answer")

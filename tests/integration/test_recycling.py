@@ -134,6 +134,14 @@ def test_a_stream_that_opens_after_the_limit_ends():
         assert server.process.wait(60) == 0
 
 
+def test_a_channel_has_a_few_seconds_to_finish():
+    with serve("uvicorn") as server, open_stream(server.address, "/finite") as stream:
+        read_until(stream, b"retry: ")
+        send_requests(server)
+        assert b'"last"' in read_to_end(stream)
+        assert server.process.wait(60) == 0
+
+
 @pytest.mark.parametrize(
     ("seconds", "shutdown_timeout", "status"), [(1.5, 60, "finished"), (600, 0.5, "failed")]
 )

@@ -7,7 +7,7 @@ import contextvars
 import logging
 import random
 import time
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
 
 from tidegate.channel.frames import stream_error
 from tidegate.stream.frames import control_bytes, retry_bytes
@@ -21,11 +21,13 @@ if TYPE_CHECKING:
 STATE_KEY: Final = "tidegate.drain"
 """Lifespan state key under which streams find the drain: ``yield {"tidegate.drain": drain}``."""
 
+_T = TypeVar("_T")
 _log = logging.getLogger("tidegate.stream")
 
 _CLOSE_SECONDS: Final = 1.0
 _SETTLE_SECONDS: Final = 0.5
 _LISTENER_CHECK_SECONDS: Final = 0.5
+_LOCAL_LINGER_SECONDS: Final = 5.0
 _SLICE: Final = 0.002
 _PAUSE: Final = 0.01
 """Streams due within this many seconds of each other are closed together."""
@@ -45,6 +47,14 @@ class DrainableStream(Protocol):
 
     def disconnect(self) -> None:
         """Abort the connection immediately."""
+
+
+class _Watch(NamedTuple):
+    """What the streams that close together have in common."""
+
+    loop: asyncio.AbstractEventLoop
+    port: str
+    linger_seconds: float
 
 
 class Drain:
@@ -72,7 +82,9 @@ class Drain:
         alone: this is the only node, so clients must not reconnect within `seconds`.
         farewell_seconds: time allowed for a stream's closing frames before it is disconnected. A
             blocked stream is disconnected immediately.
-        linger_seconds: how long streams may continue after the server has stopped listening.
+        linger_seconds: how long streams may continue after the server has stopped listening. By
+            default, streams of a `Channel` get 5 seconds, because they cannot resume in another
+            process, and those of a gateway none.
         rng: returns a number in [0, 1), for jitter.
         clock: returns Unix time.
     """
@@ -84,7 +96,7 @@ class Drain:
         retry_ms: int = 3000,
         alone: bool = True,
         farewell_seconds: float = _CLOSE_SECONDS,
-        linger_seconds: float = 0.0,
+        linger_seconds: float | None = None,
         rng: Callable[[], float] = random.random,
         clock: Callable[[], float] = time.time,
     ) -> None:
@@ -97,8 +109,7 @@ class Drain:
         self._linger_seconds = linger_seconds
         # Each open stream, with its listener if the server would wait for the stream.
         self._streams: dict[DrainableStream, Listener | None] = {}
-        # The listeners that a timer checks, by its loop and their port.
-        self._listeners: dict[tuple[asyncio.AbstractEventLoop, str], Listener] = {}
+        self._listeners: dict[_Watch, Listener] = {}  # each has a timer that checks it
         self._count = 0
         self._draining = False
         self._in_progress: asyncio.Future[None] | None = None
@@ -200,24 +211,36 @@ class Drain:
             self._chain.guard()
         self._streams[stream] = None
 
-    def close_with_listener(self, stream: DrainableStream, scope: Mapping[str, Any]) -> None:
-        """Close a registered stream once the server of its request has stopped listening."""
+    def close_with_listener(
+        self, stream: DrainableStream, scope: Mapping[str, Any], *, is_local: bool
+    ) -> None:
+        """Close a registered stream once the server of its request has stopped listening.
+
+        Args:
+            stream: one that the server would wait for.
+            scope: its request.
+            is_local: no other process has its source, so it gets a few seconds to finish.
+        """
         port = read_port(scope)
         if port is None or stream not in self._streams:
             return
-        key = asyncio.get_running_loop(), port
-        if key not in self._listeners:
-            self._listeners[key] = Listener(port)
-            _call_later(_LISTENER_CHECK_SECONDS, self._check_listener, self._listeners[key])
-        self._streams[stream] = self._listeners[key]
+        linger = self._linger_seconds
+        if linger is None:
+            linger = _LOCAL_LINGER_SECONDS if is_local else 0.0
+        watch = _Watch(asyncio.get_running_loop(), port, linger)
+        if watch not in self._listeners:
+            self._listeners[watch] = Listener(port)
+            _call_later(_LISTENER_CHECK_SECONDS, self._check_listener, watch)
+        self._streams[stream] = self._listeners[watch]
 
-    def _check_listener(self, listener: Listener) -> None:
+    def _check_listener(self, watch: _Watch) -> None:
+        listener = self._listeners[watch]
         if listener.is_closed():
-            _call_later(self._linger_seconds, self._close_streams_of, listener)
+            _call_later(watch.linger_seconds, self._close_streams_of, listener)
         elif listener in self._streams.values():
-            _call_later(_LISTENER_CHECK_SECONDS, self._check_listener, listener)
+            _call_later(_LISTENER_CHECK_SECONDS, self._check_listener, watch)
             return
-        del self._listeners[asyncio.get_running_loop(), listener.port]
+        del self._listeners[watch]
 
     def _close_streams_of(self, listener: Listener) -> None:
         streams = [stream for stream, source in self._streams.items() if source is listener]
@@ -262,10 +285,10 @@ class Drain:
         return not self._streams
 
 
-def _call_later(seconds: float, callback: Callable[[Listener], None], listener: Listener) -> None:
+def _call_later(seconds: float, callback: Callable[[_T], None], argument: _T) -> None:
     # An empty context, because the timer outlives the request that started it.
     context = contextvars.Context()
-    asyncio.get_running_loop().call_later(seconds, callback, listener, context=context)
+    asyncio.get_running_loop().call_later(seconds, callback, argument, context=context)
 
 
 def _get_method(stream: DrainableStream, name: str, released_name: str) -> Any:

@@ -417,7 +417,8 @@ class EventStream(Response):
             self._slot.began(asgi_writer)
         if drain is not None:
             drain.add(asgi_writer)
-            drain.close_with_listener(asgi_writer, scope)
+            is_local = isinstance(self._opener, ChannelOpener)
+            drain.close_with_listener(asgi_writer, scope, is_local=is_local)
             if drain.draining:
                 # The drain started during the failed detach attempt.
                 drain.end(asgi_writer)

@@ -38,7 +38,6 @@ class Listener:
     """
 
     def __init__(self, port: str) -> None:
-        self.port = port
         sockets = _find_sockets(port)
         self._listening = [found for found in sockets if found.is_listening]
         # A request can outlast the listener that accepted it. Without any socket on the port, the
