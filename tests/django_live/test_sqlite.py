@@ -24,11 +24,11 @@ settings.configure(
 )
 django.setup()
 from django.core.management import call_command
-from django.db import connection, connections, transaction
+from django.db import connection, connections, models, transaction
 from django.http import HttpResponse
 from django.test import AsyncClient, Client
 from django.urls import path
-from tidegate.django import publish
+from tidegate.django import broadcasts, publish
 
 def run(sql, *values, using="default"):
     return connections[using].cursor().execute(sql, values or None).fetchall()
@@ -44,7 +44,7 @@ def is_locked(request):
 
 def count(request):
     ((value,),) = run("SELECT value FROM counter")
-    unread = connection.cursor().execute("SELECT 1 FROM sqlite_master")
+    unread = connection.cursor().execute("SELECT 1 FROM sqlite_master" if value % 2 else "SELECT 1")
     threading.Event().wait(0.01)
     try:
         run("UPDATE counter SET value = %s", value + 1)
@@ -53,7 +53,27 @@ def count(request):
     unread.close()
     return HttpResponse()
 
+@broadcasts("notes")
+class Note(models.Model):
+    class Meta:
+        app_label, db_table = "notes", "note"
+
+runs = []
+
+def meet_writer(request):
+    runs.append(vars(request).setdefault("visits", []))
+    request.visits.append(run("SELECT value FROM counter")[0][0])
+    if "audit" in request.GET:
+        publish("audit", "seen", using="other")
+    with transaction.atomic():
+        if len(runs) == 1:
+            with closing(sqlite3.connect("site.db", isolation_level=None)) as other:
+                other.execute(request.GET["sql"])
+        Note.objects.filter(pk=1).update(id=2)
+    return HttpResponse()
+
 urlpatterns = [
+    path("meet", meet_writer),
     path("locked", is_locked),
     path("own", transaction.non_atomic_requests(transaction.atomic(is_locked))),
     path("count", count),
@@ -61,6 +81,8 @@ urlpatterns = [
 for alias in connections:
     call_command("migrate", database=alias, verbosity=0)
 run("CREATE TABLE counter AS SELECT 0 AS value")
+run("CREATE TABLE note (id INTEGER PRIMARY KEY)")
+connection.connection.execute("INSERT INTO note VALUES (1)")
 """
 
 
@@ -111,6 +133,26 @@ responses += asyncio.run(get_with_asgi())
 print(*{{one.status_code for one in responses}}, *run("SELECT value FROM counter")[0])
 """
     assert execute(source) == ["200", "50"]
+
+
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        ({"sql": "INSERT INTO note VALUES (5)"}, "200 [[0]] True"),
+        ({"sql": "UPDATE counter SET value = 7"}, "200 [[0], [7]] True"),
+        ({"sql": "UPDATE counter SET value = 7", "audit": ""}, "500 [[0]] False"),
+    ],
+    ids=["other rows", "rows that it has read", "after a write to another database"],
+)
+def test_a_view_runs_again_only_if_its_rows_are_outdated(execute, query, expected):
+    source = f"""
+import logging
+logging.disable()
+run("PRAGMA journal_mode = WAL")
+print(Client(raise_request_exception=False).get("/meet", {query}).status_code, runs)
+print(bool(run("SELECT 1 FROM tidegate_outbox_history")))
+"""
+    assert execute(source) == expected.split()
 
 
 def test_no_database_is_written_in_the_background(execute):

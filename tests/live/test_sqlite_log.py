@@ -109,10 +109,10 @@ async def list_history(service, channel):
     ]
 
 
-async def stop_after_one_event(start, say):
+async def stop_after_one_event(start, say, **options):
     """Return a cursor of a service that has stopped."""
-    _, cursor = await read(service := await start(), None, 0)
-    say("first")
+    _, cursor = await read(service := await start(**options), None, 0)
+    say("first", **options)
     _, cursor = await read(service, cursor, 1)
     await service.stop()
     return cursor
@@ -234,7 +234,7 @@ async def test_rows_of_both_tables_keep_their_order(start, say, engine, options)
 
 @slow
 async def test_only_an_overtaken_channel_resyncs(start, say, execute):
-    cursor = await stop_after_one_event(start, say)
+    cursor = await stop_after_one_event(start, say, routes=ROUTES)  # a relay has a checkpoint
     say("overtaken", "overtaken too")
     say("in order", channel="user:2")
     await asyncio.sleep(0.002)
@@ -408,3 +408,57 @@ def test_tables_that_predate_the_upgrade_get_outbox_rows(say, engine, execute):
     execute("DROP TABLE tidegate_outbox_target")
     say("a", "b")
     assert (count_rows(engine, "outbox"), count_rows(engine, "outbox_history")) == (2, 0)
+
+
+@slow
+@pytest.mark.parametrize("first", [{}, {"routes": ROUTES}], ids=["logged", "relayed"])
+async def test_events_relayed_to_another_broker_cause_a_resync(start, say, engine, first):
+    cursor = await stop_after_one_event(start, say, **first)
+    other = await start(broker="memory:")
+    say("a", broker="memory:")
+    await eventually(lambda: count_waiting(engine) == 0)
+    await other.stop()
+    assert await read_next(await start(), cursor) == "resync"
+    await eventually(lambda: count_rows(engine, "outbox_relay") == 0, 60)
+
+
+@slow
+async def test_a_restored_history_file_gets_the_rows_of_both_tables(start, say, database, engine):
+    cursor = await stop_after_one_event(start, say, routes=ROUTES)
+    history = Path(f"{database}-tidegate-history")
+    shutil.copy(history, backup := database.with_name("backup"))
+    service = await start()
+    say("a", routes=ROUTES)
+    say("b")
+    await eventually(lambda: count_waiting(engine) == 0)
+    await service.stop()
+    backup.replace(history)
+    assert (await read(await start(), cursor, 2))[0] == ["a", "b"]
+
+
+@slow
+async def test_a_running_reader_does_not_replay_into_a_new_history_file(start, say, database):
+    _, cursor = await read(service := await start(), None, 0)
+    say("old")
+    await read(service, cursor, 1)
+    for path in database.parent.glob("*-tidegate-history*"):
+        path.unlink()
+    say("new")
+    await eventually(
+        lambda: Path(f"{database}-tidegate-history").exists() and service.gateway.node.healthy, 60
+    )
+    async with asyncio.timeout(60):
+        while not (found := await list_history(service, "user:1")):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+    assert found == ["new"]
+
+
+@slow
+async def test_a_script_leaves_pruning_to_a_relay(start, say, engine, execute):
+    service = await start(broker="memory:", completed_ttl="90d")
+    await eventually(lambda: count_rows(engine, "outbox_target WHERE name = '@cleanup'"))
+    await service.stop()
+    say(*range(127))
+    execute(AGE, age="-30 days")
+    say("the 128th")
+    assert count_rows(engine, "outbox_history") == 128

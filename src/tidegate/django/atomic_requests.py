@@ -2,93 +2,155 @@
 
 The app makes transactions ``IMMEDIATE``, so all requests would take turns. Nobody knows in advance
 whether a view will write, so the transaction of a request with a safe method, such as GET, is
-deferred. If its first write then meets another writer, SQLite fails it at once. It has changed
-nothing yet, so the view runs again in an immediate transaction. Other methods are not safe to
-repeat, and stay immediate.
+deferred. If its first write then meets another writer, SQLite fails it at once, and:
+
+1. The transaction starts again as an immediate one, and repeats its queries. If their rows are the
+   same, it might as well have had the lock from the start, and the view continues.
+2. Otherwise the view has seen outdated rows. The whole request runs again, as after a reload.
+3. If it has written to another database, it fails instead, as it would without the app.
+
+Other methods are not safe to repeat, and stay immediate.
 """
 
 from __future__ import annotations
 
+import hashlib
+import re
 import sqlite3
-from contextlib import suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
-from django import conf
-from django.db import OperationalError, connections
+from django.db.backends.sqlite3.base import DatabaseWrapper, SQLiteCursorWrapper
+
+from tidegate.django.databases import deferred_aliases, list_connections
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-_aliases: Final[set[str]] = set()
+_MAX_STATEMENTS: Final = 10_000
+_QUERY: Final = re.compile(r"[\s(]*(/\*.*?\*/\s*)*(SELECT|WITH)\b", re.IGNORECASE | re.DOTALL)
+_SAVEPOINT: Final = re.compile(r"SAVEPOINT |RELEASE |ROLLBACK TO ")
+_NO_CHANGE: Final = re.compile(r"\s*(BEGIN|PRAGMA|EXPLAIN|SET)\b", re.IGNORECASE)
 
 
-def defer_reading_requests(alias: str) -> None:
-    """Install the middleware for a database whose ``transaction_mode`` the app has chosen."""
-    _aliases.add(alias)
-    if (name := f"{__name__}.{DeferredReads.__name__}") not in conf.settings.MIDDLEWARE:
-        conf.settings.MIDDLEWARE = [*conf.settings.MIDDLEWARE, name]
-
-
-class _WriteConflict(BaseException):
+class _Repeat(BaseException):
     """Not an `Exception`, so that neither the view nor Django's error handling stops it."""
 
 
 class _Attempt:
-    """A database wrapper that defers the transaction which Django opens around a view."""
+    """The first run of a request.
+
+    Attributes:
+        cleanup: restores the connections.
+        has_effects: it has written something that a rollback would not undo.
+        must_repeat: set with `_Repeat`, which a bare ``except`` could swallow.
+    """
 
     def __init__(self) -> None:
-        self._connections: list[Any] = []
-        self._begun: list[Any] = []
+        self.cleanup = ExitStack()
+        self.has_effects = self.must_repeat = False
+
+    def note_statement(self, execute: Callable[..., Any], sql: Any, *args: Any) -> Any:
+        """Wrap the statements of a connection that is not deferred."""
+        self.has_effects |= _is_write(str(sql))
+        return execute(sql, *args)
+
+
+class _Transaction:
+    """Defers a connection's next transaction, and upgrades it if its first write is refused."""
+
+    def __init__(self, connection: Any, attempt: _Attempt) -> None:
+        self._connection, self._attempt = connection, attempt
+        self._has_begun = False
+        # Its queries and savepoints. `None` before it begins, and once it cannot be upgraded.
+        self._statements: list[tuple[str, Any]] | None = None
+        self._conflict: sqlite3.Error | None = None  # which fails its remaining statements
         self._cursors = WeakSet[sqlite3.Cursor]()
-        self._has_ended = False  # a later transaction has begun, so the view's may have committed
 
-    def install(self, connection: Any) -> None:
-        self._connections.append(connection)
-        connection.execute_wrappers.insert(0, self)  # Django pops from the end
+    def create_cursor(self, _name: object = None) -> sqlite3.Cursor:
+        """Replace the connection's method. Write capture bypasses its ``execute_wrappers``."""
+        cursor: _Cursor = self._connection.connection.cursor(factory=_Cursor)
+        cursor.transaction = self
+        self._cursors.add(cursor)
+        return cursor
 
-    def remove(self) -> None:
-        for connection in self._connections:
-            with suppress(ValueError):
-                connection.execute_wrappers.remove(self)
-
-    def __call__(
-        self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any
-    ) -> Any:
-        if sql == "BEGIN IMMEDIATE":
-            self._has_ended |= context["connection"] in self._begun
-            if not self._has_ended:
-                self._begun.append(context["connection"])
-                sql = "BEGIN"
-        if isinstance(cursor := context["cursor"].cursor, sqlite3.Cursor):
-            self._cursors.add(cursor)
+    def run(self, execute: Callable[[str, Any], Any], sql: str, params: Any) -> Any:
+        """Execute a statement."""
+        if sql == "BEGIN IMMEDIATE" and not self._has_begun:
+            self._has_begun, self._statements = True, []
+            return execute("BEGIN", params)
+        if not self._connection.in_atomic_block:  # it has not begun, or has ended
+            self._statements = self._conflict = None
+            self._attempt.has_effects |= self._has_begun or _is_write(sql)
+        if self._conflict is not None and not _SAVEPOINT.match(sql):
+            raise self._conflict
+        if (statements := self._statements) is None:
+            return execute(sql, params)
         try:
-            return execute(sql, params, many, context)
-        except (OperationalError, sqlite3.OperationalError) as error:
-            code = getattr(error.__cause__ or error, "sqlite_errorcode", 0) & 0xFF
-            if code == sqlite3.SQLITE_BUSY and self._can_repeat():
-                self._close_cursors()
-                raise _WriteConflict from error
-            raise
+            result = execute(sql, params)
+        except sqlite3.OperationalError as error:
+            if not _is_busy(error) or sql.startswith("SELECT"):
+                raise
+            self._statements = None
+            if not self._upgrade(statements):
+                self._give_up(error)
+                raise
+            return execute(sql, params)
+        if _is_write(sql):
+            self._statements = None
+        elif not _NO_CHANGE.match(sql) and len(statements) <= _MAX_STATEMENTS:
+            statements.append((sql, params))
+        return result
 
-    def _close_cursors(self) -> None:
-        """Do not leave them to the garbage collector, which may run in any thread.
+    def _upgrade(self, statements: list[tuple[str, Any]]) -> bool:
+        """Start again with the write lock, and return whether the queries have the same rows."""
+        if len(statements) > _MAX_STATEMENTS:
+            return False
+        driver = self._connection.connection
+        queries = [one for one in statements if not _SAVEPOINT.match(one[0])]
+        before = _hash_results(driver, queries)
+        driver.execute("ROLLBACK")
+        try:
+            driver.execute("BEGIN IMMEDIATE")
+        except sqlite3.OperationalError:  # a timeout, or a cursor with unread rows
+            driver.execute("BEGIN")
+            return False
+        finally:
+            for sql, _ in statements:
+                if _SAVEPOINT.match(sql):
+                    driver.execute(sql)
+        return _hash_results(driver, queries) == before
 
-        One with unread rows keeps its read lock, and resetting it waits for its busy connection.
-        """
+    def _give_up(self, error: sqlite3.Error) -> None:
+        """Keep the transaction from committing, and raise `_Repeat` if that is safe."""
+        self._conflict, self._connection.needs_rollback = error, True
+        if self._attempt.has_effects:
+            return
+        # Not left to the garbage collector, which may run in any thread: a cursor with unread rows
+        # keeps its read lock, and resetting it waits for its connection.
         for cursor in list(self._cursors):
             with suppress(sqlite3.ProgrammingError):  # the view has closed its connection
                 cursor.close()
+        self._attempt.must_repeat = True
+        raise _Repeat from error
 
-    def _can_repeat(self) -> bool:
-        is_open = all(connection.in_atomic_block for connection in self._begun)
-        return bool(self._begun) and is_open and not self._has_ended
+
+class _Cursor(SQLiteCursorWrapper):  # type: ignore[misc]
+    transaction: _Transaction
+
+    def execute(self, query: str, params: Any = None) -> Any:
+        return self.transaction.run(super().execute, query, params)
+
+    def executemany(self, query: str, param_list: Any) -> Any:
+        return self.transaction.run(super().executemany, query, list(param_list))
 
 
 class DeferredReads:
-    """The last middleware. It changes only the transaction of ``ATOMIC_REQUESTS``."""
+    """The first middleware, so that a repeated request gets a new user and session."""
 
     sync_capable = async_capable = True
 
@@ -103,27 +165,72 @@ class DeferredReads:
             return self._get_response(request)
         if iscoroutinefunction(self):
             return self._respond_async(request)
-        request.tidegate_attempt = _Attempt()
-        try:
-            with suppress(_WriteConflict):
-                return self._get_response(request)
-        finally:
-            vars(request).pop("tidegate_attempt").remove()
-        return self._get_response(request)
+        with _try_deferred(request) as attempt:
+            response = self._get_response(request)
+        return self._get_response(request) if attempt.must_repeat else response
 
     async def _respond_async(self, request: Any) -> Any:
-        request.tidegate_attempt = _Attempt()
-        try:
-            with suppress(_WriteConflict):
-                return await self._get_response(request)
-        finally:
-            vars(request).pop("tidegate_attempt").remove()
-        return await self._get_response(request)
+        with _try_deferred(request) as attempt:
+            response = await self._get_response(request)
+        return await self._get_response(request) if attempt.must_repeat else response
 
     def process_view(self, request: Any, view: Any, *_: object) -> None:
-        """Run in the view's thread, directly before Django begins the transactions."""
-        if (attempt := vars(request).get("tidegate_attempt")) is not None:
-            for alias in _aliases.difference(getattr(view, "_non_atomic_requests", ())):
-                connection = connections[alias]
-                if connection.settings_dict["ATOMIC_REQUESTS"] and not connection.in_atomic_block:
-                    attempt.install(connection)
+        """Run in the view's thread, before Django begins its transactions."""
+        attempt: _Attempt | None = vars(request).get("tidegate_attempt")
+        aliases = deferred_aliases.difference(getattr(view, "_non_atomic_requests", ()))
+        if attempt is None or not aliases:
+            return
+        for connection in list_connections():
+            if connection.alias in aliases and _can_defer(connection):
+                connection.create_cursor = _Transaction(connection, attempt).create_cursor
+                attempt.cleanup.callback(delattr, connection, "create_cursor")
+            else:
+                connection.execute_wrappers.insert(
+                    0, attempt.note_statement
+                )  # Django pops the last
+                attempt.cleanup.callback(partial(_remove_wrapper, connection, attempt))
+
+
+@contextmanager
+def _try_deferred(request: Any) -> Iterator[_Attempt]:
+    """Afterwards, if the request has to run again, remove what middleware has added to it."""
+    original, meta = dict(vars(request)), dict(request.META)
+    attempt = request.tidegate_attempt = _Attempt()
+    try:
+        with attempt.cleanup, suppress(_Repeat):
+            yield attempt
+    finally:
+        del request.tidegate_attempt
+    if attempt.must_repeat:
+        vars(request).clear()
+        vars(request).update(original, META=meta)
+
+
+def _can_defer(connection: Any) -> bool:
+    """Rule out a test's transaction, and cursors that somebody else has customized."""
+    is_plain = getattr(connection.create_cursor, "__func__", None) is DatabaseWrapper.create_cursor
+    is_atomic = connection.settings_dict["ATOMIC_REQUESTS"]
+    return is_plain and is_atomic and not connection.in_atomic_block
+
+
+def _remove_wrapper(connection: Any, attempt: _Attempt) -> None:
+    with suppress(ValueError):
+        connection.execute_wrappers.remove(attempt.note_statement)
+
+
+def _hash_results(driver: sqlite3.Connection, queries: list[tuple[str, Any]]) -> bytes:
+    digest = hashlib.sha256()
+    with closing(driver.cursor(factory=SQLiteCursorWrapper)) as cursor:
+        for sql, params in queries:
+            for row in cursor.execute(sql, params):
+                digest.update(repr(row).encode())
+            digest.update(b";")
+    return digest.digest()
+
+
+def _is_write(sql: str) -> bool:
+    return not (_QUERY.match(sql) or _SAVEPOINT.match(sql) or _NO_CHANGE.match(sql))
+
+
+def _is_busy(error: sqlite3.Error) -> bool:
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
+from django import conf
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
 
 from tidegate.backends.sql import libpq
 from tidegate.capture.database import VENDORS
-from tidegate.django.atomic_requests import defer_reading_requests
 from tidegate.django.conf import read_settings
 from tidegate.django.tenants import has_shared_outbox
 
@@ -29,7 +29,11 @@ _PASSED: Final = {
         *("ssl_mode", "ssl_ca", "ssl_capath", "ssl_cert", "ssl_key", "ssl_cipher"),
     ),
 }
+_MIDDLEWARE: Final = "tidegate.django.atomic_requests.DeferredReads"
 _configured_names: Final[dict[str, str]] = {}
+
+deferred_aliases: Final[set[str]] = set()
+"""The SQLite databases with ``ATOMIC_REQUESTS`` whose ``transaction_mode`` the app has chosen."""
 
 
 def prepare_databases() -> None:
@@ -41,7 +45,9 @@ def prepare_databases() -> None:
             # A deferred transaction that has read fails at once if another connection writes.
             options["transaction_mode"] = "IMMEDIATE"
             if connection.settings_dict["ATOMIC_REQUESTS"]:
-                defer_reading_requests(connection.alias)
+                deferred_aliases.add(connection.alias)
+    if deferred_aliases and _MIDDLEWARE not in conf.settings.MIDDLEWARE:
+        conf.settings.MIDDLEWARE = [_MIDDLEWARE, *conf.settings.MIDDLEWARE]
 
 
 def list_aliases() -> list[str]:

@@ -11,7 +11,10 @@ The first writer also adds the row ``@log`` to ``tidegate_outbox_target``:
 - ``source``: the name of the position's checkpoint.
 - ``partitions``: the relative path of the history file, if that belongs to another database.
 
-Release 0.2.0 lists and replays logged rows as completed ones, and ignores the row ``@log``.
+A relay that always runs deletes old rows itself, by its own ``completed_ttl`` and only once they
+are delivered. Writers do not prune until the Unix time that it stores in the row ``@cleanup``.
+
+Release 0.2.0 lists and replays logged rows as completed ones, and ignores these two rows.
 """
 
 # ruff: noqa: S608 - the statements are built from constants
@@ -53,6 +56,9 @@ SELECT_END: Final = """SELECT max(
 MIN_RETENTION: Final = 3600.0
 """Seconds for which a row that may be unread is kept, whatever ``completed_ttl`` is."""
 
+_CLEANUP_SECONDS: Final = 7 * 86400
+"""How long a relay that has stopped stays in charge. By then, its clients' cursors have expired."""
+
 _PRUNE_EVERY: Final = 64
 _POSITION_PREFIX: Final = "0:0:::"
 """Release 0.2.0 parses this as an empty batch, and so keeps the history and the revocations."""
@@ -64,7 +70,12 @@ ON CONFLICT (name) DO UPDATE SET source = excluded.source, partitions = excluded
 _PRUNE: Final = """
 DELETE FROM main.tidegate_outbox_history
 WHERE id IN (SELECT id FROM main.tidegate_outbox_history ORDER BY id LIMIT ?) AND id < ?
-AND completed_at < strftime('%Y-%m-%d %H:%M:%f', 'now', ?)"""
+AND completed_at < strftime('%Y-%m-%d %H:%M:%f', 'now', ?)
+AND NOT EXISTS (SELECT 1 FROM main.tidegate_outbox_target
+    WHERE name = '@cleanup' AND batch > CAST(strftime('%s', 'now') AS INTEGER))"""
+_CLAIM_CLEANUP: Final = """
+REPLACE INTO tidegate_outbox_target (name, source, destination, batch, partitions)
+VALUES ('@cleanup', '@cleanup', '', strftime('%s', 'now') + ?, x'')"""
 _COLUMNS: Final = "slot, event_id, event_type, event_key, frame, channels, created_at"
 _LOGGED_RANGE: Final = f"FROM main.tidegate_outbox_history WHERE id > ? AND id <= ? AND {IS_LOGGED}"
 _SELECT_HISTORY_FILE: Final = """
@@ -227,6 +238,11 @@ def read_history_file(log: Log) -> HistoryFile:
             processes = msgspec.json.decode(nodes, type=list[Process])
             return HistoryFile(store or "", Position.parse(value), processes)
     return HistoryFile()
+
+
+def claim_cleanup(execute: Execute, completed_ttl: float) -> None:
+    """Keep scripts with default settings from pruning what a relay retains, or has yet to send."""
+    execute(_CLAIM_CLEANUP, [round(max(completed_ttl, _CLEANUP_SECONDS))])
 
 
 def move_to_outbox(execute: Execute, after: int, last: int) -> None:

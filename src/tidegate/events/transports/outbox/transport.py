@@ -26,10 +26,10 @@ from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.base import Capabilities, PreparesRelay
 from tidegate.events.transports.memory import add_job_source
 from tidegate.events.transports.outbox.admin import OutboxAdmin, OutboxDeadLetters, OutboxStatus
-from tidegate.events.transports.outbox.database import OutboxDatabase
+from tidegate.events.transports.outbox.database import OutboxDatabase, bind_execute
 from tidegate.events.transports.outbox.handlers.queue import HandlerQueue
 from tidegate.events.transports.outbox.handlers.registry import Registry
-from tidegate.events.transports.outbox.log import TARGET, Log, LogWriter
+from tidegate.events.transports.outbox.log import TARGET, Log, LogWriter, claim_cleanup
 from tidegate.events.transports.outbox.notifier import announce_write
 from tidegate.events.transports.outbox.relay import legacy
 from tidegate.events.transports.outbox.relay.lane import retry_policy
@@ -424,6 +424,14 @@ class OutboxTransport(PreparesRelay, Monitored):
         await self.admin.purge(status="completed", older_than=self._config.completed_ttl)
         if self._upgraded:
             await self._registry.expire()
+            if self._database.dialect == "sqlite" and not self._is_on_demand:
+                await self._claim_cleanup()
+
+    @unit_of_work
+    async def _claim_cleanup(self) -> None:
+        ttl = self._config.completed_ttl
+        async with self._database.begin() as connection:
+            await connection.run_sync(lambda one: claim_cleanup(bind_execute(one), ttl))
 
     async def _refresh_status(self) -> None:
         """Count the rows for `readings`. An application that never calls it gets one count."""

@@ -14,6 +14,10 @@ So there is no leader, and any process may die at any time.
 ``tidegate_outbox`` can have rows for the same channels, as from a writer of release 0.2.0. The
 reader waits for older ones, and makes this release's relay hold back newer ones (`keep_older`). A
 relay of 0.2.0 does not wait. If it has overtaken a logged row, a gap takes that row's place.
+
+The history file can also lack rows that a relay has sent, because they went to another broker or
+the file was restored. If that relay has a checkpoint here, it runs and repairs the history. If not,
+the channels get a gap.
 """
 
 # ruff: noqa: S608 - the statements are built from constants
@@ -97,7 +101,8 @@ SELECT (SELECT destination {FROM_LOG_ROW}), start, last,
     (SELECT (julianday(min(due_at)) - julianday('now')) * 86400 FROM tidegate_outbox
         WHERE due_at IS NOT NULL AND status = 'delayed'),
     (SELECT json_group_array(json_array(id, event_id, created_at, channels,
-            CASE WHEN {IS_LOGGED} THEN hex(frame) END))
+            CASE WHEN {IS_LOGGED} THEN hex(frame) END,
+            instr(' ' || targets || ' ', ' {TARGET} ')))
         FROM tidegate_outbox_history WHERE id > start AND id <= (
             SELECT max(id) FROM (
                 SELECT id, sum(size) OVER (ORDER BY id) - size AS bytes_before FROM (
@@ -115,7 +120,9 @@ SELECT (SELECT destination {FROM_LOG_ROW}), start, last,
         ELSE '[]' END,
     (SELECT json_group_array(json_array(destination, slots <> ''))
         FROM tidegate_outbox_claim JOIN tidegate_outbox_relay ON id = relay
-        WHERE name = '{TARGET}' AND expires_at > strftime('%Y-%m-%d %H:%M:%f', 'now'))
+        WHERE name = '{TARGET}' AND expires_at > strftime('%Y-%m-%d %H:%M:%f', 'now')),
+    (SELECT json_array(source, destination, batch) FROM tidegate_outbox_target
+        WHERE name = '{TARGET}')
 FROM (SELECT {_START} AS start, ({SELECT_END}) AS last)"""
 _SELECT_NEWER: Final = sa.text(f"""
 SELECT id FROM tidegate_outbox WHERE id BETWEEN :first AND :last AND created_at > (
@@ -129,6 +136,7 @@ class _LogRow(NamedTuple):
     created_at: str
     channels: str
     frame: str | None  # in hexadecimal; `None` for a row that a relay has archived
+    is_for_target: int
 
 
 class _Relayed(NamedTuple):
@@ -144,6 +152,14 @@ class _Claim(NamedTuple):
     has_slots: int
 
 
+class _Journal(NamedTuple):
+    """What the database remembers of the relays to the gateway."""
+
+    source: str = ""  # of their checkpoint
+    destination: str = ""
+    batch: int = 0
+
+
 class _Page(NamedTuple):
     database_id: str | None  # `None` until the first row is logged
     start: int | None  # the position's row, or else the floor
@@ -157,6 +173,10 @@ class _Page(NamedTuple):
     archived: list[_Relayed]  # by their ids in the log
     in_flight: list[_Relayed]  # a relay has sent a batch of pending rows, and not yet recorded it
     claims: list[_Claim]
+    journal: _Journal
+    stored_batch: (
+        int | None
+    )  # the relays' last one in the history file; `None` without a checkpoint
 
 
 class RelayControl(NamedTuple):
@@ -206,6 +226,8 @@ class LogReader(Sleeper):
         self._stepped = asyncio.Event()  # set and replaced after each step that read the database
         self._changed = True  # the next step has to read the database
         self._checkpoint: Checkpoint | None = None  # as the last step left it
+        self._position: Position | None = None  # the last one seen, in case the file is deleted
+        self._destination = ""  # the last one of the relays for which this process has run its own
         self._has_log = True  # false while the database is known to have no logged row
         # The time of the oldest row that has yet to be delivered; empty if that is unknown.
         self._oldest: str | None = ""
@@ -334,7 +356,7 @@ class LogReader(Sleeper):
 
     async def _process(self, values: dict[str, str]) -> None:
         self._checkpoint = expected = build_log_checkpoint(values, self._source)
-        position = Position.parse(expected.value)
+        position = self._position = Position.parse(expected.value) or self._position
         page = await self._read_page(position, values)
         rivals = [claim for claim in page.claims if claim.destination not in ("", values[""])]
         self._contested, self._has_log = bool(rivals), page.database_id is not None
@@ -346,11 +368,21 @@ class LogReader(Sleeper):
             if not is_decided:
                 self._read_soon()
             return
-        if await self._check(page, position, expected):
-            self._oldest = await self._deliver(page, position, expected)
-        else:
+        journal, stored = page.journal, page.stored_batch
+        lacks_batches = stored is not None and stored < journal.batch
+        was_elsewhere = stored is not None and journal.destination not in (
+            values[""],
+            self._destination,
+        )
+        if not await self._check(page, position, expected):
             self._start_over()
-        await self._update_relay(page, is_needed=bool(page.has_unsent))
+        elif lacks_batches:
+            self._oldest = ""  # the relay resends them first
+        else:
+            self._oldest = await self._deliver(page, expected)
+        needs_repair = lacks_batches or was_elsewhere
+        await self._update_relay(page, is_needed=bool(page.has_unsent) or needs_repair)
+        self._destination = journal.destination
         if page.oldest_pending is not None:
             self._relay.wake_lanes()
 
@@ -368,10 +400,11 @@ class LogReader(Sleeper):
             "targets": msgspec.json.encode(self._on_demand).decode(),
             "batches": msgspec.json.encode(batches).decode(),
         }
-        *plain, rows, archived, in_flight, claims = await self._watcher.read(
+        *plain, rows, archived, in_flight, claims, journal = await self._watcher.read(
             _SELECT_PAGE, parameters
         )
         self._busy_since = math.inf
+        journal = msgspec.json.decode(journal or "[]", type=_Journal)
         return _Page._make(
             [
                 *plain,
@@ -379,6 +412,8 @@ class LogReader(Sleeper):
                 msgspec.json.decode(archived, type=list[_Relayed]),
                 msgspec.json.decode(in_flight, type=list[_Relayed]),
                 msgspec.json.decode(claims, type=list[_Claim]),
+                journal,
+                batches.get(journal.source),
             ]
         )
 
@@ -391,6 +426,9 @@ class LogReader(Sleeper):
         is_restored = position and not position.fits(database_id, page.end, page.start_event_id)
         if not (has_hole or is_restored):
             return True
+        self._position = None
+        if position is not None and not Position.parse(expected.value):
+            return False  # it was only remembered, so try again without it
         if database_id is None:
             value = ""
         elif position is None and rows and rows[0].id > start + 1:
@@ -417,9 +455,7 @@ class LogReader(Sleeper):
                 self._database,
             )
 
-    async def _deliver(
-        self, page: _Page, position: Position | None, expected: Checkpoint
-    ) -> str | None:
+    async def _deliver(self, page: _Page, expected: Checkpoint) -> str | None:
         """Append the rows that no pending row precedes, and return the next `_oldest`."""
         pending = page.oldest_pending
 
@@ -428,12 +464,13 @@ class LogReader(Sleeper):
 
         self._note_archived(page)
         rows = list(takewhile(is_ready, page.rows))
-        if page.database_id is not None and page.start is not None and (rows or not position):
+        if page.database_id is not None and page.start is not None and (rows or not expected.value):
             last = (rows[-1].id, rows[-1].event_id) if rows else (page.start, page.start_event_id)
-            value = Position.at(page.database_id, *last).encode()
-            if not await self._append(self._build_entries(rows, page), expected, value):
+            position = Position.at(page.database_id, *last)
+            if not await self._append(self._build_entries(rows, page), expected, position.encode()):
                 self._read_soon()
                 return page.rows[0].created_at
+            self._position = position
         if len(rows) < len(page.rows):
             return pending
         if rows and rows[-1].id < page.end:
@@ -452,6 +489,9 @@ class LogReader(Sleeper):
         entries = []
         for row in rows:
             if row.frame is None:
+                if row.is_for_target and page.stored_batch is None:  # it went to another broker
+                    key = f"elsewhere-{page.start}"
+                    entries += [Entry(None, channel, key) for channel in row.channels.split()]
                 continue
             frame = self._decode(row, row.frame)
             for channel in row.channels.split():
