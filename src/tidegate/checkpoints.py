@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
     from pathlib import Path
 
 MAX_CHECKPOINT: Final = 16_384
@@ -93,9 +93,15 @@ class LogStore(ABC):
     """A history file into which any of its processes copies the log of a SQLite database.
 
     An append from a log's source expects the result of `build_log_checkpoint`.
+
+    Attributes:
+        path: the file.
+        pollers: the thread that polls this file also calls these, and so sets its pace by them.
+            Each returns the seconds until its next call.
     """
 
     path: Path
+    pollers: list[Callable[[], float]]
 
     @abstractmethod
     async def read_all_checkpoints(self) -> dict[str, str]:

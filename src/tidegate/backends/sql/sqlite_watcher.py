@@ -8,6 +8,7 @@ another process deletes the WAL that is in use. So every read here opens, reads 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import sqlite3
 import threading
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 
-POLL_SECONDS: Final = 0.05
 _SLOWEST_SECONDS: Final = 5.0
 _ATTEMPTS: Final = 50
 _RETRY_SECONDS: Final = 0.001
@@ -41,12 +41,21 @@ class _FileState(NamedTuple):
 class SqliteWatcher:
     """Calls ``on_change`` in the event loop whenever the database may have a new commit.
 
-    A thread polls the file's metadata, which takes no lock and does not wake the event loop. A
-    commit becomes visible some time after it has changed the file, so each change is reported again
-    at doubling intervals. That ends after 5 s, unless a WAL remains: its writer may be suspended.
+    It polls the file's metadata, which takes no lock and does not wake the event loop. A commit
+    becomes visible some time after it has changed the file, so each change is reported again at
+    doubling intervals. That ends after 5 s, unless a WAL remains: its writer may be suspended.
+
+    Args:
+        path: the database.
+        on_change: see above.
+        interval: the seconds between polls.
+        polls_itself: if false, one other thread calls `poll`. A wakeup costs more than a poll.
     """
 
-    def __init__(self, path: str, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, path: str, on_change: Callable[[], None], interval: float, *, polls_itself: bool
+    ) -> None:
+        self._interval, self._polls_itself = interval, polls_itself
         self._path, self._wal = path, f"{path}-wal"
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
@@ -54,7 +63,7 @@ class SqliteWatcher:
         self._paused = self._stopping = False
         self._stopped = asyncio.Event()
         self._seen: object = None  # the state of both files at the last poll
-        self._changed_at = self._report_at = 0.0  # monotonic
+        self._changed_at = self._report_at = self._poll_at = 0.0  # monotonic
         threading.Thread(target=self._run, name="tidegate sqlite watcher", daemon=True).start()
 
     def set_paused(self, *, paused: bool) -> None:
@@ -62,6 +71,15 @@ class SqliteWatcher:
         if paused != self._paused:
             self._paused = paused
             self._jobs.put(lambda: None)
+
+    def poll(self) -> float:
+        """Poll if that is due, and return the seconds until the next time."""
+        if self._paused:
+            return math.inf
+        if (now := time.monotonic()) >= self._poll_at:
+            self._poll_at = now + self._interval
+            self._compare(now)
+        return self._poll_at - now
 
     async def read(self, query: str, values: Mapping[str, Any]) -> Any:
         """Run `read_row` in the watcher's thread, which never needs the application's loop."""
@@ -84,20 +102,16 @@ class SqliteWatcher:
         await self._stopped.wait()
 
     def _run(self) -> None:
-        poll_at = 0.0
         while not (self._stopping or self._loop.is_closed()):
-            now = time.monotonic()
-            if now >= poll_at and not self._paused:
-                self._poll(now)
-                poll_at = now + POLL_SECONDS
+            seconds = self.poll() if self._polls_itself else math.inf
             try:
-                job = self._jobs.get(timeout=None if self._paused else max(0.0, poll_at - now))
+                job = self._jobs.get(timeout=None if seconds == math.inf else seconds)
             except Empty:
                 continue
             job()
         self._call_on_loop(self._stopped.set)
 
-    def _poll(self, now: float) -> None:
+    def _compare(self, now: float) -> None:
         wal = _read_state(self._wal, is_wal=True)
         if (state := (_read_state(self._path, is_wal=False), wal)) != self._seen:
             self._seen, self._changed_at, self._report_at = state, now, now
@@ -105,7 +119,7 @@ class SqliteWatcher:
             return
         age = now - self._changed_at
         if age > _SLOWEST_SECONDS and wal is None:
-            self._report_at = float("inf")
+            self._report_at = math.inf
         else:
             self._report_at = now + min(age, _SLOWEST_SECONDS)
         self._call_on_loop(self._on_change)

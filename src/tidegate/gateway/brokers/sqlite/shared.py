@@ -69,6 +69,7 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
 
     def __init__(self, path: str | os.PathLike[str], **options: Any) -> None:
         super().__init__(path, **options)
+        self.pollers = []
         self._jobs = Jobs(_LOG)
         self._read_soon: Callable[[], None] = lambda: None
         # By channel, what takes its control messages.
@@ -165,12 +166,15 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
         """Let a subclass inspect the open file before any other use."""
 
     def _create_reader(self) -> SharedReader:
-        return SharedReader(self.path, self._clock, self._choose_interval, self._report_entries)
+        return SharedReader(self.path, self._clock, self._poll_others, self._report_entries)
 
     def _report_entries(self) -> None:
         self._reader.call(lambda: self._read_soon())  # noqa: PLW0108 - `start` may replace it
 
-    def _choose_interval(self) -> float:
+    def _poll_others(self) -> float:
+        """Call the `pollers`, and return the seconds until the next poll."""
+        if (seconds := min((poll() for poll in self.pollers.copy()), default=math.inf)) < math.inf:
+            return seconds
         if self._subscribed:
             return _EVENT_POLL
         return _SLEEP_POLL if self._write_context.asleep else _MESSAGE_POLL

@@ -38,7 +38,7 @@ import sqlalchemy as sa
 
 from tidegate.activity import Sleeper
 from tidegate.backends.sql.database import TIMEOUT
-from tidegate.backends.sql.sqlite_watcher import POLL_SECONDS, SqliteWatcher, is_busy
+from tidegate.backends.sql.sqlite_watcher import SqliteWatcher, is_busy
 from tidegate.checkpoints import LOG_SOURCE, Append, build_log_checkpoint
 from tidegate.errors import Permanent, TransportUnavailable, UnknownNamespace, UnknownPayload
 from tidegate.events.codec import decode
@@ -69,6 +69,8 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 _PAGE_ROWS: Final = 500
 _PAGE_BYTES: Final = 2 * 1024 * 1024
+_POLL_SECONDS: Final = 0.1
+_BUSY_SECONDS: Final = 0.05
 _IDLE_SECONDS: Final = 5.0
 _RETRY_SECONDS: Final = 0.5
 _STALL_SECONDS: Final = 5.0
@@ -244,10 +246,13 @@ class LogReader(Sleeper):
         if self._watcher is not None:
             return
         self._loop, self.jobs, self._oldest = asyncio.get_running_loop(), Jobs(_LOG), ""
-        self._watcher = SqliteWatcher(self._database.name, self._read_soon)
+        self._watcher = SqliteWatcher(
+            self._database.name, self._read_soon, _POLL_SECONDS, polls_itself=False
+        )
         self._trigger = self.jobs.repeat(
             "Reading new events from the database", self._step, self._pause, retry=_RETRY_SECONDS
         )
+        self._store.pollers.append(self._watcher.poll)
         if (activity := self._target.gateway_activity) is not None:
             activity.relays.insert(0, self)
             local_relays[self._report_write] = self._database.name
@@ -257,6 +262,7 @@ class LogReader(Sleeper):
         watcher, self._watcher, self._needed_at = self._watcher, None, None
         if watcher is None:
             return
+        self._store.pollers.remove(watcher.poll)
         if (activity := self._target.gateway_activity) is not None:
             activity.relays.remove(self)
             del local_relays[self._report_write]
@@ -329,10 +335,12 @@ class LogReader(Sleeper):
 
     def _pause(self) -> float:
         if self._changed:  # the database was locked
-            return POLL_SECONDS
+            return _BUSY_SECONDS
         if self._needed_at is not None or self._oldest is not None:
             return _RETRY_SECONDS
-        return max(POLL_SECONDS, min(on_the_second(_IDLE_SECONDS), self._due_at - time.monotonic()))
+        return max(
+            _POLL_SECONDS, min(on_the_second(_IDLE_SECONDS), self._due_at - time.monotonic())
+        )
 
     async def _step(self) -> None:
         is_waiting = self._needed_at is not None or self._oldest is not None

@@ -41,6 +41,7 @@ _LOG: Final = logging.getLogger("tidegate.events")
 _LISTENING_POLL: Final = 1.0
 _ONLY_POLL: Final = 0.5
 _WATCHED_POLL: Final = 5.0
+_WATCH: Final = 0.07
 _SPARE_TURN: Final = 15
 """Polls between the reads of spare lanes, if nothing else would show a row of theirs."""
 
@@ -110,7 +111,7 @@ class Wakeups:
     def watch_file(self) -> None:
         """Before `start`, on SQLite: also notice the commits of other processes promptly."""
         read_soon = self._jobs.repeat("The outbox watcher", self._read_summary, MAX_SLEEP)
-        self._watcher = SqliteWatcher(self._database.name, read_soon)
+        self._watcher = SqliteWatcher(self._database.name, read_soon, _WATCH, polls_itself=True)
 
     def update(self) -> None:
         """Listen for rows only if they matter here: each notification costs every listener CPU."""
