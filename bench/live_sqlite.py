@@ -45,7 +45,7 @@ _NOTE = re.compile(rb'"data":\{"id":(\d+)')
 _P95 = "commit to client: p95, ms"
 _BUSIEST = "idle streams: busiest worker, % of a core"
 _SLOWDOWN = "burst of writes: loss of rate against no server, %"
-_BURST_TURNS = 5
+_BURST_TURNS = 9
 _WARM_UP = 50
 
 

@@ -63,7 +63,7 @@ class SqliteWatcher:
         self._paused = self._stopping = False
         self._stopped = asyncio.Event()
         self._seen: object = None  # the state of both files at the last poll
-        self._changed_at = self._report_at = self._poll_at = 0.0  # monotonic
+        self._changed_at = self._report_at = self._poll_at = self._rest_until = 0.0  # monotonic
         threading.Thread(target=self._run, name="tidegate sqlite watcher", daemon=True).start()
 
     def set_paused(self, *, paused: bool) -> None:
@@ -72,13 +72,18 @@ class SqliteWatcher:
             self._paused = paused
             self._jobs.put(lambda: None)
 
+    def rest(self, seconds: float) -> None:
+        """Report changes only after this time."""
+        self._rest_until = time.monotonic() + seconds
+
     def poll(self) -> float:
         """Poll if that is due, and return the seconds until the next time."""
         if self._paused:
             return math.inf
         if (now := time.monotonic()) >= self._poll_at:
             self._poll_at = now + self._interval
-            self._compare(now)
+            if now >= self._rest_until:
+                self._compare(now)
         return self._poll_at - now
 
     async def read(self, query: str, values: Mapping[str, Any]) -> Any:

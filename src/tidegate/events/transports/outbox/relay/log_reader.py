@@ -75,6 +75,10 @@ _IDLE_SECONDS: Final = 5.0
 _RETRY_SECONDS: Final = 0.5
 _STALL_SECONDS: Final = 5.0
 _CATCH_UP_SECONDS: Final = 20.0
+_BURST_ROWS_PER_SECOND: Final = 100
+_REST_SECONDS: Final = 0.4
+"""The pause between reads in a burst of commits. Each read costs as much CPU as many events."""
+
 _LINGER_SECONDS: Final = 2.0
 """A relay that was started on demand runs for this long after the last row that needed it."""
 
@@ -240,6 +244,8 @@ class LogReader(Sleeper):
         # By channel, the newest archived row up to the id `_scanned`. Cleared at the log's end.
         self._archived: dict[str, _Relayed] = {}
         self._scanned = 0
+        self._last_read = 0.0, 0  # its monotonic time, and the log's end
+        self._was_burst = False  # whether rows came quickly before that read
 
     def start(self) -> None:
         """Start reading, unless it has started."""
@@ -366,6 +372,7 @@ class LogReader(Sleeper):
         self._checkpoint = expected = build_log_checkpoint(values, self._source)
         position = self._position = Position.parse(expected.value) or self._position
         page = await self._read_page(position, values)
+        self._rest_in_burst(page)
         rivals = [claim for claim in page.claims if claim.destination not in ("", values[""])]
         self._contested, self._has_log = bool(rivals), page.database_id is not None
         if any(claim.has_slots for claim in rivals):
@@ -393,6 +400,14 @@ class LogReader(Sleeper):
         self._destination = journal.destination
         if page.oldest_pending is not None:
             self._relay.wake_lanes()
+
+    def _rest_in_burst(self, page: _Page) -> None:
+        """Leave the CPU to a writer that has been fast for two reads. Single commits never wait."""
+        now, (read_at, end) = time.monotonic(), self._last_read
+        is_burst = page.end - end > _BURST_ROWS_PER_SECOND * max(now - read_at, _POLL_SECONDS)
+        if is_burst and self._was_burst and self._watcher is not None:
+            self._watcher.rest(_REST_SECONDS)
+        self._last_read, self._was_burst = (now, page.end), is_burst
 
     async def _read_page(self, position: Position | None, values: dict[str, str]) -> _Page:
         assert self._watcher is not None  # noqa: S101 - `stop` cancels the step first
