@@ -38,7 +38,7 @@ import sqlalchemy as sa
 
 from tidegate.activity import Sleeper
 from tidegate.backends.sql.database import TIMEOUT
-from tidegate.backends.sql.sqlite_watcher import POLL_SECONDS, SqliteWatcher, is_busy
+from tidegate.backends.sql.sqlite_watcher import SqliteWatcher, is_busy
 from tidegate.checkpoints import LOG_SOURCE, Append, build_log_checkpoint
 from tidegate.errors import Permanent, TransportUnavailable, UnknownNamespace, UnknownPayload
 from tidegate.events.codec import decode
@@ -69,10 +69,16 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 _PAGE_ROWS: Final = 500
 _PAGE_BYTES: Final = 2 * 1024 * 1024
+_POLL_SECONDS: Final = 0.1
+_BUSY_SECONDS: Final = 0.05
 _IDLE_SECONDS: Final = 5.0
 _RETRY_SECONDS: Final = 0.5
 _STALL_SECONDS: Final = 5.0
 _CATCH_UP_SECONDS: Final = 20.0
+_BURST_ROWS_PER_SECOND: Final = 100
+_REST_SECONDS: Final = 0.4
+"""The pause between reads in a burst of commits. Each read costs as much CPU as many events."""
+
 _LINGER_SECONDS: Final = 2.0
 """A relay that was started on demand runs for this long after the last row that needed it."""
 
@@ -238,16 +244,21 @@ class LogReader(Sleeper):
         # By channel, the newest archived row up to the id `_scanned`. Cleared at the log's end.
         self._archived: dict[str, _Relayed] = {}
         self._scanned = 0
+        self._last_read = 0.0, 0  # its monotonic time, and the log's end
+        self._was_burst = False  # whether rows came quickly before that read
 
     def start(self) -> None:
         """Start reading, unless it has started."""
         if self._watcher is not None:
             return
         self._loop, self.jobs, self._oldest = asyncio.get_running_loop(), Jobs(_LOG), ""
-        self._watcher = SqliteWatcher(self._database.name, self._read_soon)
+        self._watcher = SqliteWatcher(
+            self._database.name, self._read_soon, _POLL_SECONDS, polls_itself=False
+        )
         self._trigger = self.jobs.repeat(
             "Reading new events from the database", self._step, self._pause, retry=_RETRY_SECONDS
         )
+        self._store.pollers.append(self._watcher.poll)
         if (activity := self._target.gateway_activity) is not None:
             activity.relays.insert(0, self)
             local_relays[self._report_write] = self._database.name
@@ -257,6 +268,7 @@ class LogReader(Sleeper):
         watcher, self._watcher, self._needed_at = self._watcher, None, None
         if watcher is None:
             return
+        self._store.pollers.remove(watcher.poll)
         if (activity := self._target.gateway_activity) is not None:
             activity.relays.remove(self)
             del local_relays[self._report_write]
@@ -329,10 +341,12 @@ class LogReader(Sleeper):
 
     def _pause(self) -> float:
         if self._changed:  # the database was locked
-            return POLL_SECONDS
+            return _BUSY_SECONDS
         if self._needed_at is not None or self._oldest is not None:
             return _RETRY_SECONDS
-        return max(POLL_SECONDS, min(on_the_second(_IDLE_SECONDS), self._due_at - time.monotonic()))
+        return max(
+            _POLL_SECONDS, min(on_the_second(_IDLE_SECONDS), self._due_at - time.monotonic())
+        )
 
     async def _step(self) -> None:
         is_waiting = self._needed_at is not None or self._oldest is not None
@@ -358,6 +372,7 @@ class LogReader(Sleeper):
         self._checkpoint = expected = build_log_checkpoint(values, self._source)
         position = self._position = Position.parse(expected.value) or self._position
         page = await self._read_page(position, values)
+        self._rest_in_burst(page)
         rivals = [claim for claim in page.claims if claim.destination not in ("", values[""])]
         self._contested, self._has_log = bool(rivals), page.database_id is not None
         if any(claim.has_slots for claim in rivals):
@@ -385,6 +400,14 @@ class LogReader(Sleeper):
         self._destination = journal.destination
         if page.oldest_pending is not None:
             self._relay.wake_lanes()
+
+    def _rest_in_burst(self, page: _Page) -> None:
+        """Leave the CPU to a writer that has been fast for two reads. Single commits never wait."""
+        now, (read_at, end) = time.monotonic(), self._last_read
+        is_burst = page.end - end > _BURST_ROWS_PER_SECOND * max(now - read_at, _POLL_SECONDS)
+        if is_burst and self._was_burst and self._watcher is not None:
+            self._watcher.rest(_REST_SECONDS)
+        self._last_read, self._was_burst = (now, page.end), is_burst
 
     async def _read_page(self, position: Position | None, values: dict[str, str]) -> _Page:
         assert self._watcher is not None  # noqa: S101 - `stop` cancels the step first
