@@ -66,6 +66,7 @@ def test_an_event_that_cannot_be_built_is_sent_without_fields(engine, models, br
 def test_a_missing_outbox_fails_the_write(engine, items):
     with engine.begin() as connection:
         connection.exec_driver_sql("ALTER TABLE tidegate_outbox RENAME TO elsewhere")
+        connection.exec_driver_sql("ALTER TABLE tidegate_outbox_history RENAME TO elsewhere_too")
     with pytest.raises(SchemaMismatch):
         run(engine, sa.delete(items))
     assert read_owners(engine) == [1, 2]

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
+from django import conf
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
 
@@ -14,6 +15,9 @@ from tidegate.backends.sql import libpq
 from tidegate.capture.database import VENDORS
 from tidegate.django.conf import read_settings
 from tidegate.django.tenants import has_shared_outbox
+
+if TYPE_CHECKING:
+    from tidegate.events.transports.outbox.log import Log
 
 IN_MEMORY: Final = ":memory:"
 
@@ -25,16 +29,25 @@ _PASSED: Final = {
         *("ssl_mode", "ssl_ca", "ssl_capath", "ssl_cert", "ssl_key", "ssl_cipher"),
     ),
 }
+_MIDDLEWARE: Final = "tidegate.django.atomic_requests.DeferredReads"
 _configured_names: Final[dict[str, str]] = {}
+
+deferred_aliases: Final[set[str]] = set()
+"""The SQLite databases with ``ATOMIC_REQUESTS`` whose ``transaction_mode`` the app has chosen."""
 
 
 def prepare_databases() -> None:
-    """Remember the configured names, and let SQLite transactions wait for the relay's writes."""
+    """Remember the configured names, and let SQLite transactions wait for other writers."""
     for connection in _list_usable():
         _configured_names.setdefault(connection.alias, read_name(connection))
-        if connection.vendor == "sqlite":
+        options = connection.settings_dict["OPTIONS"]
+        if connection.vendor == "sqlite" and "transaction_mode" not in options:
             # A deferred transaction that has read fails at once if another connection writes.
-            connection.settings_dict["OPTIONS"].setdefault("transaction_mode", "IMMEDIATE")
+            options["transaction_mode"] = "IMMEDIATE"
+            if connection.settings_dict["ATOMIC_REQUESTS"]:
+                deferred_aliases.add(connection.alias)
+    if deferred_aliases and _MIDDLEWARE not in conf.settings.MIDDLEWARE:
+        conf.settings.MIDDLEWARE = [_MIDDLEWARE, *conf.settings.MIDDLEWARE]
 
 
 def list_aliases() -> list[str]:
@@ -56,6 +69,19 @@ def list_aliases() -> list[str]:
             'database in DATABASES that your routers let the app "tidegate" migrate.'
         )
     return aliases
+
+
+def find_log(connection: Any) -> Log | None:
+    """Return the log that takes a SQLite database's events if the settings are the defaults."""
+    from tidegate.events.transports.outbox.log import Log  # noqa: PLC0415 - slow to import
+
+    given, first = read_settings(), connections[list_aliases()[0]]
+    if given.broker or given.options.get("routes"):
+        return None
+    for one in connection, first:
+        if one.vendor != "sqlite" or is_test_database(one) or read_name(one) == IN_MEMORY:
+            return None
+    return Log.beside(read_name(connection), read_name(first))
 
 
 def read_name(connection: Any) -> str:

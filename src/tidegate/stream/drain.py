@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
 import random
 import time
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
 
 from tidegate.channel.frames import stream_error
 from tidegate.stream.frames import control_bytes, retry_bytes
+from tidegate.stream.listeners import Listener, read_port
 from tidegate.stream.signals import SignalChain, chain_of_loop
 
 if TYPE_CHECKING:
@@ -19,10 +21,13 @@ if TYPE_CHECKING:
 STATE_KEY: Final = "tidegate.drain"
 """Lifespan state key under which streams find the drain: ``yield {"tidegate.drain": drain}``."""
 
+_T = TypeVar("_T")
 _log = logging.getLogger("tidegate.stream")
 
 _CLOSE_SECONDS: Final = 1.0
 _SETTLE_SECONDS: Final = 0.5
+_LISTENER_CHECK_SECONDS: Final = 0.5
+_LOCAL_LINGER_SECONDS: Final = 5.0
 _SLICE: Final = 0.002
 _PAUSE: Final = 0.01
 """Streams due within this many seconds of each other are closed together."""
@@ -44,6 +49,14 @@ class DrainableStream(Protocol):
         """Abort the connection immediately."""
 
 
+class _Watch(NamedTuple):
+    """What the streams that close together have in common."""
+
+    loop: asyncio.AbstractEventLoop
+    port: str
+    linger_seconds: float
+
+
 class Drain:
     """Tracks the open streams of one event loop and closes them at shutdown.
 
@@ -56,7 +69,11 @@ class Drain:
     Exiting the context also drains, and the last drain to exit restores the signal handlers. It can
     then be entered again, on any loop.
 
-    Without signals, such as in a server thread, await `drain`. A cancelled call can be repeated.
+    A server that stops without a signal, as at its request limit, closes its listening socket. On
+    Linux, the streams that it waits for are then closed in the same way, but all at once. This
+    does not start a drain, because the process may have another server.
+
+    To drain without a signal, await `drain`. A cancelled call can be repeated.
 
     Args:
         seconds: period over which streams are closed.
@@ -65,6 +82,9 @@ class Drain:
         alone: this is the only node, so clients must not reconnect within `seconds`.
         farewell_seconds: time allowed for a stream's closing frames before it is disconnected. A
             blocked stream is disconnected immediately.
+        linger_seconds: how long streams may continue after the server has stopped listening. By
+            default, streams of a `Channel` get 5 seconds, because they cannot resume in another
+            process, and those of a gateway none.
         rng: returns a number in [0, 1), for jitter.
         clock: returns Unix time.
     """
@@ -76,6 +96,7 @@ class Drain:
         retry_ms: int = 3000,
         alone: bool = True,
         farewell_seconds: float = _CLOSE_SECONDS,
+        linger_seconds: float | None = None,
         rng: Callable[[], float] = random.random,
         clock: Callable[[], float] = time.time,
     ) -> None:
@@ -85,7 +106,10 @@ class Drain:
         self._close_seconds = farewell_seconds
         self._rng = rng
         self._clock = clock
-        self._streams: dict[DrainableStream, None] = {}
+        self._linger_seconds = linger_seconds
+        # Each open stream, with its listener if the server would wait for the stream.
+        self._streams: dict[DrainableStream, Listener | None] = {}
+        self._listeners: dict[_Watch, Listener] = {}  # each has a timer that checks it
         self._count = 0
         self._draining = False
         self._in_progress: asyncio.Future[None] | None = None
@@ -163,7 +187,8 @@ class Drain:
                 await asyncio.sleep(0)
                 until = loop.time() + _SLICE
             if stream in self._streams:  # It may have ended before its turn.
-                self._close(stream, self._closing_frame((number + self._rng()) / len(streams)))
+                fraction = (number + self._rng()) / len(streams)
+                self._close(stream, self._closing_frame(fraction, self._count, self._seconds))
         if not await self._all_ended(self._close_seconds):
             self.disconnect()
             if not await self._all_ended(_SETTLE_SECONDS):
@@ -186,6 +211,47 @@ class Drain:
             self._chain.guard()
         self._streams[stream] = None
 
+    def close_with_listener(
+        self, stream: DrainableStream, scope: Mapping[str, Any], *, is_local: bool
+    ) -> None:
+        """Close a registered stream once the server of its request has stopped listening.
+
+        Args:
+            stream: one that the server would wait for.
+            scope: its request.
+            is_local: no other process has its source, so it gets a few seconds to finish.
+        """
+        port = read_port(scope)
+        if port is None or stream not in self._streams:
+            return
+        linger = self._linger_seconds
+        if linger is None:
+            linger = _LOCAL_LINGER_SECONDS if is_local else 0.0
+        watch = _Watch(asyncio.get_running_loop(), port, linger)
+        if watch not in self._listeners:
+            self._listeners[watch] = Listener(port)
+            _call_later(_LISTENER_CHECK_SECONDS, self._check_listener, watch)
+        self._streams[stream] = self._listeners[watch]
+
+    def _check_listener(self, watch: _Watch) -> None:
+        listener = self._listeners[watch]
+        if listener.is_closed():
+            _call_later(watch.linger_seconds, self._close_streams_of, listener)
+        elif listener in self._streams.values():
+            _call_later(_LISTENER_CHECK_SECONDS, self._check_listener, watch)
+            return
+        del self._listeners[watch]
+
+    def _close_streams_of(self, listener: Listener) -> None:
+        streams = [stream for stream, source in self._streams.items() if source is listener]
+        if self._draining or not streams:
+            return
+        _log.info("the server has stopped listening; closing streams: %d", len(streams))
+        # The process is replaced only after its last stream, so only the reconnects are spread.
+        for number, stream in enumerate(streams):
+            fraction = (number + self._rng()) / len(streams)
+            self._close(stream, self._closing_frame(fraction, len(streams), seconds=0.0))
+
     def discard(self, stream: DrainableStream) -> None:
         """Unregister a stream that has ended."""
         self._streams.pop(stream, None)
@@ -194,18 +260,14 @@ class Drain:
 
     def end(self, stream: DrainableStream) -> None:
         """Close a stream that opened after the drain started."""
-        self._close(stream, self._closing_frame(self._rng()))
+        self._close(stream, self._closing_frame(self._rng(), self._count, self._seconds))
 
     def _close(self, stream: DrainableStream, frame: bytes) -> None:
         _get_method(stream, "close_gracefully", "farewell")(frame, self._close_seconds)
 
-    def _closing_frame(self, fraction: float) -> bytes:
+    def _closing_frame(self, fraction: float, count: int, seconds: float) -> bytes:
         retry = reconnect_delay_ms(
-            fraction,
-            self._count,
-            seconds=self._seconds,
-            retry_ms=self._retry_ms,
-            alone=self._alone,
+            fraction, count, seconds=seconds, retry_ms=self._retry_ms, alone=self._alone
         )
         frame = stream_error(
             int(self._clock() * 1000),
@@ -221,6 +283,12 @@ class Drain:
             self._empty = asyncio.get_running_loop().create_future()
         await asyncio.wait([self._empty], timeout=seconds)
         return not self._streams
+
+
+def _call_later(seconds: float, callback: Callable[[_T], None], argument: _T) -> None:
+    # An empty context, because the timer outlives the request that started it.
+    context = contextvars.Context()
+    asyncio.get_running_loop().call_later(seconds, callback, argument, context=context)
 
 
 def _get_method(stream: DrainableStream, name: str, released_name: str) -> Any:
