@@ -8,7 +8,7 @@ import pytest
 SITE = """
 import asyncio, sqlite3, sys, threading, django
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from django.conf import settings
 
 def describe(name, **more):
@@ -44,13 +44,8 @@ def is_locked(request):
 
 def count(request):
     ((value,),) = run("SELECT value FROM counter")
-    unread = connection.cursor().execute("SELECT 1 FROM sqlite_master" if value % 2 else "SELECT 1")
     threading.Event().wait(0.01)
-    try:
-        run("UPDATE counter SET value = %s", value + 1)
-    except Exception:
-        pass
-    unread.close()
+    run("UPDATE counter SET value = %s", value + 1)
     return HttpResponse()
 
 @broadcasts("notes")
@@ -58,16 +53,13 @@ class Note(models.Model):
     class Meta:
         app_label, db_table = "notes", "note"
 
-runs = []
+seen = []
 
 def meet_writer(request):
-    runs.append(vars(request).setdefault("visits", []))
-    request.visits.append(run("SELECT value FROM counter")[0][0])
-    if "audit" in request.GET:
-        publish("audit", "seen", using="other")
+    seen.append(run("SELECT value FROM counter")[0][0])
     with transaction.atomic():
-        if len(runs) == 1:
-            with closing(sqlite3.connect("site.db", isolation_level=None)) as other:
+        with closing(sqlite3.connect("site.db", isolation_level=None, timeout=0)) as other:
+            with suppress(sqlite3.OperationalError):  # this request has the lock
                 other.execute(request.GET["sql"])
         Note.objects.filter(pk=1).update(id=2)
     return HttpResponse()
@@ -116,41 +108,40 @@ print(Client().post("/locked").text, Client().get("/own").text)
 
 
 @pytest.mark.parametrize("journal", ["delete", "wal"])
-def test_contended_views_neither_fail_nor_lose_a_write(execute, journal):
+def test_contended_views_lose_no_write_and_stop_failing(execute, journal):
     source = f"""
-from django.core.handlers.asgi import ASGIHandler
-import httpx
+import logging
+logging.disable()
 
-async def get_with_asgi():
-    transport = httpx.ASGITransport(ASGIHandler())
-    async with httpx.AsyncClient(transport=transport, base_url="http://site") as client:
-        return await asyncio.gather(*(client.get("/count") for _ in range(10)))
+def send(method):
+    return getattr(Client(raise_request_exception=False), method)("/count").status_code
 
 run("PRAGMA journal_mode = {journal}")
 with ThreadPoolExecutor(4) as pool:
-    responses = list(pool.map(lambda name: getattr(Client(), name)("/count"), ["get", "post"] * 20))
-responses += asyncio.run(get_with_asgi())
-print(*{{one.status_code for one in responses}}, *run("SELECT value FROM counter")[0])
+    statuses = list(pool.map(send, ["get", "post"] * 20))
+print(run("SELECT value FROM counter") == [(statuses.count(200),)])
+print(*set(statuses[1::2]), statuses.count(500) <= 4)
 """
-    assert execute(source) == ["200", "50"]
+    assert execute(source) == ["True", "200", "True"]
 
 
 @pytest.mark.parametrize(
-    ("query", "expected"),
+    ("sql", "expected"),
     [
-        ({"sql": "INSERT INTO note VALUES (5)"}, "200 [[0]] True"),
-        ({"sql": "UPDATE counter SET value = 7"}, "200 [[0], [7]] True"),
-        ({"sql": "UPDATE counter SET value = 7", "audit": ""}, "500 [[0]] False"),
+        ("INSERT INTO note VALUES (5)", "200 True 200 [0, 0]"),
+        ("UPDATE counter SET value = value + 7", "500 False 200 [0, 7]"),
     ],
-    ids=["other rows", "rows that it has read", "after a write to another database"],
+    ids=["other rows", "rows that it has read"],
 )
-def test_a_view_runs_again_only_if_its_rows_are_outdated(execute, query, expected):
+def test_a_first_write_fails_only_if_the_views_rows_are_outdated(execute, sql, expected):
     source = f"""
 import logging
 logging.disable()
 run("PRAGMA journal_mode = WAL")
-print(Client(raise_request_exception=False).get("/meet", {query}).status_code, runs)
+client = Client(raise_request_exception=False)
+print(client.get("/meet", dict(sql={sql!r})).status_code)
 print(bool(run("SELECT 1 FROM tidegate_outbox_history")))
+print(client.get("/meet", dict(sql="UPDATE note SET id = 1 WHERE id = 2")).status_code, seen)
 """
     assert execute(source) == expected.split()
 

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
-from django import conf
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
 
@@ -29,11 +28,7 @@ _PASSED: Final = {
         *("ssl_mode", "ssl_ca", "ssl_capath", "ssl_cert", "ssl_key", "ssl_cipher"),
     ),
 }
-_MIDDLEWARE: Final = "tidegate.django.atomic_requests.DeferredReads"
 _configured_names: Final[dict[str, str]] = {}
-
-deferred_aliases: Final[set[str]] = set()
-"""The SQLite databases with ``ATOMIC_REQUESTS`` whose ``transaction_mode`` the app has chosen."""
 
 
 def prepare_databases() -> None:
@@ -45,9 +40,9 @@ def prepare_databases() -> None:
             # A deferred transaction that has read fails at once if another connection writes.
             options["transaction_mode"] = "IMMEDIATE"
             if connection.settings_dict["ATOMIC_REQUESTS"]:
-                deferred_aliases.add(connection.alias)
-    if deferred_aliases and _MIDDLEWARE not in conf.settings.MIDDLEWARE:
-        conf.settings.MIDDLEWARE = [_MIDDLEWARE, *conf.settings.MIDDLEWARE]
+                from tidegate.django import atomic_requests  # noqa: PLC0415 - needs sqlite3
+
+                atomic_requests.defer_reading_requests(connection.alias)
 
 
 def list_aliases() -> list[str]:
