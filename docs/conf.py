@@ -34,11 +34,12 @@ NAVIGATION = {
     """,
     "Operations": """
         operations/deploy operations/brokers operations/history operations/postgres
-        operations/cluster operations/nats operations/databases
+        operations/cluster operations/nats operations/databases operations/sqlite
         operations/metrics operations/dashboard operations/doctor upgrading
     """,
     "Reference": """
-        reference/guarantees reference/live reference/config reference/events-config reference/cli
+        reference/guarantees reference/footprint
+        reference/live reference/config reference/events-config reference/cli
         reference/gateway reference/channel reference/sessions reference/client reference/errors
         reference/detach reference/api /CHANGELOG
     """,
