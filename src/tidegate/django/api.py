@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 from django.template.response import SimpleTemplateResponse
 from msgspec.structs import replace
 
+from tidegate.clock import monotonic
 from tidegate.django.requests import note_stream
 from tidegate.django.users import identify_user
 from tidegate.gateway.reauthorization import STARTED
@@ -42,7 +42,7 @@ def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
     if channels is None:
         denial = refuse(403, "access_denied", "no permission to read live updates")
         return leave_session_alone(plain, denial)
-    started = getattr(plain, "scope", plain.META).get(STARTED, time.monotonic())
+    started = getattr(plain, "scope", plain.META).get(STARTED, monotonic())
 
     def build_grant() -> Grant:
         grant = to_grant(channels)

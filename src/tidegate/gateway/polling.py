@@ -8,10 +8,10 @@ broker subscription, and the node's hub and stream registry never see them.
 from __future__ import annotations
 
 import asyncio
-import time
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from tidegate.clock import monotonic
 from tidegate.errors import StreamDenied
 from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash, parse_cursor
 from tidegate.gateway.frames import ControlFrame, poll_open, replay_complete
@@ -173,7 +173,7 @@ def _start_poll(
     ]
     followers = []
     for index, (name, head) in enumerate(heads.items()):
-        channel = _PolledChannel(name, node.namespaces.of(name), node, time.monotonic)
+        channel = _PolledChannel(name, node.namespaces.of(name), node, monotonic)
         channel.ready(head)
         locations = find(name)
         mode = StartMode.INVALID if invalid else StartMode.RESUME if locations else StartMode.LIVE

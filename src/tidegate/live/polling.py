@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import parse_qsl
 
 from tidegate.channel.frames import stream_error
+from tidegate.clock import monotonic
 from tidegate.errors import TidegateError
 from tidegate.gateway.reauthorization import STARTED
 from tidegate.live.grants import select_channels
@@ -90,7 +91,7 @@ def respond_to_poll(
         return refuse("live updates are unavailable; see the server's log")
     poll, cursor = partial(responder.poll, grant, selection), _read_cursor(environ)
     reports_quiet = asks_for_quiet(environ.get("QUERY_STRING", ""))
-    started, polling = time.monotonic(), runtime.submit(poll(cursor, reports_quiet=reports_quiet))
+    started, polling = monotonic(), runtime.submit(poll(cursor, reports_quiet=reports_quiet))
     try:
         polled = polling.result(POLL_TIMEOUT)
     except OpeningDenied as denied:
@@ -102,7 +103,7 @@ def respond_to_poll(
         return refuse(_log_once(problem))
     except (TimeoutError, TidegateError) as error:
         polling.cancel()
-        if time.monotonic() - started > _SLOW_FAILURE:
+        if monotonic() - started > _SLOW_FAILURE:
             runtime.breaker.trip(partial(_check, poll, cursor))
         return refuse(describe_failure(error))
     body, headers = responder.finish_poll(polled, selection, environ.get(STARTED, started))

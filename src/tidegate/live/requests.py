@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.clock import monotonic
 from tidegate.gateway.side_effects import FIRST_ORDER, SECOND_ORDER, Origin, log_loop
 from tidegate.live import timing
 
@@ -49,7 +50,7 @@ class TrackedRequest(Origin):
     is_script: bool = False
     loaded_session: bytes | None = None
     stored_session: bool = False
-    _began: float = field(default_factory=time.monotonic)
+    _began: float = field(default_factory=monotonic)
 
     @property
     def discards_session(self) -> bool:
@@ -63,7 +64,7 @@ class TrackedRequest(Origin):
 
     def measure_duration(self) -> float:
         """Return the seconds since its start."""
-        return time.monotonic() - self._began
+        return monotonic() - self._began
 
     def estimate_duration(self) -> float:
         """Return the seconds that it will have taken, going by earlier requests of its address."""

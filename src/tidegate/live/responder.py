@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
 from tidegate.gateway.audience import encode_audiences
 from tidegate.gateway.polling import Polled, poll_channels
@@ -56,7 +57,7 @@ class Responder:
     def __init__(self, gateway: HostedGateway, results: Results, shares: StreamShares) -> None:
         self._gateway, self._results = gateway, results
         self._shares = shares
-        self.meter = PollMeter(time.monotonic())
+        self.meter = PollMeter(monotonic())
 
     async def respond(self, request: Request, grant: Grant, options: dict[str, Any]) -> Response:
         """Answer a request to a server that can stream; see `LiveService.stream`."""
@@ -136,7 +137,7 @@ class Responder:
         self, polled: Polled, selection: Selection, started: float
     ) -> tuple[bytes, dict[str, str]]:
         """Count a poll, and return its body with the current pace, and its headers. Thread-safe."""
-        pace = self.meter.record(selection.request.channels, started, time.monotonic())
+        pace = self.meter.record(selection.request.channels, started, monotonic())
         retry = retry_bytes(round(1000 * pace.interval) if polled.complete else 0)
         body = retry + encode_audiences(pace.audiences.items()) + polled.frames
         return body, {**POLL_HEADERS, **polled.headers, "last-event-id": polled.start}
@@ -159,7 +160,7 @@ class Responder:
         headers: dict[str, str],
     ) -> Response:
         """Serve a client behind a buffering proxy, under the limits of a stream."""
-        started = request.scope.get(STARTED, time.monotonic())
+        started = request.scope.get(STARTED, monotonic())
         check_expiry(grant)
         if self._gateway.drain.draining:
             raise OpeningRefused("draining", "the server is shutting down; retry later")

@@ -17,6 +17,7 @@ from sqlalchemy.util import await_only
 from tidegate.backends.sql.application_engine import read_connect_args
 from tidegate.backends.sql.sqlite_file import FILE, is_old_file_in_use
 from tidegate.backends.sql.sqlite_gate import Gate
+from tidegate.clock import monotonic
 from tidegate.live.engines import MEMORY, describe_engine
 
 _GATE_WAIT_SECONDS: Final = 1.0
@@ -81,11 +82,11 @@ def _enter_gate(connection: sa.Connection) -> Gate | None:
         gate = Gate(path, create=path in _list_live_paths())
     except OSError:
         return None
-    deadline = time.monotonic() + _GATE_WAIT_SECONDS
+    deadline = monotonic() + _GATE_WAIT_SECONDS
     if gate.is_requested():  # back-to-back transactions would leave the relay no gap
         _sleep(connection, _YIELD_SECONDS)
     while not gate.try_lock(exclusive=False):
-        now = time.monotonic()
+        now = monotonic()
         if now >= deadline or now > _timed_out_at.get(path, now) + _FROZEN_SECONDS:
             _timed_out_at.setdefault(path, now)
             return gate
@@ -136,6 +137,6 @@ def _wait_for_old_file(_connection: object, record: Any) -> None:
     """Blocking is safe: the relay's SQLite work does not need the application's event loop."""
     if _is_tidegates(record):
         return
-    deadline = time.monotonic() + _OLD_FILE_WAIT_SECONDS
-    while any(map(is_old_file_in_use, _list_live_paths())) and time.monotonic() < deadline:
+    deadline = monotonic() + _OLD_FILE_WAIT_SECONDS
+    while any(map(is_old_file_in_use, _list_live_paths())) and monotonic() < deadline:
         time.sleep(_RETRY_SECONDS)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import TYPE_CHECKING, Final, cast
 
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.gaps import GAP
@@ -90,7 +90,7 @@ class AuthorizedSource(StreamSubscription):
     async def _is_outdated(self, channels: Iterable[FollowerSource], cursor: str) -> bool:
         if (authorized_at := self._authorized_at) is None:
             return False
-        since_ms = self._node.now_ms() - 1000 * (time.monotonic() - authorized_at)
+        since_ms = self._node.now_ms() - 1000 * (monotonic() - authorized_at)
         for channel in channels:
             if channel.reauthorized_at > authorized_at:
                 return True

@@ -23,6 +23,7 @@ from weakref import WeakSet
 
 import sqlalchemy as sa
 
+from tidegate.clock import monotonic
 from tidegate.forking import warn_of_open_connection
 
 FILE: Final = "tidegate.file"  # a key of a pooled connection's `record_info`
@@ -115,10 +116,10 @@ def _register_fork_hooks() -> None:
 
 def _wait_for_all() -> None:
     _fork_lock.acquire()
-    deadline = time.monotonic() + _FORK_WAIT_SECONDS
+    deadline = monotonic() + _FORK_WAIT_SECONDS
     for connection in [one for one in _connections if one.file.pid == os.getpid()]:
         if connection.thread not in (None, threading.get_ident()):
-            while not connection.is_closed and time.monotonic() < deadline:
+            while not connection.is_closed and monotonic() < deadline:
                 time.sleep(_RETRY_SECONDS)
             connection.thread = None  # it may be waiting for the caller, who may fork many times
         if not connection.is_closed:

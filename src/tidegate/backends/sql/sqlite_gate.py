@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.backends.sql.drivers import CONNECT_TIMEOUT
+from tidegate.clock import monotonic
 
 if sys.platform != "win32":
     import fcntl
@@ -108,9 +109,9 @@ class GatedWriter:
 
     async def _begin_inside(self, gate: Gate, driver: Any) -> None:
         """Poll for the write lock. SQLite's own wait would end inside the next transaction."""
-        started = time.monotonic()
+        started = monotonic()
         while True:
-            now = time.monotonic()
+            now = monotonic()
             if is_inside := gate.try_lock(exclusive=True):
                 self._no_wait_until, self._free_at = 0.0, now
             elif now >= max(started, self._free_at) + _WAIT_SECONDS:

@@ -21,6 +21,7 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidegate.backends.sql.sqlite_file import OpenedFile, is_old_file_in_use
+from tidegate.clock import monotonic
 from tidegate.forking import ForkGuard
 
 if TYPE_CHECKING:
@@ -74,13 +75,13 @@ class SqliteWatcher:
 
     def rest(self, seconds: float) -> None:
         """Report changes only after this time."""
-        self._rest_until = time.monotonic() + seconds
+        self._rest_until = monotonic() + seconds
 
     def poll(self) -> float:
         """Poll if that is due, and return the seconds until the next time."""
         if self._paused:
             return math.inf
-        if (now := time.monotonic()) >= self._poll_at:
+        if (now := monotonic()) >= self._poll_at:
             self._poll_at = now + self._interval
             if now >= self._rest_until:
                 self._compare(now)

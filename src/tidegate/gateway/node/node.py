@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from tidegate.activity import Activity, Sleeper
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, UnknownNamespace
 from tidegate.gateway.brokers.memory import list_channels
 from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
@@ -86,7 +87,7 @@ class Node:
         name: str | None = None,
         unsubscribe_delay: float = 1.0,
         clock: Callable[[], float] = time.time,
-        monotonic: Callable[[], float] = time.monotonic,
+        monotonic: Callable[[], float] = monotonic,
         rng: Callable[[], float] = random.random,
     ) -> None:
         self.broker = broker

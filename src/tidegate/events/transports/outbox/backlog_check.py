@@ -12,7 +12,6 @@ import logging
 import math
 import sqlite3
 import threading
-import time
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.backends.postgres.schema import quote_name
 from tidegate.backends.sql.database import IN_MEMORY
+from tidegate.clock import monotonic
 from tidegate.events.transports.outbox.log import IS_LOGGED, find_progress
 from tidegate.events.transports.outbox.notifier import call_on_release
 
@@ -66,7 +66,7 @@ class BacklogCheck:
 
     def after_release(self, connection: sa.Connection, schema: str) -> None:
         """If the check is due, run it when a connection returns to its pool."""
-        if time.monotonic() >= self._due_at:
+        if monotonic() >= self._due_at:
             call_on_release(connection, self, partial(self._run, schema))
 
     def after_django_commit(self, connection: Any, schema: str) -> None:
@@ -77,12 +77,12 @@ class BacklogCheck:
             if connection.connection is not None and connection.autocommit:
                 self._run(schema, connection.connection)
 
-        if time.monotonic() >= self._due_at and connection.in_atomic_block:
+        if monotonic() >= self._due_at and connection.in_atomic_block:
             connection.on_commit(run)
 
     def _run(self, schema: str, connection: Any) -> None:
         with self._lock:
-            if (now := time.monotonic()) < self._due_at:
+            if (now := monotonic()) < self._due_at:
                 return
             self._due_at = now + self._interval
         try:

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, ConfigError
 
 if TYPE_CHECKING:
@@ -67,8 +68,8 @@ def lock_for_setup(path: Path, database: Path | None) -> Iterator[None]:
 
 
 def _wait_for_lock(descriptor: int) -> None:
-    deadline = time.monotonic() + _SETUP_SECONDS
-    while time.monotonic() < deadline:
+    deadline = monotonic() + _SETUP_SECONDS
+    while monotonic() < deadline:
         with suppress(BlockingIOError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return

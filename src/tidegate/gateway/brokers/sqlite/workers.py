@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import sqlite3
-import time
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.clock import monotonic
 from tidegate.errors import GatewayError
 from tidegate.gateway.brokers.sqlite.schema import FileLock, create_file, open_reader, open_writer
 from tidegate.gateway.brokers.sqlite.space import DiskSpace
@@ -76,9 +76,7 @@ class Writer:
     def writable(self) -> bool:
         """Whether a publish is expected to succeed. Safe to read from any thread."""
         return (
-            self._store is not None
-            and not self._space.full
-            and time.monotonic() >= self._failing_until
+            self._store is not None and not self._space.full and monotonic() >= self._failing_until
         )
 
     def open(self) -> None:
@@ -86,7 +84,7 @@ class Writer:
         create_file(self._path)
         self._lock = FileLock(self._path)
         self._space.refresh(self._open_store())
-        self._next_sweep = time.monotonic() + _SWEEP_STEP_SECONDS
+        self._next_sweep = monotonic() + _SWEEP_STEP_SECONDS
 
     def close(self) -> None:
         """Close the file and release its lock."""
@@ -119,7 +117,7 @@ class Writer:
 
     def idle(self) -> float:
         """Run a cleanup step or try to reopen the file, if either is due."""
-        now = time.monotonic()
+        now = monotonic()
         if self._store is None:
             return _REOPEN_SECONDS if self._try_reopen() else max(self._next_open - now, 0.01)
         if now >= self._next_sweep:
@@ -134,7 +132,7 @@ class Writer:
 
     def _report_full(self) -> None:
         self._log_failure("the disk is full; free some space or delete channel histories")
-        self._next_sweep = min(self._next_sweep, time.monotonic() + _FULL_SWEEP_SECONDS)
+        self._next_sweep = min(self._next_sweep, monotonic() + _FULL_SWEEP_SECONDS)
 
     def _sweep(self, store: SqliteStore) -> float:
         """Run one cleanup step and return the seconds until the next."""
@@ -191,14 +189,14 @@ class Writer:
         if _code(error) in {sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
             self._log_failure(str(error))
             # This expires because a node that is not ready may get no publish that clears it.
-            self._failing_until = time.monotonic() + _SWEEP_SECONDS
-            self._next_sweep = min(self._next_sweep, time.monotonic() + _FULL_SWEEP_SECONDS)
+            self._failing_until = monotonic() + _SWEEP_SECONDS
+            self._next_sweep = min(self._next_sweep, monotonic() + _FULL_SWEEP_SECONDS)
         else:
             self._disconnect(str(error))
 
     def _log_failure(self, reason: str) -> None:
         problem = f"the history file {self._path} cannot be written: {reason}"
-        now = time.monotonic()
+        now = monotonic()
         # Every publish hits the same error, so rate-limit the log.
         if problem != self._problem or now >= self._next_log:
             self._next_log = now + _LOG_SECONDS
@@ -215,11 +213,11 @@ class Writer:
         if self._store is not None:
             self._store.close()
             self._store = None
-            self._next_open = time.monotonic() + _REOPEN_SECONDS
+            self._next_open = monotonic() + _REOPEN_SECONDS
             self._on_availability(False)
 
     def _try_reopen(self) -> bool:
-        now = time.monotonic()
+        now = monotonic()
         if now < self._next_open:
             return False
         try:
@@ -229,7 +227,7 @@ class Writer:
             if self._store is not None:
                 self._store.close()
                 self._store = None
-            self._next_open = time.monotonic() + _REOPEN_SECONDS
+            self._next_open = monotonic() + _REOPEN_SECONDS
             return False
         _logger.info("the history file %s can be written again", self._path)
         self._on_availability(True)
@@ -303,8 +301,8 @@ class Reader:
             return error
         except sqlite3.Error as error:
             problem = f"the history file {self._path} cannot be read: {error}"
-            if time.monotonic() >= self._next_log:  # periodic jobs repeat the error
-                self._next_log = time.monotonic() + _LOG_SECONDS
+            if monotonic() >= self._next_log:  # periodic jobs repeat the error
+                self._next_log = monotonic() + _LOG_SECONDS
                 _logger.error("%s", problem)  # noqa: TRY400 - a traceback adds nothing
             self._disconnect()
             return JobThread.failure(problem, certain=True)

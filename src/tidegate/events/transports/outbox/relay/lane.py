@@ -19,12 +19,12 @@ import contextlib
 import logging
 import math
 import random
-import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from tidegate.clock import monotonic
 from tidegate.errors import Permanent, TidegateError, UnknownPayload
 from tidegate.events.dlq import dead_letter, format_error, is_dead_letter, scrub
 from tidegate.events.retry import Retry
@@ -158,7 +158,7 @@ class Lane:
 
     def find_problem(self) -> str | None:
         """Return `problem`, or report a batch that neither ends nor fails."""
-        if (seconds := time.monotonic() - self._step_started) > _STUCK_SECONDS:
+        if (seconds := monotonic() - self._step_started) > _STUCK_SECONDS:
             return self.problem or f"A batch has been stuck for {seconds:.0f} s. Check for locks."
         return self.problem
 
@@ -175,7 +175,7 @@ class Lane:
     def wake(self, *, again: bool = False) -> None:
         """Read the rows of a commit; with ``again``, also those that follow it unannounced."""
         if self.has_slots and not self.spare:
-            now = time.monotonic()
+            now = monotonic()
             if now < self._quick_until - _ACTIVE_SECONDS + _NOTIFICATION_LAG:
                 self._quick_until = self._quick_before  # that poll was only faster
             if again:
@@ -227,7 +227,7 @@ class Lane:
             while not self._stop.is_set():
                 self._wakeup.clear()
                 announced, self._announced = self._announced, False
-                started, outcome = time.monotonic(), "stalled"
+                started, outcome = monotonic(), "stalled"
                 self._working, self._step_started = self._claim.slots, started
                 try:
                     outcome = await self._step()
@@ -254,7 +254,7 @@ class Lane:
                     await self._wait_for_rows(started)
 
     async def _wait_for_rows(self, last_read: float) -> None:
-        now = time.monotonic()
+        now = monotonic()
         seconds = self._idle_seconds(now, now - last_read)
         if last_read < self._reread_at:
             self._announced, seconds = True, min(seconds, self._reread_at - now)
@@ -278,10 +278,10 @@ class Lane:
 
     def _poll_quickly(self) -> None:
         self._poll, self._quick_before = _MIN_POLL, self._quick_until
-        self._quick_until = time.monotonic() + _ACTIVE_SECONDS
+        self._quick_until = monotonic() + _ACTIVE_SECONDS
 
     def _reassigned(self) -> None:
-        self._outdated, self._assigned_at = True, time.monotonic()
+        self._outdated, self._assigned_at = True, monotonic()
         self._announced = True
         self.caught_up.clear()
         self._wakeup.set()
@@ -345,12 +345,12 @@ class Lane:
         Return whether the lane made progress, and whether it has to read again.
         """
         rows, limit = pending
-        started, full = time.monotonic(), is_full(rows, limit)
+        started, full = monotonic(), is_full(rows, limit)
         # A retry can release blocked rows, which have to precede any that were read ahead.
         steady = full and self._store.reads_ahead and not (self._suspects or self._holds.waiting)
         progress = await self._process(rows, retrying=False, read_ahead=next_limit * steady)
         if not self._left_rows:
-            self._sizer.grow(rows, time.monotonic() - started)
+            self._sizer.grow(rows, monotonic() - started)
         more = bool(full or self._left_rows or self._suspects or self.problem)
         may_overtake = self._sender.has_channels and (progress or not rows)
         if may_overtake and (overtaking := await self._lookahead.read(rows, limit)):
@@ -398,9 +398,9 @@ class Lane:
         if items:
             if counted := self._suspects > 0:
                 await self._count_suspects(items, frames)
-            started = time.monotonic()
+            started = monotonic()
             results, following = await self._send(items, frames, read_ahead)
-            seconds = time.monotonic() - started
+            seconds = monotonic() - started
             # Overtaking rows follow a batch that made progress, so their failure is their own.
             available = overtaking or self._observe(results, seconds, retrying=retrying)
             progress |= available
@@ -540,10 +540,10 @@ class Lane:
             self._sender.recorded()
 
     def _outage_seconds(self) -> float:
-        return 0.0 if self.problem is None else time.monotonic() - self._failing_since
+        return 0.0 if self.problem is None else monotonic() - self._failing_since
 
     def _report_outage(self, error: BaseException) -> None:
-        now, problem = time.monotonic(), _describe(error)
+        now, problem = monotonic(), _describe(error)
         if self.problem is None:
             self._failing_since = now
         if problem != self.problem:

@@ -28,7 +28,6 @@ import asyncio
 import logging
 import math
 import sqlite3
-import time
 from datetime import UTC, datetime
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -40,6 +39,7 @@ from tidegate.activity import Sleeper
 from tidegate.backends.sql.database import TIMEOUT
 from tidegate.backends.sql.sqlite_watcher import SqliteWatcher, is_busy
 from tidegate.checkpoints import LOG_SOURCE, Append, build_log_checkpoint
+from tidegate.clock import monotonic
 from tidegate.errors import Permanent, TransportUnavailable, UnknownNamespace, UnknownPayload
 from tidegate.events.codec import decode
 from tidegate.events.transports.base import Frame
@@ -283,14 +283,14 @@ class LogReader(Sleeper):
         After a failure or a timeout, streams wait for their events as in any outage.
         """
         started = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S.%f}"
-        now = time.monotonic()
+        now = monotonic()
         deadline, stalled_at, oldest = now + _CATCH_UP_SECONDS, now + _STALL_SECONDS, ""
         self._start_over()
-        while await wait_for_event(self._stepped, min(deadline, stalled_at) - time.monotonic()):
+        while await wait_for_event(self._stepped, min(deadline, stalled_at) - monotonic()):
             if self.jobs.problem or self._oldest is None or self._oldest > started:
                 return
             if self._oldest != oldest:
-                oldest, stalled_at = self._oldest, time.monotonic() + _STALL_SECONDS
+                oldest, stalled_at = self._oldest, monotonic() + _STALL_SECONDS
 
     async def keep_older(self, rows: list[Row]) -> list[Row]:
         """Return the pending rows that precede the first unread row of the log."""
@@ -310,7 +310,7 @@ class LogReader(Sleeper):
         is_working = self._oldest is not None or self._needed_at is not None
         if is_working or self._contested or self.jobs.problem:
             return 0.0
-        return max(0.0, self._due_at - time.monotonic())
+        return max(0.0, self._due_at - monotonic())
 
     async def sleep(self) -> None:
         """See `Sleeper.sleep`."""
@@ -344,13 +344,11 @@ class LogReader(Sleeper):
             return _BUSY_SECONDS
         if self._needed_at is not None or self._oldest is not None:
             return _RETRY_SECONDS
-        return max(
-            _POLL_SECONDS, min(on_the_second(_IDLE_SECONDS), self._due_at - time.monotonic())
-        )
+        return max(_POLL_SECONDS, min(on_the_second(_IDLE_SECONDS), self._due_at - monotonic()))
 
     async def _step(self) -> None:
         is_waiting = self._needed_at is not None or self._oldest is not None
-        is_due = self._changed or is_waiting or time.monotonic() >= self._due_at
+        is_due = self._changed or is_waiting or monotonic() >= self._due_at
         self._changed = False
         try:
             values = await self._store.read_all_checkpoints()
@@ -358,8 +356,8 @@ class LogReader(Sleeper):
             if is_due or build_log_checkpoint(values, self._source) != self._checkpoint:
                 await self._process(values)
         except sqlite3.Error as error:
-            self._changed, self._busy_since = True, min(self._busy_since, time.monotonic())
-            if not is_busy(error) or time.monotonic() > self._busy_since + TIMEOUT:
+            self._changed, self._busy_since = True, min(self._busy_since, monotonic())
+            if not is_busy(error) or monotonic() > self._busy_since + TIMEOUT:
                 raise self._database.translate(error) from error
         except BaseException:
             self._changed = True
@@ -403,7 +401,7 @@ class LogReader(Sleeper):
 
     def _rest_in_burst(self, page: _Page) -> None:
         """Leave the CPU to a writer that has been fast for two reads. Single commits never wait."""
-        now, (read_at, end) = time.monotonic(), self._last_read
+        now, (read_at, end) = monotonic(), self._last_read
         is_burst = page.end - end > _BURST_ROWS_PER_SECOND * max(now - read_at, _POLL_SECONDS)
         if is_burst and self._was_burst and self._watcher is not None:
             self._watcher.rest(_REST_SECONDS)
@@ -573,7 +571,7 @@ class LogReader(Sleeper):
         """Run the relay only while ``tidegate_outbox`` needs it, because it writes."""
         if not self._on_demand:
             return
-        now = time.monotonic()
+        now = monotonic()
         self._due_at = math.inf if page.due_in is None else now + page.due_in - _LEAD_SECONDS
         if is_needed or self._due_at <= now:
             self._needed_at = now

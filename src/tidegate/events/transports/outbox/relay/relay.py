@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 
 from tidegate import activity
+from tidegate.clock import monotonic
 from tidegate.errors import DatabaseUnavailable, SchemaMismatch, TidegateError
 from tidegate.events.transports.memory import MemoryTransport
 from tidegate.events.transports.outbox.log import TARGET
@@ -258,7 +258,7 @@ class Relay(activity.Sleeper):
 
     async def plan_sleep(self) -> float:
         """Sleep only if the gateway is the one target, and until the next delayed row is due."""
-        lanes, quiet_since = self.lanes.values(), time.monotonic() - activity.SLEEP_AFTER
+        lanes, quiet_since = self.lanes.values(), monotonic() - activity.SLEEP_AFTER
         # Every bus has a memory transport, which is a target only if it has a route or handlers.
         transports = self._context.transports
         targets = [
@@ -320,7 +320,7 @@ class Relay(activity.Sleeper):
         for jobs in self._renewal, self._lease_jobs, self._lane_jobs, self._upkeep:
             jobs.resume()
         # After a failure or a timeout, streams wait for their events as in any outage.
-        deadline = time.monotonic() + _CATCH_UP_TIMEOUT
+        deadline = monotonic() + _CATCH_UP_TIMEOUT
         await wait_for_event(self._rebalanced, _CATCH_UP_TIMEOUT)
         if self._adoption is not None:
             with contextlib.suppress(TidegateError):  # the periodic job repeats and reports it
@@ -328,7 +328,7 @@ class Relay(activity.Sleeper):
                     self._adoption.claim.changed()  # so that the lane has to catch up again
         for lane in self.lanes.values():
             if lane.has_slots and not lane.spare:
-                await wait_for_event(lane.caught_up, deadline - time.monotonic())
+                await wait_for_event(lane.caught_up, deadline - monotonic())
 
     def wake_lanes(self) -> None:
         """Make the lanes read."""
