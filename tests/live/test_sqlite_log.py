@@ -462,3 +462,14 @@ async def test_a_script_leaves_pruning_to_a_relay(start, say, engine, execute):
     execute(AGE, age="-30 days")
     say("the 128th")
     assert count_rows(engine, "outbox_history") == 128
+
+
+@slow
+async def test_wal_mode_is_read_outside_of_the_applications_process(
+    start, say, execute, monkeypatch
+):
+    execute("PRAGMA journal_mode = WAL")
+    _, cursor = await read(service := await start(), None, 0)
+    monkeypatch.delattr("tidegate.backends.sql.sqlite_watcher.read_row")
+    say("a")
+    assert await read_next(service, cursor) == "a"

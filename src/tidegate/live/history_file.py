@@ -10,7 +10,7 @@ import zlib
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
-from tidegate.backends.sql.sqlite_watcher import is_busy
+from tidegate.backends.sql.sqlite_process import is_busy
 from tidegate.checkpoints import LOG_SOURCE, Checkpoint
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.events.transports.outbox.log import FROM_LOG_ROW, Log, Position

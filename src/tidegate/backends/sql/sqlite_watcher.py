@@ -10,17 +10,17 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import sqlite3
 import threading
 import time
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidegate.backends.sql.sqlite_file import OpenedFile, is_old_file_in_use
+from tidegate.backends.sql.sqlite_process import ReadingProcess, fetch_row
 from tidegate.forking import ForkGuard
 
 if TYPE_CHECKING:
@@ -28,8 +28,7 @@ if TYPE_CHECKING:
 
 
 _SLOWEST_SECONDS: Final = 5.0
-_ATTEMPTS: Final = 50
-_RETRY_SECONDS: Final = 0.001
+_MAX_FAILURES: Final = 10
 
 
 class _FileState(NamedTuple):
@@ -50,11 +49,20 @@ class SqliteWatcher:
         on_change: see above.
         interval: the seconds between polls.
         polls_itself: if false, one other thread calls `poll`. A wakeup costs more than a poll.
+        isolates: in WAL mode, read from a child process; see ``sqlite_process.py``.
     """
 
     def __init__(
-        self, path: str, on_change: Callable[[], None], interval: float, *, polls_itself: bool
+        self,
+        path: str,
+        on_change: Callable[[], None],
+        interval: float,
+        *,
+        polls_itself: bool,
+        isolates: bool = False,
     ) -> None:
+        self._isolates, self._failures = isolates, 0  # the number of children that have failed
+        self._child: ReadingProcess | None = None  # from the first read that has found WAL mode
         self._interval, self._polls_itself = interval, polls_itself
         self._path, self._wal = path, f"{path}-wal"
         self._on_change = on_change
@@ -93,7 +101,7 @@ class SqliteWatcher:
         def run() -> None:
             if future.set_running_or_notify_cancel():
                 try:
-                    future.set_result(read_row(self._path, query, values))
+                    future.set_result(self._read(query, values))
                 except Exception as error:  # noqa: BLE001 - raised in the caller
                     future.set_exception(error)
 
@@ -114,7 +122,28 @@ class SqliteWatcher:
             except Empty:
                 continue
             job()
+        if self._child is not None:
+            self._child.close()
         self._call_on_loop(self._stopped.set)
+
+    def _read(self, query: str, values: Mapping[str, Any]) -> Any:
+        if not self._isolates:
+            return read_row(self._path, query, values)
+        if (child := self._child) is not None:
+            try:
+                return child.read_row(query, values)
+            except OSError:
+                self._child, self._failures = None, self._failures + 1
+                self._isolates = self._failures < _MAX_FAILURES
+                child.close()
+        query = f"SELECT *, (SELECT * FROM pragma_journal_mode) FROM ({query})"  # noqa: S608
+        *row, journal_mode = read_row(self._path, query, values)
+        if journal_mode == "wal" and self._isolates:
+            try:
+                self._child = ReadingProcess(self._path)
+            except OSError:
+                self._isolates = False
+        return row
 
     def _compare(self, now: float) -> None:
         wal = _read_state(self._wal, is_wal=True)
@@ -135,45 +164,15 @@ class SqliteWatcher:
 
 
 def read_row(path: str, query: str, values: Mapping[str, Any]) -> Any:
-    """Open an existing file, return the first row of a query or ``None``, and close the file.
-
-    Select only one row: each further one holds the read lock while it waits for the GIL.
-
-    Raises:
-        sqlite3.Error: the file is unusable, or it stayed locked for about 50 ms; see `is_busy`.
-    """
-    guard, file = _get_fork_guard(os.getpid()), OpenedFile(path)
-    # Not ``mode=ro``: if this connection closes last, it has to fold the WAL into the file.
-    uri = f"{Path(path).as_uri()}?mode=rw"
-    with guard.lock, closing(sqlite3.connect(uri, timeout=0, uri=True)) as connection:
-        connection.execute("PRAGMA query_only = ON")
-        # SQLite's own wait backs off, and would miss the gaps in a burst of commits.
-        for attempts_left in reversed(range(_ATTEMPTS)):
-            try:
-                return _fetch_first(connection, file, query, values)
-            except sqlite3.Error as error:
-                if not (attempts_left and is_busy(error)):
-                    raise
-            time.sleep(_RETRY_SECONDS)
-    return None
-
-
-def is_busy(error: BaseException | None) -> bool:
-    """Return whether an error comes from another connection's lock."""
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    return code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL}
-
-
-def _fetch_first(
-    connection: sqlite3.Connection, file: OpenedFile, query: str, values: Mapping[str, Any]
-) -> Any:
-    """Run a query unless the file was replaced; ``sqlite_file.py`` explains the danger."""
-    if is_old_file_in_use(file.path) or not file.acquire():
-        raise sqlite3.OperationalError("the file was replaced")
-    try:
-        return next(iter(connection.execute(query, values).fetchall()), None)
-    finally:
-        file.release()
+    """Run `fetch_row` in this process, where forks and connections to a newer file wait for it."""
+    file = OpenedFile(path)
+    with _get_fork_guard(os.getpid()).lock:
+        try:
+            return fetch_row(
+                path, query, values, lambda: is_old_file_in_use(path) or not file.acquire()
+            )
+        finally:
+            file.release()
 
 
 @cache

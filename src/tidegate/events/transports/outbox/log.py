@@ -32,7 +32,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from tidegate.backends.sql.sqlite_watcher import is_busy, read_row
+from tidegate.backends.sql.sqlite_process import is_busy
+from tidegate.backends.sql.sqlite_watcher import read_row
 from tidegate.checkpoints import LOG_SOURCE, Checkpoint
 
 if TYPE_CHECKING:

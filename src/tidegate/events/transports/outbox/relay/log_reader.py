@@ -38,7 +38,8 @@ import sqlalchemy as sa
 
 from tidegate.activity import Sleeper
 from tidegate.backends.sql.database import TIMEOUT
-from tidegate.backends.sql.sqlite_watcher import SqliteWatcher, is_busy
+from tidegate.backends.sql.sqlite_process import is_busy
+from tidegate.backends.sql.sqlite_watcher import SqliteWatcher
 from tidegate.checkpoints import LOG_SOURCE, Append, build_log_checkpoint
 from tidegate.errors import Permanent, TransportUnavailable, UnknownNamespace, UnknownPayload
 from tidegate.events.codec import decode
@@ -253,7 +254,7 @@ class LogReader(Sleeper):
             return
         self._loop, self.jobs, self._oldest = asyncio.get_running_loop(), Jobs(_LOG), ""
         self._watcher = SqliteWatcher(
-            self._database.name, self._read_soon, _POLL_SECONDS, polls_itself=False
+            self._database.name, self._read_soon, _POLL_SECONDS, polls_itself=False, isolates=True
         )
         self._trigger = self.jobs.repeat(
             "Reading new events from the database", self._step, self._pause, retry=_RETRY_SECONDS
