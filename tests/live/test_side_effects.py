@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from fastapi import FastAPI
 from sqlalchemy.orm import Session
 
-from tests.live.helpers import on_sqlite, read_stream
+from tests.live.helpers import list_event_sources, on_sqlite, read_stream
 from tests.support.servers import serve_app
 from tidegate.gateway.side_effects import choose_mark
 
@@ -67,7 +67,8 @@ def test_flask_marks_a_commit_at_teardown_but_no_later_one(live, engine, models,
     else:
         visit_twice()
     with engine.connect() as connection:
-        frames = connection.scalars(sa.text("SELECT frame FROM tidegate_outbox ORDER BY id")).all()
+        queries = (f"SELECT frame FROM {table} ORDER BY id" for table in list_event_sources(engine))
+        frames = [frame for query in queries for frame in connection.scalars(sa.text(query))]
     is_marked = [
         "tidegatesideeffect" in json.dumps(json.loads(one)).replace("-", "") for one in frames
     ]
