@@ -11,7 +11,6 @@ import asyncio
 import math
 import os
 import threading
-import time
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import cache
