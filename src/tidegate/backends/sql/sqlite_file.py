@@ -83,7 +83,7 @@ def follow_file(engine: sa.Engine, path: str) -> None:
     _register_fork_hooks()
 
     @sa.event.listens_for(engine, "do_connect")
-    def identify(_dialect: object, record: Any, _args: object, options: dict[str, Any]) -> None:
+    def identify(_dialect: object, record: Any, args: list[Any], options: dict[str, Any]) -> None:
         nonlocal existed
         release(None, record)
         file = record.record_info[FILE] = OpenedFile(path)
@@ -94,6 +94,8 @@ def follow_file(engine: sa.Engine, path: str) -> None:
         if is_old_file_in_use(path):
             raise OSError("the file was replaced")
         existed = file.identity is not None
+        if existed:  # it may be deleted before the connection's thread opens it
+            args[0], options["uri"] = f"{Path(path).as_uri()}?mode=rw", True
 
     @sa.event.listens_for(engine, "checkout")
     def acquire(_connection: object, record: Any, _proxy: object) -> None:
