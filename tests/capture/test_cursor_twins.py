@@ -100,17 +100,19 @@ CALLS = [
     lambda cursor, rng: list(cursor),
     lambda cursor, rng: next(iter(cursor)),
     lambda cursor, rng: setattr(cursor, "arraysize", rng.randint(1, 3)),
-    scroll,
-    lambda cursor, rng: cursor.set_result(rng.randint(-3, 3)),
-    lambda cursor, rng: [(result.rowcount, result.description) for result in cursor.results()],
     lambda cursor, rng: cursor.execute("SELECT 1 AS a UNION SELECT 2 ORDER BY 1"),
     lambda cursor, rng: cursor.executemany("DELETE FROM items WHERE id < 0", [(), ()]),
     lambda cursor, rng: cursor.close(),
 ]
 
 
-def call_nextset(cursor, rng):
-    return cursor.nextset()
+# SQLAlchemy's adapters lack these, return coroutines from them, or fail to await.
+SYNCHRONOUS_CALLS = [
+    scroll,
+    lambda cursor, rng: cursor.set_result(rng.randint(-3, 3)),
+    lambda cursor, rng: [(result.rowcount, result.description) for result in cursor.results()],
+    *[lambda cursor, rng: cursor.nextset()] * 3,
+]
 
 
 def choose_write(items, rng, dialect):
@@ -140,9 +142,7 @@ def run_rounds(connection, items, seeds, *, is_watched):
         getattr(connection.connection.dbapi_connection, "cursor_factory", None)
         is psycopg.ClientCursor
     )
-    calls = [*CALLS, *[call_nextset] * 3]
-    if is_async:  # SQLAlchemy's adapters return coroutines from these, or fail to await
-        calls = CALLS
+    calls = CALLS if is_async else CALLS + SYNCHRONOUS_CALLS
     is_batch_count_known = dialect.driver != "asyncpg"  # watching makes it known there
     logs, state = {}, {}
 

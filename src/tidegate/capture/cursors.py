@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import deque, namedtuple
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from copy import copy
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
@@ -79,12 +79,13 @@ class HidingCursor:
         """Choose by behaviour, because tracing libraries wrap the drivers' classes."""
         if isinstance(cursor, sqlite3.Cursor):
             return object.__new__(_SqliteCursor)
+        # Before the drivers, because an adapter may pass on the attributes of its async cursor.
+        if cursor.__class__.__name__.startswith("AsyncAdapt_") and hasattr(cursor, "_rows"):
+            return object.__new__(_AdapterCursor)
         if hasattr(cursor, "pgresult"):
             return object.__new__(_PsycopgCursor)
         if hasattr(cursor, "scroll"):
             return object.__new__(_ScrollingCursor)
-        if hasattr(cursor, "_adapt_connection") and hasattr(cursor, "_rows"):
-            return object.__new__(_AdapterCursor)
         return object.__new__(_BufferingCursor)
 
     def __init__(self, cursor: Any, appended: str, returned: list[Row]) -> None:
@@ -107,7 +108,7 @@ class HidingCursor:
         return self._cursor.__class__
 
     def __enter__(self) -> Self:
-        self._cursor.__enter__()
+        ExitStack().enter_context(self._cursor)  # raises if the driver's is no context manager
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -193,12 +194,20 @@ class HidingCursor:
 class _AdapterCursor(HidingCursor):
     """For SQLAlchemy's adapters of async drivers. It refills their buffer with shortened rows."""
 
+    def executemany(self, sql: Any, parameters: Iterable[Any], **options: Any) -> Any:
+        result = super().executemany(sql, parameters, **options)
+        if hasattr(self._cursor, "pgresult"):  # SQLAlchemy 2.0's psycopg, whose batch leaves none
+            self._cursor._cursor.pgresult = None  # noqa: SLF001
+        return result
+
     def _take_appended(self) -> None:
         cursor = self._cursor
         if (width := _count_own_columns(cursor.description)) is None:
             return
         rows = cursor.fetchall()
         self._record(rows, width)
+        if hasattr(cursor, "pgresult"):  # SQLAlchemy 2.0's psycopg
+            cursor._cursor.pgresult = _ResultView(cursor.pgresult, width)  # noqa: SLF001
         if width:
             cursor._rows.extend(_shorten(row, width) for row in rows)  # noqa: SLF001
         elif cursor.rowcount < 0:  # SQLAlchemy 2.0's aiosqlite counts nothing that returns rows

@@ -144,7 +144,8 @@ def tick_at_each_reading():
     from freezegun import freeze_time
 
     Order.objects.create(owner=1)
-    with freeze_time("2024-03-01", auto_tick_seconds=60):
+    # As in a TestCase. Otherwise Django itself reads the clock when our transaction begins.
+    with transaction.atomic(), freeze_time("2024-03-01", auto_tick_seconds=60):
         return [Order.objects.create(owner=1).changed for _ in range(3)]
 
 
