@@ -6,15 +6,20 @@ import sys
 
 import pytest
 
-from tidegate import pid_file
-from tidegate.pid_file import RunningServer, default_folders, held_pid_file, running_servers
+from tidegate._internal import pid_file
+from tidegate._internal.pid_file import (
+    RunningServer,
+    default_folders,
+    held_pid_file,
+    running_servers,
+)
 
 URL = "http://127.0.0.1:8765"
 
 LEFT_BEHIND = """
 import os, sys
 from pathlib import Path
-from tidegate.pid_file import held_pid_file
+from tidegate._internal.pid_file import held_pid_file
 with held_pid_file(sys.argv[1], seconds=5, folders=[Path(sys.argv[2])]) as path:
     print(path, flush=True)
     os._exit(1)

@@ -13,10 +13,10 @@ import pydantic
 import pytest
 
 from tidegate import Channel
+from tidegate._internal.serialization import dump_json
 from tidegate.events import Envelope, RawEvent, codec, event
 from tidegate.events.declaration import declaration_of
 from tidegate.gateway.http.payloads import PublishBody
-from tidegate.serialization import dump_json
 from tidegate.stream.requests import BadInput, decoded
 
 

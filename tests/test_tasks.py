@@ -4,7 +4,7 @@ import logging
 import pytest
 
 from tests.support.servers import eventually
-from tidegate.tasks import Jobs, on_the_second
+from tidegate._internal.tasks import Jobs, on_the_second
 
 
 @pytest.fixture

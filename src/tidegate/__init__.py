@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from tidegate._internal.extras import build_lazy_getattr
 from tidegate.channel import (
     Channel,
     ChannelEvent,
@@ -16,7 +17,6 @@ from tidegate.channel import (
     SubscriptionStatistics,
 )
 from tidegate.errors import TidegateError
-from tidegate.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
     from tidegate.capture.channels import channel_name

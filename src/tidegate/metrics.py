@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final, Literal, get_args
 
 import msgspec
 
+from tidegate._internal.extras import needs_extra
 from tidegate.channel.frames import EvictionReason, ResyncReason
-from tidegate.extras import needs_extra
 from tidegate.stream.deliveries import DELIVERY_SECONDS, Histogram
 
 with needs_extra("server", "prometheus-client"):

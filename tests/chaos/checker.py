@@ -10,7 +10,7 @@ from tests.chaos.oracle import Loss, Oracle, Violation
 from tests.chaos.processes import start
 from tests.chaos.programs.application import MAX_EVENT_BYTES
 from tests.chaos.programs.writer import APIS, SHAPES
-from tidegate.events.transports.outbox.log import IS_LOGGED
+from tidegate.events.outbox.log import IS_LOGGED
 
 STALL_SECONDS = 90
 NEW_CHANGES = """

@@ -16,8 +16,8 @@ from tests.chaos.processes import TIMEOUT, Process, start
 from tests.chaos.programs.application import MAX_EVENT_BYTES, Change
 from tests.support.databases import postgres_server
 from tests.support.redis_servers import HOST, free_port
-from tidegate.events.transports.outbox.database import bind_execute
-from tidegate.events.transports.outbox.log import IS_LOGGED, find_progress
+from tidegate.events.outbox.database import bind_execute
+from tidegate.events.outbox.log import IS_LOGGED, find_progress
 
 SOURCE = Path(tidegate.__file__).parents[1]
 # The last channel of each list is quiet: it gets events only when the checker asks for them.
@@ -152,8 +152,8 @@ class Deployment:
             "gateway.broker": broker,
             "gateway.max_event_bytes": MAX_EVENT_BYTES,
             "events.database.url": route("database", self.url),
-            "events.transports.outbox.enabled": True,
-            "events.transports.outbox.relay": relay,
+            "events.outbox.enabled": True,
+            "events.outbox.relay": relay,
             "events.transports.live.enabled": True,
         }
         if live_url:

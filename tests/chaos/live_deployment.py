@@ -12,7 +12,7 @@ from tests.chaos.processes import TIMEOUT
 from tests.chaos.programs.control import DONE
 from tests.chaos.programs.writer import APIS, SQL_APIS
 from tests.support.redis_servers import HOST, free_port
-from tidegate.events.transports.outbox.log import Log
+from tidegate.events.outbox.log import Log
 
 SILENCE = 2.5
 """A process that is awake uses its database more often than every so many seconds."""

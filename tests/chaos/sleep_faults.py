@@ -11,7 +11,7 @@ from tests.chaos.oracle import Loss
 from tests.chaos.processes import start
 from tests.chaos.programs.application import SLEEP_AFTER
 from tests.chaos.programs.writer import SQL_APIS
-from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
+from tidegate.events.outbox.notifier import NOTIFY_CHANNEL
 
 
 class SleepFaults(BaseFaults):

@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from tests.support.servers import open_stream, read_to_end, read_until, serve_process
-from tidegate import pid_file
+from tidegate._internal import pid_file
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 

@@ -49,7 +49,7 @@ from django.core.signals import request_started
 
 assert "sqlalchemy" not in sys.modules
 request_started.send(None)
-assert "tidegate.events.transports.outbox.writer" in sys.modules
+assert "tidegate.events.outbox.writer" in sys.modules
 """)
 
 

@@ -149,7 +149,7 @@ print(client.get("/meet", dict(sql="UPDATE note SET id = 1 WHERE id = 2")).statu
 def test_no_database_is_written_in_the_background(execute):
     source = """
 from tidegate.django.service import ProjectService
-from tidegate.events.transports.outbox import OutboxTransport
+from tidegate.events.outbox import OutboxTransport
 
 def read_versions():
     return [run("PRAGMA data_version", using=alias) for alias in connections]

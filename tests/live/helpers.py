@@ -9,8 +9,8 @@ import pytest
 import sqlalchemy as sa
 
 from tidegate.capture.misses import read_metrics
-from tidegate.events.transports.outbox.database import bind_execute
-from tidegate.events.transports.outbox.log import IS_LOGGED, find_progress
+from tidegate.events.outbox.database import bind_execute
+from tidegate.events.outbox.log import IS_LOGGED, find_progress
 
 on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 on_postgres = pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)

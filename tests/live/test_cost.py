@@ -105,9 +105,9 @@ async def test_statements_and_connections(site):
 async def test_last_commit_of_a_burst_needs_no_poll(site, monkeypatch):
     """The notifier announces two of these commits, and the relay has to read once more."""
     for name in "notifier", "relay.lane":
-        monkeypatch.setattr(f"tidegate.events.transports.outbox.{name}.QUIET_SECONDS", 2.0)
-    monkeypatch.setattr("tidegate.events.transports.outbox.relay.lane._SLOW_POLL", 3000)
-    monkeypatch.setattr("tidegate.events.transports.outbox.relay.wakeups._LISTENING_POLL", 3000)
+        monkeypatch.setattr(f"tidegate.events.outbox.{name}.QUIET_SECONDS", 2.0)
+    monkeypatch.setattr("tidegate.events.outbox.relay.lane._SLOW_POLL", 3000)
+    monkeypatch.setattr("tidegate.events.outbox.relay.wakeups._LISTENING_POLL", 3000)
     await asyncio.sleep(1.5)  # the last poll
     await relay_one_by_one(site, 3)
 

@@ -12,7 +12,8 @@ pytestmark = [on_sqlite, pytest.mark.slow]
 SETUP = """
 import asyncio, os, signal, sqlite3, sys, threading, time
 import sqlalchemy as sa
-from tidegate import EventBus, Live, forking
+from tidegate import EventBus, Live
+from tidegate._internal import forking
 from tidegate.backends.sql import sqlite_file
 from tidegate.events import RawEvent
 from tidegate.events.sql import upgrade

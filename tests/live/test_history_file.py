@@ -36,7 +36,7 @@ def start():
 
 parent, started, stopped = start(), os.pipe(), os.pipe()
 while parent.service.gateway.node.activity.awake:
-    sys.modules["tidegate.activity"].SLEEP_AFTER = 0
+    sys.modules["tidegate._internal.activity"].SLEEP_AFTER = 0
     parent.service.gateway.node.activity.touch()
     asyncio.run(asyncio.sleep(2))
 if pid := os.fork():
@@ -129,7 +129,7 @@ async def test_other_processes_are_noticed_without_the_safety_polls(
     start, database_url, monkeypatch
 ):
     for name in "wakeups._WATCHED_POLL", "lane._SLOW_POLL":
-        monkeypatch.setattr(f"tidegate.events.transports.outbox.relay.{name}", 600)
+        monkeypatch.setattr(f"tidegate.events.outbox.relay.{name}", 600)
     owner, other = [await start(relay_interval=600) for _ in range(2)]
     _, cursor = await read(other, None, 0)
     with other.gateway.node.keep_awake():
@@ -260,7 +260,7 @@ async def test_stop_closes_the_database(start, database, engine):
 async def test_sleepers_write_nothing_and_wake_for_a_node_without_a_relay(
     start, database, history, database_url, engine, monkeypatch
 ):
-    monkeypatch.setattr("tidegate.activity.SLEEP_AFTER", 0.2)
+    monkeypatch.setattr("tidegate._internal.activity.SLEEP_AFTER", 0.2)
     await asyncio.gather(start(), start())
     with closing(sqlite3.connect(history)) as one, closing(sqlite3.connect(database)) as other:
         await eventually(lambda: not one.execute("SELECT id FROM nodes_v1").fetchall(), 60)

@@ -166,7 +166,7 @@ def test_runs_keep_dependencies_for_the_generator(engine, models, saves):
 @on_sqlite
 @pytest.mark.slow
 def test_a_run_wakes_the_process_and_keeps_it_awake(engine, models, monkeypatch):
-    monkeypatch.setattr("tidegate.activity.SLEEP_AFTER", 0.05)
+    monkeypatch.setattr("tidegate._internal.activity.SLEEP_AFTER", 0.05)
     live, states = build_live(engine, models), []
 
     async def answer():

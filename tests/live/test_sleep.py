@@ -19,8 +19,8 @@ from tests.support.servers import eventually
 from tidegate import EventBus, Namespace
 from tidegate.errors import BrokerUnavailable
 from tidegate.events import RawEvent
+from tidegate.events.outbox import OutboxTransport
 from tidegate.events.transports import LiveTransport
-from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.gateway import Gateway, Grant
 from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.live.service import LiveService
@@ -41,7 +41,7 @@ with engine.begin() as connection:
 
 @pytest.fixture(autouse=True)
 def _sleep_soon(monkeypatch):
-    monkeypatch.setattr("tidegate.activity.SLEEP_AFTER", 0.2)
+    monkeypatch.setattr("tidegate._internal.activity.SLEEP_AFTER", 0.2)
 
 
 @pytest.fixture
@@ -152,7 +152,7 @@ async def test_delayed_row_wakes(start, engine):
 
 @on_sqlite
 async def test_periodic_wake_relays_unannounced_rows(start, database_url, engine, monkeypatch):
-    monkeypatch.setattr("tidegate.activity.MAX_SLEEP", 4.0)
+    monkeypatch.setattr("tidegate._internal.activity.MAX_SLEEP", 4.0)
     await until_asleep(await start())
     await write_elsewhere(database_url, "a")
     await eventually(lambda: count_waiting(engine) == 0)
@@ -278,8 +278,8 @@ async def test_gateway_with_another_broker_cannot_displace_a_sleeper(start, monk
     await read(first, None, 0)
     await until_asleep(first)
     with monkeypatch.context() as patch:
-        patch.setattr("tidegate.activity.SLEEP_AFTER", 60)
-        patch.setattr("tidegate.events.transports.outbox.relay.relay._SLEEPERS_TURN", 4.0)
+        patch.setattr("tidegate._internal.activity.SLEEP_AFTER", 60)
+        patch.setattr("tidegate.events.outbox.relay.relay._SLEEPERS_TURN", 4.0)
         second = await start(broker="memory:")
     await read(first, None, 0)
     await asyncio.sleep(2.5)  # the first would have gone back to sleep

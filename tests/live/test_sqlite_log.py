@@ -19,8 +19,8 @@ from tests.live.test_sleep import count_rows, read
 from tests.support.servers import eventually
 from tidegate import EventBus, Live
 from tidegate.events import RawEvent, event
+from tidegate.events.outbox import OutboxTransport
 from tidegate.events.transports import LiveTransport
-from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.gateway import Gateway, Grant
 from tidegate.live.service import LiveService
 

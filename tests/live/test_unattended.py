@@ -13,9 +13,9 @@ from tests.live.test_routes import publish
 from tests.live.test_sleep import count_rows
 from tests.support.servers import wait_until
 from tidegate import Live
+from tidegate.events.outbox.database import bind_execute
+from tidegate.events.outbox.log import move_to_outbox
 from tidegate.events.sql.tables import Tables
-from tidegate.events.transports.outbox.database import bind_execute
-from tidegate.events.transports.outbox.log import move_to_outbox
 
 pytestmark = pytest.mark.slow
 

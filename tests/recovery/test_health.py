@@ -16,12 +16,12 @@ from tests.support.redis_servers import HOST, free_port, redis_server
 from tests.support.servers import eventually, wait_until
 from tests.web.support import TOKEN, api_client, make_token, serve_secured
 from tidegate import EventBus
+from tidegate._internal.health import Health
 from tidegate.cli.app import run
 from tidegate.events import RawEvent
 from tidegate.events.sql import upgrade
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports import RedisStreamTransport
-from tidegate.health import Health
 from tidegate.metrics import METRICS, Metrics
 
 RULES = Path(__file__).parents[2] / "examples/deploy/alerts.yml"

@@ -7,7 +7,7 @@ import pytest
 
 from tests.server.two_ways import request, serving
 from tests.support.servers import eventually
-from tidegate.completion import Completion
+from tidegate._internal.completion import Completion
 
 
 def post(*channels):

@@ -7,7 +7,7 @@ import logging
 import re
 from typing import TYPE_CHECKING, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, DatabaseUnavailable, TransportUnavailable
 
 if TYPE_CHECKING:

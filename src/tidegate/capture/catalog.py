@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

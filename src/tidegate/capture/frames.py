@@ -10,8 +10,8 @@ from tidegate.capture.channels import check_explicit_name, encode_channel
 from tidegate.channel.names import event_type_problem
 from tidegate.errors import InvalidEvent
 from tidegate.events.declaration import RawEvent
+from tidegate.events.outbox.writer import build_row
 from tidegate.events.publisher import Options, Preparer, encode_frame
-from tidegate.events.transports.outbox.writer import build_row
 from tidegate.gateway.reauthorization import REAUTHORIZE
 from tidegate.gateway.side_effects import SIDE_EFFECT, choose_mark
 

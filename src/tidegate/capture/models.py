@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from tidegate._internal.event_type import check_type
+from tidegate._internal.serialization import convert_to_base
 from tidegate.capture.channels import ChannelTemplate
 from tidegate.errors import ConfigError, PayloadTooLarge, UnknownPayload
-from tidegate.event_type import check_type
-from tidegate.serialization import convert_to_base
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -10,8 +10,8 @@ from contextlib import suppress
 from typing import Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
+from tidegate._internal.clock import monotonic
 from tidegate.channel.options import checked_integer
-from tidegate.clock import monotonic
 
 _log = logging.getLogger("tidegate.channel")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
+from tidegate._internal.serialization import dump_json
 from tidegate.channel.names import EVENT_UNSERIALIZABLE, escape_type
-from tidegate.serialization import dump_json
 from tidegate.sse.raw import encode_raw
 
 if TYPE_CHECKING:

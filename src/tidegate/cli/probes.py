@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tidegate._internal.health import Health, Problems
 from tidegate.cli.console import CommandFailed
 from tidegate.events.standalone import collect_readings
-from tidegate.health import Health, Problems
 from tidegate.metrics import Metrics
 
 # isort: split

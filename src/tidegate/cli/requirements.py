@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Final
 
+from tidegate._internal.extras import add_extras, list_url_extras
 from tidegate.errors import MissingExtra
-from tidegate.extras import add_extras, list_url_extras
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

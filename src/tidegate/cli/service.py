@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate._internal.clock import monotonic
 from tidegate.backends.startup import start_when_reachable
 from tidegate.cli.console import CommandFailed, write_line
-from tidegate.clock import monotonic
 
 if TYPE_CHECKING:
     from tidegate.events import EventBus

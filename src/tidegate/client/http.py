@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from tidegate._internal.serialization import dump_json
 from tidegate.client.reconnect import Verdict, backoff, classify_response, retry_after
 from tidegate.client.refusal import escape_text, refusal
 from tidegate.client.state import StreamState, report
 from tidegate.client.target import bearer, merge_headers, redact_url
 from tidegate.errors import ClientError, LoadFailed, MissingExtra, PublishRefused, StreamUnavailable
-from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from msgspec import Struct
 
 from tidegate.config.events import EventsConfig
+from tidegate.config.namespace import Namespace
 from tidegate.config.section import get_field_types
 from tidegate.config.sections import AccessConfig, Config, GatewayConfig, ServerConfig
 from tidegate.config.sources import (
@@ -21,7 +22,6 @@ from tidegate.config.sources import (
     read_file,
 )
 from tidegate.errors import ConfigError
-from tidegate.namespace import Namespace
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

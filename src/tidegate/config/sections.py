@@ -18,12 +18,12 @@ from tidegate.config.field_types import (
     string,
     strings,
 )
-from tidegate.config.section import Section
-from tidegate.namespace import (  # noqa: TC001 - hints are read at run time
+from tidegate.config.namespace import (  # noqa: TC001 - hints are read at run time
     Namespace,
     Recovery,
     SlowPolicy,
 )
+from tidegate.config.section import Section
 
 _MIB: Final = 1024 * 1024
 _MAX_BYTES: Final = 1024 * _MIB

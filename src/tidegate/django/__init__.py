@@ -4,7 +4,7 @@ Every ``manage.py`` command imports the app, its URLs and its template tag. So t
 SQLAlchemy, the bus and the gateway only inside the functions that need them.
 """
 
-from tidegate.extras import needs_extra
+from tidegate._internal.extras import needs_extra
 
 with needs_extra("django"):
     import django as _django

@@ -10,7 +10,7 @@ from django.db import connections
 from django.template.response import SimpleTemplateResponse
 from msgspec.structs import replace
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.django.requests import note_stream
 from tidegate.django.users import identify_user
 from tidegate.gateway.reauthorization import STARTED

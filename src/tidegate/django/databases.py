@@ -16,7 +16,7 @@ from tidegate.django.conf import read_settings
 from tidegate.django.tenants import has_shared_outbox
 
 if TYPE_CHECKING:
-    from tidegate.events.transports.outbox.log import Log
+    from tidegate.events.outbox.log import Log
 
 IN_MEMORY: Final = ":memory:"
 
@@ -68,7 +68,7 @@ def list_aliases() -> list[str]:
 
 def find_log(connection: Any) -> Log | None:
     """Return the log that takes a SQLite database's events if the settings are the defaults."""
-    from tidegate.events.transports.outbox.log import Log  # noqa: PLC0415 - slow to import
+    from tidegate.events.outbox.log import Log  # noqa: PLC0415 - slow to import
 
     given, first = read_settings(), connections[list_aliases()[0]]
     if given.broker or given.options.get("routes"):

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from tidegate.capture.django.database import DjangoDatabase
     from tidegate.capture.frames import LiveEvent
+    from tidegate.events.outbox.writer import Writer
     from tidegate.events.transports.base import Frame
-    from tidegate.events.transports.outbox.writer import Writer
 
 
 def publish(
@@ -111,10 +111,10 @@ def _get_writer(alias: str, url: str, *, in_tests: bool) -> Writer:
 
     from tidegate.backends.sql.database import Database  # noqa: PLC0415
     from tidegate.config.live import read_outbox_config  # noqa: PLC0415
+    from tidegate.events.outbox.backlog_check import BacklogCheck  # noqa: PLC0415
+    from tidegate.events.outbox.log import LogWriter  # noqa: PLC0415
+    from tidegate.events.outbox.writer import Writer  # noqa: PLC0415
     from tidegate.events.sql.tables import Tables  # noqa: PLC0415
-    from tidegate.events.transports.outbox.backlog_check import BacklogCheck  # noqa: PLC0415
-    from tidegate.events.transports.outbox.log import LogWriter  # noqa: PLC0415
-    from tidegate.events.transports.outbox.writer import Writer  # noqa: PLC0415
 
     database, table = Database(url, allow_memory=True), Tables(sa.MetaData()).outbox
     if in_tests:  # they may count their on_commit callbacks, and a relay also polls

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any, Final
 from django import conf
 from django.db import connections
 
+from tidegate._internal.tasks import wait_for_event
 from tidegate.capture.django.warnings import list_collisions, list_unseen_cascades
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import build_url, find_log, is_test_database, list_aliases
 from tidegate.django.query_scopes import SCOPES
 from tidegate.errors import TidegateError
 from tidegate.events.bus import EventBus
+from tidegate.events.outbox import OutboxTransport
 from tidegate.events.transports.live import LiveTransport
-from tidegate.events.transports.outbox import OutboxTransport
 from tidegate.live.service import LiveService
 from tidegate.stream.signals import chain_of_loop
-from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
     from tidegate.runs import Runs

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from tidegate._internal.extras import build_lazy_getattr
 from tidegate.config.events import Route
 from tidegate.errors import (
     BackgroundQueueFull,
@@ -44,7 +45,6 @@ from tidegate.events.middleware import Delivery, MetricsRecorder, Middleware
 from tidegate.events.publisher import SendResult
 from tidegate.events.reporting import ErrorSink
 from tidegate.events.retry import Retry
-from tidegate.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
     from tidegate.events.sql import outbox_metadata as outbox_metadata

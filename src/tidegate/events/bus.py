@@ -12,6 +12,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
 from msgspec.structs import replace
 
+from tidegate._internal.extras import add_extras, list_url_extras
+from tidegate._internal.health import Health
+from tidegate._internal.loop_clock import keep_timers_running
 from tidegate.config import Config
 from tidegate.errors import (
     BusAlreadyStarted,
@@ -53,9 +56,6 @@ from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
 from tidegate.events.transports.base import BusContext, PreparesRelay
 from tidegate.events.transports.hooks import find_bind, find_channel_resolver, find_problems
 from tidegate.events.transports.memory import MemoryTransport
-from tidegate.extras import add_extras, list_url_extras
-from tidegate.health import Health
-from tidegate.loop_clock import keep_timers_running
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

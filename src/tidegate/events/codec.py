@@ -20,10 +20,10 @@ import msgspec
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
+from tidegate._internal.serialization import convert_to_base, decode_frozen_time
 from tidegate.errors import UnknownPayload
 from tidegate.events.declaration import Declaration
 from tidegate.events.envelope import Envelope
-from tidegate.serialization import convert_to_base, decode_frozen_time
 
 __all__ = ["CONTENT_TYPE", "decode", "encode"]
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Protocol, cast, runtime_checkable
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import BusStopped, Permanent, TransportUnavailable
 from tidegate.events.attempts import NOT_AN_ATTEMPT, judge_failure
 from tidegate.events.dispatch import Dispatcher, finish

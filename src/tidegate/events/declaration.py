@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from tidegate._internal.serialization import decode_frozen_time, dump_json, to_builtins
 from tidegate.errors import InvalidEventClass, UnknownPayload
 from tidegate.events.envelope import check_type
 from tidegate.events.lossless import check_body, check_fields, is_plain
-from tidegate.serialization import decode_frozen_time, dump_json, to_builtins
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic
 
 from msgspec import Struct, field
 
+from tidegate._internal.event_type import DLQ_PREFIX as DLQ_PREFIX  # noqa: PLC0414
+from tidegate._internal.event_type import MAX_TYPE as MAX_TYPE  # noqa: PLC0414
+from tidegate._internal.event_type import check_type as check_type  # noqa: PLC0414
 from tidegate.errors import PayloadTooLarge
-from tidegate.event_type import DLQ_PREFIX as DLQ_PREFIX  # noqa: PLC0414
-from tidegate.event_type import MAX_TYPE as MAX_TYPE  # noqa: PLC0414
-from tidegate.event_type import check_type as check_type  # noqa: PLC0414
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

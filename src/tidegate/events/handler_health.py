@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
+from tidegate._internal.health import Problems, RecentError
 from tidegate.errors import DatabaseUnavailable, InboxInProgress, TidegateError
-from tidegate.health import Problems, RecentError
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _WARNING_INTERVAL: Final = 30.0

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from tidegate._internal.health import Health
 from tidegate.events.declaration import declaration_of
 from tidegate.events.envelope import check_type
-from tidegate.health import Health
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

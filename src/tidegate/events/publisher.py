@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
-from tidegate.clock import utc_now
+from tidegate._internal.clock import utc_now
+from tidegate._internal.extras import needs_extra
 from tidegate.errors import EventBusError, TxRequired
 from tidegate.events.correlation import correlation_id as ambient_correlation_id
 from tidegate.events.correlation import sanitize_id
@@ -23,7 +24,6 @@ from tidegate.events.envelope import MAX_KEY_BYTES, Envelope, check_body, check_
 from tidegate.events.middleware.base import Answers, fitting, overriding, send_through
 from tidegate.events.transports.base import Frame
 from tidegate.events.transports.memory import MemoryTransport
-from tidegate.extras import needs_extra
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence

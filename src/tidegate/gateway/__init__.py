@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.extras import build_lazy_getattr, require_modules
+from tidegate._internal.extras import build_lazy_getattr, require_modules
 
 if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Grant

@@ -8,6 +8,7 @@ from zlib import crc32
 
 import msgspec
 
+from tidegate._internal.serialization import dump_json
 from tidegate.channel.names import (
     CHANNEL_SNAPSHOT,
     CLIENT_EVICTED,
@@ -21,7 +22,6 @@ from tidegate.channel.names import (
 from tidegate.gateway.brokers.base import ENVELOPE_BYTES
 from tidegate.gateway.cursor import PRIME, CursorSlot, checksum
 from tidegate.gateway.position import ZERO
-from tidegate.serialization import dump_json
 from tidegate.sse.raw import encode_raw
 
 if TYPE_CHECKING:

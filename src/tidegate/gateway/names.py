@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
+from tidegate.config.namespace import DEFAULT_NAMESPACE
 from tidegate.errors import InvalidChannelName
-from tidegate.namespace import DEFAULT_NAMESPACE
 
 __all__ = ["DEFAULT_NAMESPACE", "checked_name", "is_channel_name", "namespace_of"]
 

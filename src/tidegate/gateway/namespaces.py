@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from tidegate.config.namespace import Namespace, Recovery, SlowPolicy, SnapshotProvider
 from tidegate.errors import UnknownNamespace
 from tidegate.gateway.brokers.base import HistoryPolicy
 from tidegate.gateway.names import DEFAULT_NAMESPACE, namespace_of
-from tidegate.namespace import Namespace, Recovery, SlowPolicy, SnapshotProvider
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -11,7 +11,7 @@ import asyncio
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import StreamDenied
 from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash, parse_cursor
 from tidegate.gateway.frames import ControlFrame, poll_open, replay_complete

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
+from tidegate._internal.serialization import dump_json
 from tidegate.channel.event import encode_json, stamped_meta
 from tidegate.channel.names import event_type_problem
 from tidegate.errors import BrokerUnavailable, InvalidEvent
 from tidegate.gateway.brokers.base import PublishError, PublishRequest
 from tidegate.gateway.brokers.memory import keep_seconds
 from tidegate.gateway.names import checked_name
-from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

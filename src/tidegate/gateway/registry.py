@@ -9,7 +9,7 @@ import random
 import time
 from typing import TYPE_CHECKING, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.gateway.limits import Limits, StreamLimits
 from tidegate.stream.frames import jittered, retry_bytes, revoked_bytes
 from tidegate.stream.opening import OpeningDenied, OpeningRefused

@@ -7,6 +7,7 @@ import math
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from tidegate._internal.server_processes import warn_if_several_workers
 from tidegate.channel.budget import history_budget
 from tidegate.channel.event import encode_json
 from tidegate.channel.options import checked_integer
@@ -38,7 +39,6 @@ from tidegate.gateway.streams import StreamSubscription
 from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.stream import Drain
 from tidegate.stream.engine import engine_of_loop
-from tidegate.workers import warn_if_several_workers
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

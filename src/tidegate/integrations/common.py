@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec
 import msgspec
 from starlette.responses import Response
 
+from tidegate._internal.serialization import to_builtins
 from tidegate.channel.event import encode_json
 from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused
 from tidegate.runs.reader import INTERRUPTED
 from tidegate.runs.sources import to_async
-from tidegate.serialization import to_builtins
 from tidegate.sessions.run import event_of
 from tidegate.stream.detach import EXTENSION
 from tidegate.stream.responses import error_response, retry_after

@@ -9,13 +9,13 @@ import zlib
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
+from tidegate._internal.clock import monotonic
 from tidegate.backends.sql.sqlite_process import is_busy
 from tidegate.checkpoints import LOG_SOURCE, Checkpoint
-from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, ConfigError
-from tidegate.events.transports.outbox.log import FROM_LOG_ROW, Log, Position
-from tidegate.events.transports.outbox.relay.journal import Sent
-from tidegate.events.transports.outbox.relay.partitions import CheckpointValue
+from tidegate.events.outbox.log import FROM_LOG_ROW, Log, Position
+from tidegate.events.outbox.relay.journal import Sent
+from tidegate.events.outbox.relay.partitions import CheckpointValue
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.sqlite.schema import connect
 from tidegate.gateway.brokers.sqlite.shared import SharedSqliteBroker

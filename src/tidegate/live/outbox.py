@@ -12,10 +12,10 @@ import sqlalchemy as sa
 from tidegate.backends.sql.database import Database
 from tidegate.capture.frames import build_outbox_row
 from tidegate.capture.recording import is_capturing
+from tidegate.events.outbox.backlog_check import BacklogCheck
+from tidegate.events.outbox.log import LogWriter
+from tidegate.events.outbox.writer import Writer
 from tidegate.events.sql.tables import Tables
-from tidegate.events.transports.outbox.backlog_check import BacklogCheck
-from tidegate.events.transports.outbox.log import LogWriter
-from tidegate.events.transports.outbox.writer import Writer
 from tidegate.live.engines import MEMORY, describe_engine
 
 if TYPE_CHECKING:
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from tidegate.config.events import OutboxTransportConfig
+    from tidegate.events.outbox.log import Log
     from tidegate.events.transports.base import Frame
-    from tidegate.events.transports.outbox.log import Log
 
 
 MIGRATION_ADVICE: Final = (

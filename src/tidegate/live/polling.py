@@ -12,8 +12,9 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import parse_qsl
 
+from tidegate._internal.clock import monotonic
+from tidegate._internal.serialization import dump_json
 from tidegate.channel.frames import stream_error
-from tidegate.clock import monotonic
 from tidegate.errors import TidegateError
 from tidegate.gateway.reauthorization import STARTED
 from tidegate.live.grants import select_channels
@@ -28,7 +29,6 @@ from tidegate.live.responder import (
     check_expiry,
     describe_failure,
 )
-from tidegate.serialization import dump_json
 from tidegate.stream.cursor import given_cursor, read_query_cursor
 from tidegate.stream.frames import control_bytes, retry_bytes
 from tidegate.stream.opening import OpeningDenied, OpeningRefused

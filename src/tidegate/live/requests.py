@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.gateway.side_effects import FIRST_ORDER, SECOND_ORDER, Origin, log_loop
 from tidegate.live import timing
 

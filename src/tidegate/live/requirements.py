@@ -2,7 +2,7 @@
 
 import sys
 
-from tidegate.extras import is_installed, require_modules
+from tidegate._internal.extras import is_installed, require_modules
 
 
 def _choose_extra() -> str:

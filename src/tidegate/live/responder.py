@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
 from tidegate.gateway.audience import encode_audiences
 from tidegate.gateway.polling import Polled, poll_channels

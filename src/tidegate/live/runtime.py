@@ -13,7 +13,7 @@ from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.live.breaker import PollBreaker
 
 if TYPE_CHECKING:

@@ -19,6 +19,7 @@ from tidegate.backends.sql.drivers import parse_url
 from tidegate.backends.sql.missing_tables import TablesMissing
 from tidegate.capture import misses
 from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
+from tidegate.config.namespace import Namespace
 from tidegate.errors import (
     BusNotStarted,
     ConfigError,
@@ -27,9 +28,9 @@ from tidegate.errors import (
 )
 from tidegate.events.bus import EventBus
 from tidegate.events.envelope import MAX_BODY_BYTES
+from tidegate.events.outbox import OutboxTransport
+from tidegate.events.outbox.log import Log
 from tidegate.events.transports.live import LiveTransport
-from tidegate.events.transports.outbox import OutboxTransport
-from tidegate.events.transports.outbox.log import Log
 from tidegate.gateway import Gateway, Grant
 from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.gateway.hosted import HostedGateway
@@ -39,7 +40,6 @@ from tidegate.live.logs import enable_loggers
 from tidegate.live.outbox import MIGRATION_ADVICE
 from tidegate.live.responder import Responder
 from tidegate.live.shares import StreamShares
-from tidegate.namespace import Namespace
 from tidegate.queries.evaluation import Scopes
 from tidegate.queries.results import QueryLimits, Results
 from tidegate.queries.sqlalchemy import close_async_sessions, close_sessions

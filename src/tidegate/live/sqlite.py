@@ -14,10 +14,10 @@ from weakref import WeakKeyDictionary
 import sqlalchemy as sa
 from sqlalchemy.util import await_only
 
+from tidegate._internal.clock import monotonic
 from tidegate.backends.sql.application_engine import read_connect_args
 from tidegate.backends.sql.sqlite_file import FILE, is_old_file_in_use
 from tidegate.backends.sql.sqlite_gate import Gate
-from tidegate.clock import monotonic
 from tidegate.live.engines import MEMORY, describe_engine
 
 _GATE_WAIT_SECONDS: Final = 1.0

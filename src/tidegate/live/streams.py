@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, cast
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.gaps import GAP

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import sqlalchemy as sa
 
-from tidegate.serialization import dump_json
+from tidegate._internal.serialization import dump_json
 
 if TYPE_CHECKING:
     from tidegate.queries.declaration import BoundQuery

@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, Protocol
 
 import msgspec
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
+from tidegate._internal.tasks import wait_for_event
 from tidegate.gateway.audience import AudienceFrame
 from tidegate.gateway.frames import ControlFrame
 from tidegate.gateway.subscription.stream_request import StreamRequest
 from tidegate.queries.evaluation import ThreadFailure, start_evaluation
-from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Head

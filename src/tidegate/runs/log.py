@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from tidegate.config.namespace import HistoryPolicy, Namespace
 from tidegate.errors import BrokerUnavailable, RunFailed
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.publishing import Publishable, encode_event, published
-from tidegate.namespace import HistoryPolicy, Namespace
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
+from tidegate._internal.clock import monotonic
 from tidegate.backends.startup import start_when_reachable
-from tidegate.clock import monotonic
 from tidegate.config import Config
 from tidegate.errors import ServeError
 
@@ -79,7 +79,7 @@ class ServerEvents:
             return
         from tidegate.events import EventBus, middleware, standalone, transports  # noqa: PLC0415
 
-        outbox, live = self._config.events.transports.outbox, self._config.events.transports.live
+        outbox, live = self._config.events.outbox, self._config.events.transports.live
         local = [transports.LiveTransport(gateway)] if live.enabled and live.url is None else []
         measured = self._config.events.middleware.metrics
         recorder = middleware.PrometheusRecorder(self.registry) if measured else None

@@ -13,8 +13,8 @@ from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Literal, TextIO
 
-from tidegate.clock import monotonic
-from tidegate.tasks import Jobs
+from tidegate._internal.clock import monotonic
+from tidegate._internal.tasks import Jobs
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Mapping

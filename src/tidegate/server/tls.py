@@ -5,8 +5,8 @@ from __future__ import annotations
 import ssl
 from typing import TYPE_CHECKING, Any
 
+from tidegate._internal.extras import needs_extra
 from tidegate.errors import ServeError
-from tidegate.extras import needs_extra
 
 if TYPE_CHECKING:
     from tidegate.server.settings import ServerSettings

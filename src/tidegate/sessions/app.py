@@ -6,8 +6,8 @@ import random
 import uuid
 from typing import TYPE_CHECKING, Final
 
+from tidegate._internal.clock import monotonic
 from tidegate.channel import history_budget
-from tidegate.clock import monotonic
 from tidegate.sessions.registry import SessionDiagnosticCallback, SessionRegistry, SnapshotProvider
 from tidegate.sessions.routes import Authorize, SessionRoutes, StreamArguments
 from tidegate.stream import Drain

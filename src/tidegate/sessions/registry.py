@@ -9,6 +9,8 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from tidegate._internal.server_processes import warn_if_several_workers
+from tidegate._internal.tasks import Jobs
 from tidegate.channel import Channel
 from tidegate.channel.names import SESSION_CLOSED
 from tidegate.channel.options import checked_integer
@@ -16,8 +18,6 @@ from tidegate.errors import InvalidSessionId, SessionLimitExceeded, SessionNotFo
 from tidegate.sessions.run import Run, RunTasks
 from tidegate.sessions.session import Loaded, Session, Snapshot, is_session_id, load
 from tidegate.stream.deliveries import Deliveries
-from tidegate.tasks import Jobs
-from tidegate.workers import warn_if_several_workers
 
 if TYPE_CHECKING:
     import builtins

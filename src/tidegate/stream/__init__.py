@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from tidegate.extras import needs_extra
+from tidegate._internal.extras import needs_extra
 
 with needs_extra("server"):
     import starlette as _starlette

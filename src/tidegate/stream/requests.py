@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from tidegate.serialization import repair_json
+from tidegate._internal.serialization import repair_json
 from tidegate.sse.raw import parse_format
 from tidegate.stream.responses import error_response, retry_after
 

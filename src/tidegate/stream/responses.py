@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from tidegate._internal.serialization import dump_json
 from tidegate.channel.frames import stream_error
-from tidegate.serialization import dump_json
 from tidegate.stream.frames import control_bytes, jittered, retry_bytes
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from multiprocessing import parent_process
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakKeyDictionary, ref
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Container

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from tidegate.extras import build_lazy_getattr
+from tidegate._internal.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
     from tidegate.capture.recording import capture_published

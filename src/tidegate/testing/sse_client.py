@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 
+from tidegate._internal.extras import needs_extra
 from tidegate.errors import NotAnEventStream, StreamRefused
-from tidegate.extras import needs_extra
 from tidegate.sse import Decoder
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.events.envelope import Envelope
 from tidegate.events.retry import Retry
 from tidegate.events.transports.base import Frame, SubscriptionSpec

@@ -2,7 +2,9 @@
 
 import asyncio
 import os
+from contextlib import suppress
 from dataclasses import dataclass
+from importlib import import_module
 
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
@@ -48,3 +50,11 @@ def build_worker():
     bus = EventBus.from_config(os.environ["CHAOS_CONFIG"])
     bus.subscribe(Changed, handle, group=os.environ["CHAOS_GROUP"], concurrency=4)
     return bus
+
+
+def sleep_early():
+    """Make this process sleep after `SLEEP_AFTER`, whichever release it runs."""
+    # Releases up to 0.2.0 have the module at the top level, and the first ones do not sleep.
+    for module in ("tidegate._internal.activity", "tidegate.activity"):
+        with suppress(ModuleNotFoundError):
+            import_module(module).SLEEP_AFTER = SLEEP_AFTER

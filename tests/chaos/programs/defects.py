@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 def disable_repair(*, channels):
     """Break either channels or consumer streams, so that it is known who will miss an event."""
-    from tidegate.events.transports.outbox.relay.checkpoint_sender import CheckpointSender
+    from tidegate.events.outbox.relay.checkpoint_sender import CheckpointSender
 
     resend = CheckpointSender._resend
 
@@ -41,7 +41,7 @@ def disable_continuity_check():
 
 
 def disable_retry_after_timeout():
-    from tidegate.events.transports.outbox.relay.sender import Sender
+    from tidegate.events.outbox.relay.sender import Sender
 
     publish = Sender._publish
 
@@ -52,7 +52,7 @@ def disable_retry_after_timeout():
 
 
 def disable_channel_holds():
-    from tidegate.events.transports.outbox.relay.holds import Holds
+    from tidegate.events.outbox.relay.holds import Holds
 
     return patch.object(Holds, "_keys", lambda _, row: [hash(row.event_key or row.id)])
 
@@ -61,19 +61,17 @@ def disable_open_transaction_check():
     import sqlalchemy as sa
 
     none_is_older = sa.text("SELECT 0")
-    return patch(
-        "tidegate.events.transports.outbox.relay.postgres._NEW_TRANSACTION_ID", none_is_older
-    )
+    return patch("tidegate.events.outbox.relay.postgres._NEW_TRANSACTION_ID", none_is_older)
 
 
 def disable_sleep():
-    from tidegate.activity import Activity
+    from tidegate._internal.activity import Activity
 
     return patch.object(Activity, "check", lambda _: None)
 
 
 def disable_relay_wake():
-    from tidegate.events.transports.outbox.relay.relay import Relay
+    from tidegate.events.outbox.relay.relay import Relay
 
     async def wake(relay):
         pass

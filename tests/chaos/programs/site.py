@@ -2,13 +2,12 @@
 
 import os
 import sys
-from contextlib import suppress
 from typing import Annotated
 
 import uvicorn
 from fastapi import Body, FastAPI, HTTPException, Request
 
-from tests.chaos.programs.application import MAX_EVENT_BYTES, SLEEP_AFTER
+from tests.chaos.programs.application import MAX_EVENT_BYTES, sleep_early
 from tests.chaos.programs.defects import apply_defect
 from tests.chaos.programs.writer import Writer
 from tidegate.errors import BrokerUnavailable
@@ -37,10 +36,7 @@ def create_app(url, broker=None):
 
 
 if __name__ == "__main__":
-    with suppress(ModuleNotFoundError):  # An earlier release does not sleep.
-        import tidegate.activity
-
-        tidegate.activity.SLEEP_AFTER = SLEEP_AFTER
+    sleep_early()
     with apply_defect():
         options = {"access_log": False, "timeout_graceful_shutdown": 1}
         uvicorn.run(create_app(sys.argv[1], *sys.argv[3:]), port=int(sys.argv[2]), **options)

@@ -8,8 +8,7 @@ import sys
 from flask import Flask, request
 from werkzeug.serving import make_server
 
-import tidegate.activity
-from tests.chaos.programs.application import MAX_EVENT_BYTES, SLEEP_AFTER
+from tests.chaos.programs.application import MAX_EVENT_BYTES, sleep_early
 from tests.chaos.programs.control import confirm
 from tests.chaos.programs.defects import apply_defect
 from tests.chaos.programs.writer import Writer
@@ -37,7 +36,7 @@ def create_app(url):
 
 
 if __name__ == "__main__":
-    tidegate.activity.SLEEP_AFTER = SLEEP_AFTER
+    sleep_early()
     logging.getLogger("werkzeug").setLevel(logging.WARNING)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with apply_defect():

@@ -19,7 +19,7 @@ PRELOAD = [
     "asyncpg",
     "tidegate.events.inbox",
     "tidegate.events.transports.jetstream",
-    "tidegate.events.transports.outbox",
+    "tidegate.events.outbox",
     "tidegate.events.transports.redis_stream",
 ]
 

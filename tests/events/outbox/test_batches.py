@@ -22,10 +22,10 @@ from tests.events.outbox.test_lanes import Calls
 from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.errors import DatabaseUnavailable
+from tidegate.events.outbox.relay.store import Store
 from tidegate.events.transports import LiveTransport
-from tidegate.events.transports.outbox.relay.store import Store
 
-GROWN_SECONDS = "tidegate.events.transports.outbox.relay.sizing._GROWN_SECONDS"
+GROWN_SECONDS = "tidegate.events.outbox.relay.sizing._GROWN_SECONDS"
 
 
 class OwnLive(LiveTransport):
@@ -180,7 +180,7 @@ CRASHING_RELAYS = """
 import asyncio, asyncpg, gc, os, sys
 from tests.events.outbox.support import live_bus, until_status
 from tests.events.outbox.test_lanes import Calls, Gateway, LiveTransport
-from tidegate.events.transports.outbox.relay import sizing
+from tidegate.events.outbox.relay import sizing
 
 class Crash(Calls):
     async def around_send(self, transport, frames, send):

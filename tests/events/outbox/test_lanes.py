@@ -96,7 +96,7 @@ async def test_only_unrelated_rows_overtake_a_busy_channel(url):
 
 @by_default_on("postgresql")
 async def test_overtaking_keeps_the_order_of_every_key_and_channel(url, monkeypatch):
-    monkeypatch.setattr("tidegate.events.transports.outbox.relay.lookahead._TIME_SHARE", 1)
+    monkeypatch.setattr("tidegate.events.outbox.relay.lookahead._TIME_SHARE", 1)
     rng, rows = random.Random(1), []
     for n in range(300):
         names = [f"busy{n // 60}" if rng.random() < 0.75 else f"c{rng.randrange(40)}" for _ in "12"]
@@ -217,7 +217,7 @@ async def test_relay_skips_rows_of_unknown_transport(url):
 
 @sqlite_only
 async def test_unreachable_target_moves_to_another_relay(url, monkeypatch):
-    monkeypatch.setattr("tidegate.events.transports.outbox.relay.lane._LONG_OUTAGE", 0.3)
+    monkeypatch.setattr("tidegate.events.outbox.relay.lane._LONG_OUTAGE", 0.3)
     gateway, cut_off = Gateway(), Calls(TransportUnavailable("no route"))
     first = live_bus(url, LiveTransport(gateway), middlewares=[cut_off])
     async with gateway, first, live_bus(url, LiveTransport(gateway)):

@@ -18,9 +18,9 @@ from tests.events.outbox.support import (
 )
 from tests.support.postgres_servers import create_owned_database, query, query_in_thread
 from tests.support.servers import eventually
-from tidegate.events.transports.outbox.relay.postgres import PostgresStore
+from tidegate.events.outbox.relay.postgres import PostgresStore
 
-STORE = "tidegate.events.transports.outbox.relay.store"
+STORE = "tidegate.events.outbox.relay.store"
 PAUSE_INSERTS = """
 CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     PERFORM pg_advisory_xact_lock(1);
@@ -165,7 +165,7 @@ async def test_rows_are_found_after_ids_restart(postgres, sequence, restore, mon
     url, sink = await create_tables(create_owned_database(postgres)), Sink()
     admin = f"postgresql://postgres@{url.partition('@')[2]}"
     monkeypatch.setattr(PostgresStore, "_sample_interval", lambda _: 0.1)
-    monkeypatch.setattr("tidegate.events.transports.outbox.relay.lane._SLOW_POLL", 0.2)
+    monkeypatch.setattr("tidegate.events.outbox.relay.lane._SLOW_POLL", 0.2)
     if sequence == "unreadable":
         query(url, "REVOKE ALL ON SEQUENCE tidegate_outbox_id_seq FROM CURRENT_USER")
         if restore == "rows":  # only a rescan can notice this

@@ -92,9 +92,7 @@ async def test_temporary_404_keeps_repair_order(url, server, gateway, monkeypatc
     live, reads = LiveTransport(gateway), []
 
     async def absent(source):
-        monkeypatch.setattr(
-            "tidegate.events.transports.outbox.relay.checkpoint_sender._VERIFY_INTERVAL", 600
-        )
+        monkeypatch.setattr("tidegate.events.outbox.relay.checkpoint_sender._VERIFY_INTERVAL", 600)
         reads.append(source)
         return []
 

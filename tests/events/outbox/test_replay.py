@@ -17,9 +17,9 @@ from tests.events.outbox.support import (
 )
 from tests.support.servers import eventually
 from tidegate.events import Permanent, RawEvent, Route, TransportUnavailable
+from tidegate.events.outbox.notifier import NOTIFY_CHANNEL
+from tidegate.events.outbox.replay import Replay
 from tidegate.events.transports import RedisStreamTransport
-from tidegate.events.transports.outbox.notifier import NOTIFY_CHANNEL
-from tidegate.events.transports.outbox.replay import Replay
 
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 

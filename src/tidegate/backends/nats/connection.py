@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
+from tidegate._internal.extras import needs_extra
+from tidegate._internal.tasks import Jobs
 from tidegate.errors import BrokerUnavailable, ConfigError
-from tidegate.extras import needs_extra
-from tidegate.tasks import Jobs
 
 with needs_extra("nats", "nats"):
     from nats import errors

@@ -16,9 +16,9 @@ import logging
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from tidegate._internal.tasks import Jobs
 from tidegate.backends.postgres.session import INDEX_SCANS, Session
 from tidegate.backends.sql.database import TIMEOUT
-from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

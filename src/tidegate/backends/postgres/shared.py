@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, Final
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
+from tidegate._internal.clock import monotonic
+from tidegate._internal.tasks import Jobs
 from tidegate.backends.postgres.listener import Listener
 from tidegate.backends.postgres.session import Session
 from tidegate.backends.sql.database import TIMEOUT, Database
-from tidegate.clock import monotonic
-from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from tidegate._internal.extras import needs_extra
 from tidegate.errors import BrokerUnavailable, ConfigError
-from tidegate.extras import needs_extra
 
 with needs_extra("redis", "redis"):
     from redis import exceptions

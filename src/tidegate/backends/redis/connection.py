@@ -33,13 +33,13 @@ import hiredis
 from redis import exceptions
 from redis.exceptions import ResponseError
 
+from tidegate._internal.tasks import wait_for_event
 from tidegate.backends.redis.client import (
     REDIS_ERRORS,
     create_ssl_context,
     encode_command,
     parse_error,
 )
-from tidegate.tasks import wait_for_event
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 from redis import exceptions
 from redis.crc import key_slot
 
+from tidegate._internal.clock import monotonic
+from tidegate._internal.tasks import TaskOwner
 from tidegate.backends.redis.client import REDIS_ERRORS, describe_failure
 from tidegate.backends.redis.connection import NotSentError, PipelinedConnection
-from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable
-from tidegate.tasks import TaskOwner
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
+from tidegate._internal.extras import require_modules
 from tidegate.backends.sql.missing_tables import EventTablesMissing
 from tidegate.errors import DatabaseUnavailable, InvalidConfig, MissingExtra, SchemaMismatch
-from tidegate.extras import require_modules
 
 try:
     import greenlet  # noqa: F401 - without it, SQLAlchemy 2.0 would fail only at the first query

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.serialization import bom_encoding
+from tidegate._internal.serialization import bom_encoding
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

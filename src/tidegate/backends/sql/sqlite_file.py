@@ -7,7 +7,7 @@ a crashed process and deletes it, and the application's commit fails with "disk 
 A transaction that is already running cannot be stopped, and its commit deletes the journal by name
 too. So new connections in this process, the application's included, wait until it has ended.
 
-A fork also waits until Tidegate's connections have closed; ``forking.py`` explains why.
+A fork also waits until Tidegate's connections have closed; ``_internal/forking.py`` explains why.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from weakref import WeakSet
 
 import sqlalchemy as sa
 
-from tidegate.clock import monotonic
-from tidegate.forking import warn_of_open_connection
+from tidegate._internal.clock import monotonic
+from tidegate._internal.forking import warn_of_open_connection
 
 FILE: Final = "tidegate.file"  # a key of a pooled connection's `record_info`
 _FORK_WAIT_SECONDS: Final = 1.0

@@ -21,8 +21,8 @@ from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate._internal.clock import monotonic
 from tidegate.backends.sql.drivers import CONNECT_TIMEOUT
-from tidegate.clock import monotonic
 
 if sys.platform != "win32":
     import fcntl

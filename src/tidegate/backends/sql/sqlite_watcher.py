@@ -18,10 +18,10 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from tidegate._internal.clock import monotonic
+from tidegate._internal.forking import ForkGuard
 from tidegate.backends.sql.sqlite_file import OpenedFile, is_old_file_in_use
 from tidegate.backends.sql.sqlite_process import ReadingProcess, fetch_row
-from tidegate.clock import monotonic
-from tidegate.forking import ForkGuard
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -21,7 +21,7 @@ from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 
 if TYPE_CHECKING:
     import asyncio

@@ -39,7 +39,7 @@ from tidegate.capture.sqlalchemy.transactions import (
     take_captured,
 )
 from tidegate.capture.suppression import is_suppressed
-from tidegate.events.transports.outbox import sessions as delayed
+from tidegate.events.outbox import sessions as delayed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

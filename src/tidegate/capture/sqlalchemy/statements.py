@@ -22,7 +22,7 @@ from tidegate.capture.sqlalchemy.graph import declarations_by_table, find_table
 from tidegate.capture.sqlalchemy.unwatched import find_models
 from tidegate.capture.sqlalchemy.writes import SqlalchemyWrite, list_targets, remove_alias
 from tidegate.capture.suppression import is_suppressed
-from tidegate.events.transports.outbox.sessions import (
+from tidegate.events.outbox.sessions import (
     has_delayed,
     listen_everywhere,
     write_if_flushed,

@@ -15,7 +15,7 @@ from tidegate.capture.recording import is_capturing, record
 from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase, get_catalog, is_autocommit
 from tidegate.capture.sqlalchemy.graph import declarations_by_table
 from tidegate.capture.suppression import is_suppressed
-from tidegate.events.transports.outbox.sessions import Delayed, delay, has_published_by_hand
+from tidegate.events.outbox.sessions import Delayed, delay, has_published_by_hand
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -11,8 +11,8 @@ from typing import Annotated, Final
 
 import typer
 
+from tidegate._internal.extras import require_modules, require_posix
 from tidegate.cli.console import CommandFailed, complain, write_line
-from tidegate.extras import require_modules, require_posix
 
 _DEFAULT_PORT: Final = 8700
 _PACKAGES: Final = (

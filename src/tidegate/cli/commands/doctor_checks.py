@@ -12,7 +12,7 @@ from urllib.parse import quote
 import httpx
 import msgspec
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.sse import Decoder
 
 if TYPE_CHECKING:

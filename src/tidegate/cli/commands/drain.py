@@ -10,10 +10,10 @@ from typing import Annotated, Final
 
 import typer
 
+from tidegate._internal.clock import monotonic
+from tidegate._internal.extras import require_posix
+from tidegate._internal.pid_file import RunningServer, running_servers
 from tidegate.cli.console import CommandFailed, write_line
-from tidegate.clock import monotonic
-from tidegate.extras import require_posix
-from tidegate.pid_file import RunningServer, running_servers
 
 _POLL_SECONDS: Final = 0.05
 

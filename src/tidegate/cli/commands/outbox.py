@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from pathlib import Path
 
-    from tidegate.events.transports.outbox import OutboxAdmin
-    from tidegate.events.transports.outbox.handlers.admin import HandlerInfo
+    from tidegate.events.outbox import OutboxAdmin
+    from tidegate.events.outbox.handlers.admin import HandlerInfo
 
 
 outbox = typer.Typer(help="Inspect and repair the outbox.", no_args_is_help=True)

@@ -16,6 +16,7 @@ import msgspec
 import typer
 from typer.core import TyperCommand
 
+from tidegate._internal.extras import require_posix
 from tidegate.cli.console import CommandFailed, complain
 from tidegate.cli.names import ChannelTarget
 from tidegate.cli.options import (
@@ -32,7 +33,6 @@ from tidegate.cli.publishing.lines import Line, LineSplitter
 from tidegate.cli.publishing.output import OutputQueue, OutputSender
 from tidegate.cli.publishing.publisher import RejectedError, RetryableError, build_publisher
 from tidegate.cli.publishing.waits import print_retry
-from tidegate.extras import require_posix
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Coroutine, Iterator, Sequence

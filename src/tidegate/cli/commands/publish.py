@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from tidegate._internal.extras import require_posix
 from tidegate.cli.console import CommandFailed, complain, say, write_line
 from tidegate.cli.interrupts import run_command
 from tidegate.cli.names import ChannelTarget
@@ -32,7 +33,6 @@ from tidegate.cli.publishing.records import (
     unsendable,
 )
 from tidegate.cli.render import compact
-from tidegate.extras import require_posix
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

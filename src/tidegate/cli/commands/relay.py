@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tidegate._internal.extras import require_posix
 from tidegate.cli.console import CommandFailed, as_usage_error
 from tidegate.cli.operations import ConfigOption, UrlOption, load_database_config
 from tidegate.cli.service import (
@@ -12,7 +13,6 @@ from tidegate.cli.service import (
     run_service,
 )
 from tidegate.errors import ConfigError, TransportNotFound
-from tidegate.extras import require_posix
 
 
 def relay(

@@ -7,12 +7,12 @@ from typing import Annotated, Literal
 
 import typer
 
+from tidegate._internal.extras import require_posix
 from tidegate.cli.console import CommandFailed, as_usage_error, write_line
 from tidegate.cli.service import WaitOption  # noqa: TC001 - typer reads the hints
 from tidegate.config import load_config
 from tidegate.config.secrets import strip_file_artifacts
 from tidegate.errors import BrokerUnavailable, ConfigError, ServeError
-from tidegate.extras import require_posix
 
 _NOT_STARTED = 3
 

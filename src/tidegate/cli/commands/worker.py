@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate._internal.extras import require_posix
 from tidegate.cli.console import CommandFailed
 from tidegate.cli.loading import load_object
 from tidegate.cli.service import (
@@ -18,7 +19,6 @@ from tidegate.cli.service import (
     run_service,
 )
 from tidegate.config.field_types import duration
-from tidegate.extras import require_posix
 
 if TYPE_CHECKING:
     from tidegate.events import EventBus

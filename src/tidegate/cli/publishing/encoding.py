@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 from typing import Final, cast
 
-from tidegate.serialization import bom_encoding
+from tidegate._internal.serialization import bom_encoding
 
 _BOMS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)
 _MARK_INVALID: Final = "tidegate.mark_invalid"

@@ -9,8 +9,8 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from tidegate._internal.clock import monotonic
 from tidegate.cli.publishing.publisher import RejectedError, RetryableError, retry_delay
-from tidegate.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -11,6 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
+from tidegate._internal.clock import monotonic
 from tidegate.cli.causes import explain_unauthorized, explain_unreachable
 from tidegate.cli.console import as_usage_error
 from tidegate.cli.names import ChannelTarget, SessionTarget
@@ -25,7 +26,6 @@ from tidegate.client.http import (
     timeouts,
 )
 from tidegate.client.target import bearer, gateway_url
-from tidegate.clock import monotonic
 from tidegate.errors import ClientError, ItemRefused, PublishRefused
 
 if TYPE_CHECKING:

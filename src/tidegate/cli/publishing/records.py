@@ -9,8 +9,8 @@ import os
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from tidegate._internal.serialization import dump_json
 from tidegate.cli.publishing.encoding import Transcoder
-from tidegate.serialization import dump_json
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 
+from tidegate._internal.tasks import Jobs
 from tidegate.backends.sql.database import Database
 from tidegate.events.inbox.lease import LeaseInbox
 from tidegate.events.inbox.store import Store
 from tidegate.events.inbox.transactional import TransactionalInbox
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.sql.migrations import check_schema
-from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,7 +7,7 @@ import contextlib
 import logging
 from typing import TYPE_CHECKING, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import InboxInProgress, InboxLockLost
 from tidegate.events.consumer import InboxUnavailable, Message
 from tidegate.events.dlq import deduplication_id

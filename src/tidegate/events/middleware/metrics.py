@@ -8,8 +8,8 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 from weakref import WeakKeyDictionary
 
+from tidegate._internal.extras import needs_extra
 from tidegate.events.middleware.base import Middleware
-from tidegate.extras import needs_extra
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

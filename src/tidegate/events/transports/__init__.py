@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from tidegate._internal.extras import build_lazy_getattr
 from tidegate.events.transports.base import (
     BusContext,
     Capabilities,
@@ -19,12 +20,11 @@ from tidegate.events.transports.base import (
     TxTransport,
 )
 from tidegate.events.transports.memory import FullPolicy, MemoryTransport
-from tidegate.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
+    from tidegate.events.outbox import OutboxTransport as OutboxTransport
     from tidegate.events.transports.jetstream import JetStreamTransport as JetStreamTransport
     from tidegate.events.transports.live import LiveTransport as LiveTransport
-    from tidegate.events.transports.outbox import OutboxTransport as OutboxTransport
     from tidegate.events.transports.redis_stream import RedisStreamTransport as RedisStreamTransport
 
 __all__ = [
@@ -52,7 +52,7 @@ GaveUp = OnFailure
 _MODULES = {
     "JetStreamTransport": "tidegate.events.transports.jetstream",
     "LiveTransport": "tidegate.events.transports.live",
-    "OutboxTransport": "tidegate.events.transports.outbox",
+    "OutboxTransport": "tidegate.events.outbox",
     "RedisStreamTransport": "tidegate.events.transports.redis_stream",
 }
 

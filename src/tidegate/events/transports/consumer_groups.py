@@ -7,11 +7,11 @@ from abc import abstractmethod
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from tidegate._internal.health import Health, Monitored, Problems
 from tidegate.events.consumer import Consumer
 from tidegate.events.shutdown import combine_errors
 from tidegate.events.transports.base import Capabilities
 from tidegate.events.transports.relay_target import RelayTarget
-from tidegate.health import Health, Monitored, Problems
 
 if TYPE_CHECKING:
     from tidegate.events.dispatch import Dispatcher

@@ -9,9 +9,9 @@ from __future__ import annotations
 import inspect
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate._internal.health import Monitored, Problems
 from tidegate.events.consumer import ConsumerTransport
 from tidegate.events.transports.relay_target import RelayTarget
-from tidegate.health import Monitored, Problems
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

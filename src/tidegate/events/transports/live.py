@@ -49,7 +49,7 @@ from tidegate.gateway.side_effects import read_mark
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tidegate.activity import Activity
+    from tidegate._internal.activity import Activity
     from tidegate.checkpoints import Checkpoint
     from tidegate.client import Publisher
     from tidegate.events.transports.base import (

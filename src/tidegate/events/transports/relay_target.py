@@ -10,7 +10,7 @@ from tidegate.checkpoints import CheckpointStore
 from tidegate.events.transports.base import Frame  # noqa: TC001 - msgspec reads the annotations
 
 if TYPE_CHECKING:
-    from tidegate.activity import Activity
+    from tidegate._internal.activity import Activity
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 from urllib.request import proxy_bypass
 
-from tidegate.extras import needs_extra
+from tidegate._internal.extras import needs_extra
 
 if TYPE_CHECKING:
     from collections.abc import Container

@@ -31,7 +31,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509 import load_der_x509_certificate
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.config.secrets import looks_like_path, looks_like_url
 from tidegate.errors import AccessDenied, ConfigError
 from tidegate.gateway.access.fetch import FetchFailed

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.activity import Sleeper
+from tidegate._internal.activity import Sleeper
+from tidegate._internal.tasks import Jobs
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.cluster.base import ClusterStores, NodeInfo, Revocation, RevocationStore
 from tidegate.gateway.cluster.memory import MemoryController, MemoryPresence
@@ -34,18 +35,17 @@ from tidegate.gateway.cluster.revocations import RevocationSync
 from tidegate.gateway.cluster.stats import NodeStats, read_stats
 from tidegate.gateway.cluster.user_limit import UserLimit
 from tidegate.gateway.listings import ChannelList, ChannelState, StreamList, describe_stream
-from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
+    from tidegate._internal.health import Problems
     from tidegate.gateway.access.access import Access
     from tidegate.gateway.brokers.base import Broker
     from tidegate.gateway.cluster.messages import Request
     from tidegate.gateway.cluster.presence import PresenceOptions
     from tidegate.gateway.node.node import Node
     from tidegate.gateway.registry import StreamRegistry
-    from tidegate.health import Problems
     from tidegate.stream import Drain
 
 

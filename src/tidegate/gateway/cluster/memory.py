@@ -8,7 +8,7 @@ from collections import defaultdict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.gateway.cluster.base import Member, Membership, PresencePage
 
 if TYPE_CHECKING:

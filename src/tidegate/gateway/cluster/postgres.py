@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRequest
 from tidegate.gateway.brokers.postgres.tail import CHANNEL, NODE_JOINED
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, PresencePage, Revocation
-from tidegate.gateway.cluster.inbox import INBOX_PREFIX, Inbox
+from tidegate.gateway.cluster.control_queue import INBOX_PREFIX, Inbox
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

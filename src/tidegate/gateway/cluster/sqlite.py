@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 import msgspec
 
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, PresencePage
-from tidegate.gateway.cluster.inbox import INBOX_PREFIX, Inbox
+from tidegate.gateway.cluster.control_queue import INBOX_PREFIX, Inbox
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

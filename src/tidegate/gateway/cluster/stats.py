@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from tidegate.clock import monotonic
-from tidegate.health import Fault  # noqa: TC001 - msgspec reads the hints
+from tidegate._internal.clock import monotonic
+from tidegate._internal.health import Fault  # noqa: TC001 - msgspec reads the hints
 
 if TYPE_CHECKING:
     from tidegate.gateway.node.node import Node

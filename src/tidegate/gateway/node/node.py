@@ -13,8 +13,10 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from tidegate.activity import Activity, Sleeper
-from tidegate.clock import monotonic
+from tidegate._internal.activity import Activity, Sleeper
+from tidegate._internal.clock import monotonic
+from tidegate._internal.health import Health, Problems, RecentError, describe_problem
+from tidegate._internal.tasks import is_periodic, on_the_second, wait_for_event
 from tidegate.errors import BrokerUnavailable, UnknownNamespace
 from tidegate.gateway.brokers.memory import list_channels
 from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
@@ -31,8 +33,6 @@ from tidegate.gateway.subscription.subscription import (
     StreamRequest,
     Subscription,
 )
-from tidegate.health import Health, Problems, RecentError, describe_problem
-from tidegate.tasks import is_periodic, on_the_second, wait_for_event
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

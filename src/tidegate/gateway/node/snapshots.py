@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from tidegate._internal.serialization import repair_json
 from tidegate.channel.event import encode_json
 from tidegate.gateway.access.fetch import Fetcher
 from tidegate.gateway.brokers.base import Snapshot
 from tidegate.gateway.position import is_position
-from tidegate.serialization import repair_json
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tidegate.extras import build_lazy_getattr
+from tidegate._internal.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
     from tidegate.gateway.subscription.delivery import SubscriptionStatistics

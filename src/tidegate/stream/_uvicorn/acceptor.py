@@ -10,7 +10,7 @@ import select
 import socket
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.stream._uvicorn.fast_protocol import FastProtocol
 from tidegate.stream._uvicorn.protocol import SEND_BUFFER
 from tidegate.stream.descriptors import FdBudget

@@ -8,7 +8,7 @@ import types
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
-from tidegate.completion import Completion
+from tidegate._internal.completion import Completion
 from tidegate.stream._uvicorn.protocol import DetachProtocol
 from tidegate.stream.responses import interrupted_response
 

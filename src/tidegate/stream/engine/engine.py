@@ -38,7 +38,7 @@ from weakref import WeakKeyDictionary, ref
 
 import msgspec
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.stream.engine.connection import BLOCKED_EVENTS, EVENTS, Connection, SocketGroup
 from tidegate.stream.engine.framing import framed
 from tidegate.stream.engine.group import Group, Member, Work

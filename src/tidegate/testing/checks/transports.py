@@ -8,7 +8,7 @@ import inspect
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import ShutdownTimeout
 from tidegate.testing.report import CheckSkipped
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tidegate._internal.serialization import decode_frozen_time, dump_json
 from tidegate.backends.nats.connection import Outgoing
 from tidegate.backends.nats.jetstream import MESSAGE_ID, StoreFull, digest
 from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.transports.jetstream.store import ONLY_FOR, translate_errors
-from tidegate.serialization import decode_frozen_time, dump_json
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

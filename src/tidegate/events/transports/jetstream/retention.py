@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from tidegate._internal.clock import monotonic
 from tidegate.backends.nats.connection import Outgoing
 from tidegate.backends.nats.jetstream import StoreFull, map_concurrently
-from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.events.transports.jetstream.dead_letters import fill_reserve
 from tidegate.events.transports.jetstream.store import read_floor

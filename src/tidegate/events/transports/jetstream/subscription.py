@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from tidegate._internal.clock import monotonic
 from tidegate.backends.nats.connection import Outgoing
 from tidegate.backends.nats.jetstream import (
     MessageTooLarge,
@@ -22,7 +23,6 @@ from tidegate.backends.nats.jetstream import (
     expire_after,
     map_concurrently,
 )
-from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable, UnknownPayload
 from tidegate.events.codec import decode
 from tidegate.events.consumer import Message

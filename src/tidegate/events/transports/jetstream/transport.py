@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from msgspec.structs import asdict
 
+from tidegate._internal.health import describe_problem
 from tidegate.backends.nats.connection import NatsUrl
 from tidegate.config import load_config
 from tidegate.errors import (
@@ -24,7 +25,6 @@ from tidegate.events.transports.jetstream.publisher import store_events
 from tidegate.events.transports.jetstream.retention import Retention
 from tidegate.events.transports.jetstream.store import Store, translate_errors
 from tidegate.events.transports.jetstream.subscription import Subscription
-from tidegate.health import describe_problem
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

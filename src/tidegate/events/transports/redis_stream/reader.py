@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import TransportUnavailable, UnknownPayload
 from tidegate.events.codec import decode, encode
 from tidegate.events.consumer import Message

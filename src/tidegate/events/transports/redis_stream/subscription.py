@@ -8,7 +8,7 @@ import math
 from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import BusStopped, TransportUnavailable
 from tidegate.events.patterns import Pattern, is_pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription

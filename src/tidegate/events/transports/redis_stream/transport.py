@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from msgspec.structs import asdict
 
+from tidegate._internal.clock import monotonic
+from tidegate._internal.health import describe_problem
 from tidegate.backends.redis.client import RedisUrl
 from tidegate.backends.redis.limits import SAFE_BYTES
 from tidegate.checkpoints import Append, Checkpoint
-from tidegate.clock import monotonic
 from tidegate.config import load_config
 from tidegate.errors import (
     BusStopped,
@@ -30,7 +31,6 @@ from tidegate.events.transports.consumer_groups import GroupTransport
 from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
 from tidegate.events.transports.redis_stream.store import RedisFull, Store
 from tidegate.events.transports.redis_stream.subscription import Subscription
-from tidegate.health import describe_problem
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
+from tidegate._internal.clock import monotonic
 from tidegate.backends.nats.connection import NotExecuted, Outgoing
 from tidegate.backends.nats.jetstream import (
     EXPECTED,
@@ -19,7 +20,6 @@ from tidegate.backends.nats.jetstream import (
     expire_after,
     map_concurrently,
 )
-from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.nats.store import RENEWAL
 

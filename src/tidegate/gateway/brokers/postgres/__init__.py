@@ -1,6 +1,6 @@
 """The PostgreSQL broker. Its tables and functions are in ``backends/postgres/broker.sql``."""
 
-from tidegate.extras import needs_extra
+from tidegate._internal.extras import needs_extra
 
 with needs_extra("postgres"):
     import asyncpg  # noqa: F401

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import sqlalchemy as sa
 
-from tidegate.activity import Sleeper
+from tidegate._internal.activity import Sleeper
+from tidegate._internal.tasks import TaskOwner
 from tidegate.backends.postgres.schema import BROKER_VERSION, quote_name
 from tidegate.backends.postgres.shared import SharedPostgres
 from tidegate.backends.postgres.staging import Stage, StagedCall, StagingStore
@@ -57,7 +58,6 @@ from tidegate.gateway.cluster.postgres import (
     PostgresRevocations,
 )
 from tidegate.gateway.position import NONE, is_position, number_of, pack, unpack
-from tidegate.tasks import TaskOwner
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -11,9 +11,9 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from tidegate._internal.tasks import is_periodic, wait_for_event
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.postgres.tail import CHANNEL
-from tidegate.tasks import is_periodic, wait_for_event
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.postgres.pool import Pool

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
+from tidegate._internal.tasks import is_periodic
 from tidegate.errors import BrokerUnavailable
-from tidegate.tasks import is_periodic
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from tidegate.clock import monotonic
-from tidegate.tasks import Jobs
+from tidegate._internal.clock import monotonic
+from tidegate._internal.tasks import Jobs
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.postgres.pool import Pool

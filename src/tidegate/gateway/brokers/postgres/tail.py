@@ -8,15 +8,15 @@ from collections import Counter, deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate._internal.clock import monotonic
+from tidegate._internal.tasks import Jobs
 from tidegate.backends.postgres.listener import Subscription
-from tidegate.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head
 from tidegate.gateway.brokers.postgres.rows import decode_event
 from tidegate.gateway.brokers.postgres.summary import decode_summary, hash_channel
 from tidegate.gateway.position import NONE
 from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
-from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from tidegate._internal.completion import Completion
 from tidegate.backends.redis.limits import SAFE_BYTES, describe_oversize
 from tidegate.backends.redis.router import was_not_executed
 from tidegate.checkpoints import Checkpoint
-from tidegate.completion import Completion
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.redis.layout import encode_policy, load_script, to_position

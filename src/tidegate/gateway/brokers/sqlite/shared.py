@@ -14,7 +14,8 @@ from collections import Counter
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from tidegate.activity import Sleeper
+from tidegate._internal.activity import Sleeper
+from tidegate._internal.tasks import Jobs
 from tidegate.checkpoints import LOG_SOURCE, Checkpoint, LogStore
 from tidegate.gateway.brokers.base import BrokerCapabilities
 from tidegate.gateway.brokers.sqlite.broker import SqliteBroker
@@ -28,7 +29,6 @@ from tidegate.gateway.cluster.sqlite import (
     SqliteRevocations,
 )
 from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
-from tidegate.tasks import Jobs
 
 if TYPE_CHECKING:
     import os

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, ConfigError
 
 if TYPE_CHECKING:

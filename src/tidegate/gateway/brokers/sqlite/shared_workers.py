@@ -6,8 +6,8 @@ import sqlite3
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate._internal.forking import ForkGuard, is_inherited
 from tidegate.errors import BrokerUnavailable, ConfigError, GatewayError
-from tidegate.forking import ForkGuard, is_inherited
 from tidegate.gateway.brokers.sqlite.schema import FileLock, create_file, read_pragma
 from tidegate.gateway.brokers.sqlite.shared_files import lock_for_setup, require_local_disk
 from tidegate.gateway.brokers.sqlite.shared_store import SHARED_TABLES, SharedStore, read_log_end

@@ -7,7 +7,7 @@ import logging
 import sqlite3
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.clock import monotonic
+from tidegate._internal.clock import monotonic
 from tidegate.errors import GatewayError
 from tidegate.gateway.brokers.sqlite.schema import FileLock, create_file, open_reader, open_writer
 from tidegate.gateway.brokers.sqlite.space import DiskSpace

@@ -1,0 +1,486 @@
+"""Inspects and repairs an outbox. Every operation is safe while relays are running."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Sequence  # noqa: TC003 - msgspec reads it
+from contextlib import closing
+from datetime import datetime  # noqa: TC003 - msgspec reads it
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+import msgspec
+import sqlalchemy as sa
+
+from tidegate.backends.sql.database import as_utc
+from tidegate.events.dlq_admin import DeadLetter
+from tidegate.events.outbox.handlers.admin import (
+    HandlerInfo,
+    has_job_status,
+    list_handlers,
+)
+from tidegate.events.outbox.handlers.registry import addressees
+from tidegate.events.outbox.log import LOGGED_TARGETS, MIN_RETENTION, TARGET, Progress
+from tidegate.events.outbox.notifier import NOTIFY_CHANNEL
+from tidegate.events.outbox.relay.legacy import has_claims
+from tidegate.events.outbox.relay.store import CHUNK
+from tidegate.events.outbox.replay import Replay
+from tidegate.events.outbox.replay_plan import Plan
+from tidegate.events.outbox.row import REQUEUED, accepted_targets, unescape_error
+from tidegate.events.outbox.writer import EVENT_COLUMNS, SLOTS
+from tidegate.events.sql.database import unit_of_work
+from tidegate.events.sql.migrations import is_upgraded
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from sqlalchemy.ext.asyncio import AsyncConnection
+
+    from tidegate.events.outbox.database import OutboxDatabase
+    from tidegate.events.outbox.handlers.registry import Registry
+    from tidegate.events.outbox.writer import Writer
+    from tidegate.events.sql.tables import Tables
+
+
+_WAITING: Final = ("pending", "failed", "blocked")
+_JOBS: Final = ("queued", "unclaimed")
+_PAGE: Final = 200
+
+
+class RelayInfo(msgspec.Struct, frozen=True):
+    """A running relay with the targets and handlers that it serves, and its most slots for one."""
+
+    host: str
+    pid: int
+    slots: int
+    targets: Sequence[str] = ()
+
+
+class OutboxStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Row counts by status; ``queued`` and ``unclaimed`` count the jobs of in-process handlers.
+
+    ``backlog`` and ``oldest_seconds`` leave out delayed, dead and unclaimed rows.
+    """
+
+    pending: int = 0
+    failed: int = 0
+    blocked: int = 0
+    delayed: int = 0
+    dead: int = 0
+    queued: int = 0
+    unclaimed: int = 0
+    backlog: int = 0
+    oldest_seconds: float = 0.0
+    relays: Sequence[RelayInfo] = ()
+    handlers: Sequence[HandlerInfo] = ()
+
+
+class OutboxRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A row of the outbox or its history, or a job, without the payload.
+
+    ``handler`` and ``group`` name the subscription of a job, or the one on which a row has failed.
+    """
+
+    id: int
+    event_id: str
+    type: str
+    key: str | None
+    status: str
+    attempts: int
+    targets: list[str]
+    channels: list[str]
+    last_error: str | None
+    created_at: datetime
+    due_at: datetime | None
+    handler: str | None = None
+    group: str | None = None
+
+
+class OutboxAdmin:
+    """Available as ``OutboxTransport.admin``. Bulk changes run in chunks of 1,000 rows.
+
+    An empty ``ids`` selects no rows. On SQLite, the unread rows of the log count as pending.
+
+    Attributes:
+        on_queued: wakes this process's relay after rows have become sendable. Any thread calls it.
+    """
+
+    def __init__(
+        self, database: OutboxDatabase, tables: Tables, writer: Writer, registry: Registry
+    ) -> None:
+        self.on_queued: Callable[[], None] = lambda: None
+        self._registry = registry
+        self._upgraded = False
+        self._database = database
+        self._tables = tables
+        self._writer = writer
+
+    @unit_of_work
+    async def is_upgraded(self) -> bool:
+        """Return false if the database needs ``tidegate db upgrade``."""
+        self._upgraded = self._upgraded or await is_upgraded(self._database, self._tables)
+        return self._upgraded
+
+    @unit_of_work
+    async def status(self) -> OutboxStatus:
+        """Count the rows, and list the relays and the subscriptions."""
+        outbox, job = self._tables.outbox, self._tables.job
+        upgraded = await self.is_upgraded()
+        # One statement, because events move between the two tables.
+        counts = [_count(outbox.c.status), *([_count(job.c.handler)] if upgraded else [])]
+        progress = await self._find_progress()
+        if progress.read is not None:
+            counts.append(self._count_unread(progress))
+        async with self._database.connect() as connection:
+            groups = (await connection.execute(sa.union_all(*counts))).all()
+            rows: Counter[str] = Counter()
+            for name, count, *_ in groups:
+                if not name.startswith("@"):
+                    rows[name] += count
+            jobs = {name: count for name, count, *_ in groups if name.startswith("@")}
+            handlers = []
+            if upgraded:
+                running = await self._registry.running(connection)
+                handlers = await list_handlers(connection, self._tables, running, jobs)
+            active = {one.id for one in handlers if one.state == "active"}
+            waiting = [one for one in groups if one[0] in _WAITING or one[0] in active]
+            queued = sum(jobs.get(one, 0) for one in active)
+            now = (await connection.execute(sa.select(self._database.now()))).scalar_one()
+            return OutboxStatus(
+                **rows,
+                queued=queued,
+                unclaimed=sum(jobs.values()) - queued,
+                backlog=sum(one[1] for one in waiting),
+                oldest_seconds=max([0, *((now - one[2]).total_seconds() for one in waiting)]),
+                relays=_add_readers(await self._list_relays(connection), progress),
+                handlers=handlers,
+            )
+
+    @unit_of_work
+    async def records(
+        self,
+        status: str | None = None,
+        *,
+        ids: Sequence[int] | None = None,
+        event_type: str | None = None,
+        after: int = 0,
+        limit: int = 50,
+        newest_first: bool = False,
+    ) -> list[OutboxRecord]:
+        """List rows in id order, or in reverse.
+
+        The status ``completed`` lists the history; ``queued`` and ``unclaimed`` list jobs.
+        """
+        if status in _JOBS and not await self.is_upgraded():
+            return []
+        sources = [self._filter(status, ids, event_type)]
+        if (progress := await self._find_progress()).read is not None:
+            history, conditions = self._filter("completed", ids, event_type)
+            if status == "completed":
+                sources = [(history, [*conditions, ~self._is_unread(progress)])]
+            elif status in (None, "pending"):
+                sources.append((history, [*conditions, self._is_unread(progress)]))
+        async with self._database.connect() as connection:
+            rows: list[sa.RowMapping] = []
+            for table, conditions in sources:
+                query = sa.select(*(column for column in table.c if column.name != "frame"))
+                order = table.c.id.desc() if newest_first else table.c.id
+                query = query.where(table.c.id > after, *conditions).order_by(order).limit(limit)
+                rows += (await connection.execute(query)).mappings()
+            rows = sorted(rows, key=lambda row: row["id"], reverse=newest_first)[:limit]
+            owners = [
+                row.get("handler") or next(iter(addressees(row.get("delivered"))), None)
+                for row in rows
+            ]
+            handlers: dict[Any, Any] = {}
+            if any(owners):
+                found = await connection.execute(sa.select(self._tables.handler))
+                handlers = {one.id: one for one in found}
+        return [
+            OutboxRecord(
+                id=row["id"],
+                event_id=row["event_id"],
+                type=row["event_type"],
+                key=row["event_key"] and row["event_key"].decode(errors="replace"),
+                status=row.get("status", status or "pending"),
+                attempts=row.get("attempts", 0),
+                targets=row["targets"].split(),
+                channels=row["channels"].split(),
+                last_error=row.get("last_error") and unescape_error(row["last_error"]),
+                created_at=as_utc(row["created_at"]),
+                due_at=row.get("due_at") and as_utc(row["due_at"]),
+                handler=handlers[owner].name if owner in handlers else None,
+                group=handlers[owner].group_name if owner in handlers else None,
+            )
+            for row, owner in zip(rows, owners, strict=True)
+        ]
+
+    @unit_of_work
+    async def frame(self, row_id: int) -> bytes | None:
+        """Return the stored CloudEvents JSON of an outbox row, or ``None`` if it does not exist."""
+        outbox = self._tables.outbox
+        async with self._database.connect() as connection:
+            frame = await connection.scalar(sa.select(outbox.c.frame).where(outbox.c.id == row_id))
+        return None if frame is None else bytes(frame)
+
+    async def requeue(
+        self,
+        ids: Sequence[int] | None = None,
+        *,
+        status: Literal["dead", "failed"] = "dead",
+        event_type: str | None = None,
+    ) -> int:
+        """Append dead rows to the queue, or retry failed rows now. Return their number.
+
+        Without ``ids`` this applies to all such rows, and to failed jobs. Targets that accepted an
+        event are skipped.
+        """
+        outbox, conditions = self._filter(status, ids, event_type)
+
+        async def change(connection: AsyncConnection, chunk: Sequence[int]) -> None:
+            if status == "failed":
+                update = outbox.update().where(outbox.c.id.in_(chunk))
+                await connection.execute(update.values(due_at=self._database.now()))
+                return
+            await self._archive_accepted(connection, chunk)
+            await connection.execute(self._writer.copy(outbox, chunk, delivered=outbox.c.delivered))
+            await connection.execute(self._writer.delete(outbox, chunk))
+
+        count = await self._in_chunks(outbox, conditions, change)
+        if status == "failed" and ids is None and await self.is_upgraded():
+            count += await self._registry.retry_now(*self._filter("queued", None, event_type)[1])
+        if count:
+            await self._notify()
+        return count
+
+    async def forget(self, handler_id: str) -> bool:
+        """End a subscription, and return false if it is unknown or running.
+
+        Its jobs are deleted if a subscription that replaced it has them, and otherwise unclaimed.
+        """
+        if ended := await self.is_upgraded() and await self._registry.end(handler_id):
+            await self._registry.drop_inherited(handler_id)
+        return ended
+
+    async def purge(
+        self,
+        ids: Sequence[int] | None = None,
+        *,
+        status: Literal["dead", "delayed", "completed", "unclaimed"] = "dead",
+        event_type: str | None = None,
+        older_than: float = 0.0,
+    ) -> int:
+        """Delete rows and return their number. Without ``ids`` this applies to all such rows."""
+        if status not in ("dead", "delayed", "completed", "unclaimed"):
+            raise ValueError(
+                f"Cannot purge {status!r} rows. Use dead, delayed, completed or unclaimed."
+            )
+        table, conditions = self._filter(status, ids, event_type)
+        if older_than:
+            time = table.c.completed_at if status == "completed" else table.c.created_at
+            conditions.append(time < self._database.now(-older_than))
+        if status == "completed":
+            conditions += self._spare_unread(await self._find_progress())
+        if status == "unclaimed":
+            return await self._registry.purge(*conditions) if await self.is_upgraded() else 0
+        return await self._in_chunks(
+            table, conditions, lambda tx, chunk: tx.execute(self._writer.delete(table, chunk))
+        )
+
+    @unit_of_work
+    async def replay(
+        self, since: datetime, *, event_type: str | None = None, transport: str | None = None
+    ) -> int:
+        """Queue the events delivered since a time again, and return their number.
+
+        Each transport that accepted an event, or only ``transport``, gets it once, in the order of
+        its key and channels. That includes rows which another transport has not accepted.
+        """
+        total = 0
+        with closing(Plan()) as plan:
+            replay = Replay(self._database, self._tables, plan, journaled=await self.is_upgraded())
+            await replay.select(as_utc(since), event_type, transport)
+            async for rows, count in replay.read_rows():
+                async with self._database.begin() as connection:
+                    await connection.execute(self._writer.insert, rows)
+                await self._notify()
+                total += count
+        return total
+
+    @unit_of_work
+    async def _notify(self) -> None:
+        """Wake the relays. Unlike the writer's notification, this one is never throttled."""
+        self.on_queued()
+        if self._writer.notifier is not None:
+            async with self._database.begin() as connection:
+                await connection.execute(sa.select(sa.func.pg_notify(NOTIFY_CHANNEL, "")))
+
+    @unit_of_work
+    async def _find_progress(self) -> Progress:
+        if self._database.dialect != "sqlite" or not await self.is_upgraded():
+            return Progress()
+        async with self._database.connect() as connection:
+            return await self._database.find_progress(connection)
+
+    def _is_unread(self, progress: Progress) -> sa.ColumnElement[bool]:
+        history = self._tables.history
+        return (history.c.id > progress.read) & (history.c.targets == LOGGED_TARGETS)
+
+    def _count_unread(self, progress: Progress) -> sa.Select[*tuple[Any, ...]]:
+        """Like `_count`, for the log."""
+        history = self._tables.history
+        columns = sa.func.count().label("size"), sa.func.min(history.c.id).label("first")
+        group = sa.select(*columns).where(self._is_unread(progress)).subquery()
+        query = sa.select(sa.literal("pending"), group.c.size, history.c.created_at)
+        return query.join_from(group, history, history.c.id == group.c.first)
+
+    def _spare_unread(self, progress: Progress) -> list[sa.ColumnElement[bool]]:
+        """Return the conditions under which a row of the history table may be deleted."""
+        history = self._tables.history
+        if progress.read is None:
+            return []
+        conditions = [~self._is_unread(progress)]
+        if progress.history.position is not None:  # its reader takes any hole for a lost event
+            is_old = history.c.completed_at < self._database.now(-MIN_RETENTION)
+            conditions.append((history.c.id <= progress.read) | is_old)
+        return conditions
+
+    async def _archive_accepted(self, connection: AsyncConnection, ids: Sequence[int]) -> None:
+        """Keep the place of dead rows for a replay to the targets that have accepted them."""
+        outbox, groups = self._tables.outbox, defaultdict(list)
+        query = sa.select(*outbox.c["id", "targets", "delivered"]).where(outbox.c.id.in_(ids))
+        for row in await connection.execute(query):
+            if accepted := accepted_targets(row.targets, row.delivered):
+                groups[" ".join(accepted) + REQUEUED].append(row.id)
+        names = [name for name in (*EVENT_COLUMNS, "created_at") if name != "targets"]
+        for targets, own in groups.items():
+            rows = sa.select(*outbox.c[tuple(names)], sa.literal(targets), self._database.now())
+            rows = rows.where(outbox.c.id.in_(own)).order_by(outbox.c.id)
+            insert = self._tables.history.insert()
+            await connection.execute(insert.from_select([*names, "targets", "completed_at"], rows))
+
+    async def _list_relays(self, connection: AsyncConnection) -> list[RelayInfo]:
+        relay, slot, claim = self._tables.relay, self._tables.slot, self._tables.claim
+        slots = sa.select(sa.func.count()).where(slot.c.owner == relay.c.id).scalar_subquery()
+        query = sa.select(relay, slots.label("slots")).where(
+            relay.c.expires_at > self._database.now()
+        )
+        rows = (await connection.execute(query)).all()
+        held: dict[str, dict[str, int]] = {row.id: {} for row in rows if has_claims(row.id)}
+        if held:
+            active = claim.c.relay.in_(held), claim.c.role == "member", claim.c.slots != ""
+            for one in await connection.execute(sa.select(claim).where(*active)):
+                held[one.relay][one.name] = len(one.slots.split())
+        return [
+            RelayInfo(row.host, row.pid, row.slots)
+            if (own := held.get(row.id)) is None
+            else RelayInfo(row.host, row.pid, max(own.values(), default=0), sorted(own))
+            for row in rows
+        ]
+
+    def _filter(
+        self, status: str | None, ids: Sequence[int] | None, event_type: str | None
+    ) -> tuple[sa.Table, list[Any]]:
+        conditions: list[Any]
+        if status in _JOBS:
+            table, conditions = self._tables.job, [has_job_status(self._tables, status)]
+        elif status == "completed":
+            table, conditions = self._tables.history, []
+        else:
+            table = self._tables.outbox
+            conditions = [] if status is None else [table.c.status == status]
+        if ids is not None:
+            conditions.append(table.c.id.in_(ids))
+        if event_type is not None:
+            conditions.append(table.c.event_type == event_type)
+        return table, conditions
+
+    @unit_of_work
+    async def _in_chunks(
+        self,
+        table: sa.Table,
+        conditions: list[Any],
+        change: Callable[[AsyncConnection, Sequence[int]], Awaitable[object]],
+    ) -> int:
+        # Later rows are left out, or those that die again would be requeued forever.
+        # "+ 0" makes the database use the conditions' index instead of walking the primary key.
+        bounds = sa.select(sa.func.min(table.c.id + 0), sa.func.max(table.c.id + 0))
+        async with self._database.connect() as connection:
+            first, last = (await connection.execute(bounds.where(*conditions))).one()
+        query = sa.select(table.c.id).where(*conditions).order_by(table.c.id).limit(CHUNK)
+        total = 0
+        while first is not None and first <= last:
+            async with self._database.begin() as connection:
+                rest = query.where(table.c.id.between(first, last)).with_for_update()
+                chunk = (await connection.scalars(rest)).all()
+                if not chunk:
+                    break
+                await change(connection, chunk)
+            first = chunk[-1] + 1
+            total += len(chunk)
+        return total
+
+
+def _add_readers(relays: list[RelayInfo], progress: Progress) -> list[RelayInfo]:
+    """Add the processes that read the log, which have no registration."""
+    found = {(relay.host, relay.pid) for relay in relays}
+    readers = {(one.host, one.pid) for one in progress.history.processes if one.relay and one.pid}
+    return relays + [RelayInfo(*reader, SLOTS, [TARGET]) for reader in sorted(readers - found)]
+
+
+def _count(column: sa.Column[Any]) -> sa.Select[*tuple[Any, ...]]:
+    """Select each value of a column, its number of rows and the creation time of the first."""
+    table = column.table
+    first = sa.func.min(table.c.id).label("first")
+    groups = sa.select(column, sa.func.count().label("size"), first).group_by(column).subquery()
+    name = groups.c[column.name]
+    head = (table.c.id == groups.c.first) & (column == name)
+    return sa.select(name, groups.c.size, table.c.created_at).join_from(groups, table, head)
+
+
+class OutboxDeadLetters:
+    """The outbox's dead rows as a `DeadLetterStore`. A letter's id is its row id."""
+
+    def __init__(self, admin: OutboxAdmin) -> None:
+        self._admin = admin
+
+    async def scan(self, after: str | None) -> AsyncIterator[DeadLetter]:
+        """Yield dead rows in id order."""
+        # The count ends the scan even if requeued rows keep dying.
+        left, last = (await self._admin.status()).dead, _row_id(after or "")
+        while rows := await self._admin.records("dead", after=last, limit=min(left, _PAGE)):
+            for row in rows:
+                yield _letter(row)
+            left, last = left - len(rows), rows[-1].id
+
+    async def get(self, letter_id: str) -> tuple[DeadLetter, bytes] | None:
+        """Return a dead row and its event."""
+        rows = await self._admin.records("dead", ids=[_row_id(letter_id)])
+        frame = await self._admin.frame(rows[0].id) if rows else None
+        return None if frame is None else (_letter(rows[0]), frame)
+
+    async def requeue(self, letter_id: str) -> bool:
+        """Queue a dead row for the targets that have not accepted it."""
+        return bool(await self._admin.requeue([_row_id(letter_id)]))
+
+    async def purge(self, letter_id: str) -> bool:
+        """Delete a dead row."""
+        return bool(await self._admin.purge([_row_id(letter_id)]))
+
+
+def _row_id(text: str) -> int:
+    return int(text) if re.fullmatch(r"[0-9]{1,18}", text) else 0
+
+
+def _letter(row: OutboxRecord) -> DeadLetter:
+    return DeadLetter(
+        id=str(row.id),
+        kind="relay" if row.handler is None else "handler",
+        type=row.type,
+        event_id=row.event_id,
+        key=row.key,
+        group=row.group,
+        attempts=row.attempts,
+        error=row.last_error or "",
+        time=row.created_at,
+    )

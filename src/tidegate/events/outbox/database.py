@@ -1,0 +1,135 @@
+"""The outbox's database, which shares its PostgreSQL connections while the transport runs."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from tidegate._internal.tasks import is_periodic
+from tidegate.backends.postgres.shared import SharedPostgres
+from tidegate.backends.sql import database as sql
+from tidegate.events.outbox.log import find_progress
+from tidegate.events.sql.database import BackgroundDatabase
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from contextlib import AbstractAsyncContextManager
+
+    import sqlalchemy as sa
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+
+    from tidegate.errors import DatabaseUnavailable, SchemaMismatch
+    from tidegate.events.outbox.log import Execute, Progress
+
+
+class OutboxDatabase(BackgroundDatabase):
+    """Has a pool of its own, except on PostgreSQL from `share` until `close`."""
+
+    shared: SharedPostgres | None = None
+
+    def __init__(self, url: str, schema: str | None) -> None:
+        super().__init__(url, schema)
+        self._compiled: dict[sa.Executable, Any] = {}
+
+    @property
+    def engine(self) -> AsyncEngine:
+        """See `Database.engine`."""
+        return super().engine if self.shared is None else self.shared.engine
+
+    def share(self) -> None:
+        """Use the event loop's shared connections, if this is PostgreSQL."""
+        if self.dialect == "postgresql" and self.shared is None:
+            self.shared = SharedPostgres.acquire(self, self)
+
+    def set_awake(self, *, awake: bool) -> None:
+        """See `SharedPostgres.set_awake`."""
+        if self.shared is not None:
+            self.shared.set_awake(self, awake=awake)
+
+    async def close(self) -> None:
+        """Also stop sharing."""
+        shared, self.shared = self.shared, None
+        self._compiled.clear()
+        try:
+            if shared is not None:
+                await shared.release(self)
+        finally:
+            await super().close()
+
+    def take_turn(self) -> AbstractAsyncContextManager[None]:
+        """See `Database.take_turn`."""
+        return super().take_turn() if self.shared is None else self.shared.take_turn()
+
+    def translate(self, error: Exception) -> SchemaMismatch | DatabaseUnavailable:
+        """See `Database.translate`."""
+        if self.shared is not None:
+            self.shared.translate(error)  # which replaces the connections to a read-only server
+        return super().translate(error)
+
+    @contextmanager
+    def translate_sqlite_errors(self) -> Iterator[None]:
+        """Apply `translate` to the errors of a connection that SQLAlchemy does not manage."""
+        try:
+            yield
+        except sqlite3.Error as error:
+            raise self.translate(error) from error
+
+    async def find_progress(self, connection: AsyncConnection) -> Progress:
+        """On SQLite, return how far the log has been delivered; see `log.find_progress`."""
+        with self.translate_sqlite_errors():
+            return await connection.run_sync(
+                lambda one: find_progress(bind_execute(one), self.name)
+            )
+
+    def compile(self, statement: Any, values: dict[str, Any]) -> tuple[str, list[object]]:
+        """Return the SQL and arguments for asyncpg. The caller reuses the statement object."""
+        if statement not in self._compiled:
+            compiled = statement.compile(dialect=self.engine.dialect)
+            self._compiled[statement] = compiled.string, compiled.positiontup, compiled.params
+        text, names, defaults = self._compiled[statement]
+        values = defaults | values
+        return text, [values[name] for name in names]
+
+    async def fetch(
+        self, statement: sa.Executable, *, urgent: bool = False, **values: Any
+    ) -> Sequence[Any]:
+        """Return the rows, as tuples, of an idempotent statement that needs no transaction.
+
+        In a periodic job on PostgreSQL, it is sent together with the process's other checks.
+        An ``urgent`` one does not queue behind the other users of the shared connections.
+
+        Raises:
+            SchemaMismatch: a table is missing.
+            DatabaseUnavailable: connecting or the statement failed.
+        """
+        if (shared := self.shared) is None:
+            return await self.run(self._select(statement, values))
+        text, arguments = self.compile(statement, values)
+        if is_periodic.get():
+            rows: list[Any] | None = await shared.listener.fetch(text, arguments, combine=True)
+            if rows is not None:
+                return rows
+        try:
+            async with asyncio.timeout(sql.TIMEOUT):
+                if urgent:
+                    return list(await shared.fetch_urgently(text, arguments))
+                async with shared.session() as session:
+                    return list(await session.fetch(text, arguments))
+        except Exception as error:
+            raise self.translate(error) from error
+
+    async def _select(self, statement: sa.Executable, values: dict[str, Any]) -> Sequence[Any]:
+        async with self.connect() as connection:
+            return (await connection.execute(statement, values)).all()
+
+
+def bind_execute(connection: sa.Connection) -> Execute:
+    """Return a function that runs SQL with positional parameters, and returns any rows."""
+
+    def execute(query: str, values: Sequence[Any]) -> Sequence[Any]:
+        result = connection.exec_driver_sql(query, tuple(values))
+        return result.all() if result.returns_rows else []
+
+    return execute

@@ -1,0 +1,241 @@
+"""Connects the subscriptions of a process's memory transports to their jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import sys
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from tidegate._internal.clock import monotonic
+from tidegate._internal.health import Health, Problems
+from tidegate.errors import DatabaseUnavailable
+from tidegate.events.dispatch import finish
+from tidegate.events.envelope import DLQ_PREFIX
+from tidegate.events.outbox.handlers.jobs import JobStore
+from tidegate.events.outbox.handlers.registry import Identity
+from tidegate.events.outbox.handlers.worker import Worker
+from tidegate.events.patterns import Pattern
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy.ext.asyncio import AsyncConnection
+
+    from tidegate.events.outbox.handlers.registry import Registry
+    from tidegate.events.outbox.relay.lease import Lease
+    from tidegate.events.outbox.row import Row
+    from tidegate.events.outbox.writer import Writer
+    from tidegate.events.router import Router
+    from tidegate.events.sql.database import BackgroundDatabase
+    from tidegate.events.sql.tables import Tables
+    from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
+
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_POLL: Final = 0.1
+_MAINTENANCE_INTERVAL: Final = 2.0
+_WARNING_INTERVAL: Final = 60.0
+
+
+class HandlerQueue:
+    """Lives from one start of the outbox to its stop. One query polls for all subscriptions.
+
+    A subscription that no route feeds from an outbox stays out of the database, unless this
+    process relays a row for it after all.
+
+    Attributes:
+        targets: the names of the transports whose subscriptions are added.
+    """
+
+    def __init__(
+        self,
+        database: BackgroundDatabase,
+        tables: Tables,
+        writer: Writer,
+        registry: Registry,
+        router: Router,
+    ) -> None:
+        self._storage = database, tables, writer
+        self.targets: set[str] = set()
+        self._router = router
+        self._polling = False
+        self._registry = registry
+        self._workers: dict[Identity, Worker] = {}
+        self._unrouted: set[Identity] = set()
+        self._unregistered: set[Identity] = set()
+        self._ended: set[Identity] = set()
+        self._running: dict[Identity, tuple[Worker, asyncio.Task[None]]] = {}
+        self._isolation = asyncio.Semaphore()
+        self._wakeup = asyncio.Event()
+        self._maintain_at = self._warn_at = 0.0
+        self.closed = False
+
+    def add(self, target: str, spec: SubscriptionSpec, deliver: Deliver) -> Worker:
+        """Add a subscription."""
+        name = _stable_name(spec.name)
+        names = (name if number == 1 else f"{name}#{number}" for number in count(1))
+        candidates = (Identity(target, one, spec.group, spec.pattern) for one in names)
+        identity = next(one for one in candidates if one not in self._workers)
+
+        def remove() -> None:
+            del self._workers[identity]
+            self._unregistered.discard(identity)
+            if identity in self._unrouted:
+                self._unrouted.remove(identity)
+            else:
+                self._ended.add(identity)
+                self.wake()
+
+        store = JobStore(*self._storage, identity.id)
+        worker = Worker(spec, deliver, store, self._isolation, remove)
+        self._workers[identity] = worker
+        self._unrouted.add(identity)
+        if any(target in route.relayed for route in self._router.find_routes(spec.pattern)):
+            self._activate(identity)
+        return worker
+
+    async def start(self) -> None:
+        """Register the subscriptions together, so that none of them misses an event."""
+        self._polling = True
+        await self.register()
+
+    async def register(self) -> None:
+        """Make all relays add jobs for the subscriptions. `poll` makes up for an outage."""
+        if self._polling and self._unregistered:
+            with contextlib.suppress(DatabaseUnavailable):
+                await self._registry.register(self._local())
+
+    def expect(self, target: str, frames: Sequence[Frame]) -> None:
+        """Activate the unrouted subscriptions that match events which `enqueue` is about to get.
+
+        Call it in the bus's event loop.
+        """
+        types = {frame.envelope.type for frame in frames}
+        for one in list(self._unrouted):
+            if one.target == target and any(map(Pattern(one.pattern).matches, types)):
+                self._activate(one)
+
+    async def enqueue(
+        self, connection: AsyncConnection, target: str, events: Sequence[tuple[Row, Frame]]
+    ) -> None:
+        """Add the jobs of some rows in the relay's transaction, which may be in another thread."""
+        types = await self._registry.enqueue(connection, target, events, self._unregistered.copy())
+        types = {one for one in types if not one.startswith(DLQ_PREFIX)}
+        if types and monotonic() >= self._warn_at:
+            self._warn_at = monotonic() + _WARNING_INTERVAL
+            _LOG.warning(
+                "No handler is registered for %s on %s. The events are kept for unclaimed_ttl; "
+                "see `tidegate outbox list --status unclaimed`. A bus with relay=False runs no "
+                "handlers for them.",
+                *(", ".join(sorted(types)), target),
+            )
+
+    def wake(self) -> None:
+        """Look for new jobs now."""
+        self._wakeup.set()
+
+    async def poll(self, lease: Lease) -> None:
+        """Start workers and notify them of jobs until `close`. Call it again after an error."""
+        while not self.closed:
+            self._wakeup.clear()
+            await self._remove_ended(lease)
+            if (active := len(self._workers) > len(self._unrouted)) and lease.usable:
+                if self._unregistered or monotonic() >= self._maintain_at:
+                    await self._maintain()
+                self._notify(lease, await self._registry.revisions())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_POLL if active else _MAINTENANCE_INTERVAL):
+                    await self._wakeup.wait()
+
+    def close(self) -> None:
+        """Start no more jobs."""
+        self.closed = True
+        self.wake()
+        for worker in self._workers.values():
+            worker.close()
+
+    def reopen(self) -> None:
+        """Undo `close`, once no job is running."""
+        self.closed = False
+        for worker in self._workers.values():
+            worker.reopen()
+
+    def find_problems(self) -> Problems:
+        """Return the state of the handlers that run jobs."""
+        handlers = (worker.health.find_problems for worker, _ in self._running.copy().values())
+        return Health(*handlers).find_problems()
+
+    @property
+    def started(self) -> bool:
+        """Whether any subscription has begun to take jobs."""
+        return bool(self._running)
+
+    @property
+    def busy(self) -> bool:
+        """Whether a handler is running a job."""
+        return any(worker.dispatcher.size for worker, _ in self._running.values())
+
+    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Cancel running handlers, and store the outcomes within ``timeout`` seconds."""
+        self.close()
+        running, self._running = list(self._running.values()), {}
+        try:
+            await finish([worker.dispatcher for worker, _ in running], 0)
+            if running:
+                await asyncio.wait([task for _, task in running], timeout=timeout)
+        finally:
+            for worker, task in running:
+                task.cancel()
+                worker.leave()
+
+    def _local(self) -> list[Identity]:
+        return [one for one in self._workers if one not in self._unrouted]
+
+    def _activate(self, identity: Identity) -> None:
+        self._unrouted.remove(identity)
+        self._unregistered.add(identity)
+        self._ended.discard(identity)
+        self.wake()
+
+    async def _maintain(self) -> None:
+        local = self._local()
+        new = self._unregistered.copy()
+        await self._registry.register(local)
+        await self._registry.inherit({one.id for one in local})
+        if new:
+            await self._registry.register(self._local())  # those added meanwhile adopt too
+            await self._registry.adopt({one.target for one in new})
+        self._unregistered -= new
+        self._maintain_at = monotonic() + _MAINTENANCE_INTERVAL
+
+    def _notify(self, lease: Lease, revisions: dict[str, str]) -> None:
+        for identity in self._local():
+            worker = self._workers[identity]
+            if not (self.closed or identity in self._running or identity in self._unregistered):
+                worker.join(lease, identity.id)
+                task = asyncio.create_task(worker.run(), name=f"tidegate jobs of {identity.name}")
+                self._running[identity] = worker, task
+            worker.notify(revisions.get(identity.id))
+
+    async def _remove_ended(self, lease: Lease) -> None:
+        for identity, (worker, task) in list(self._running.items()):
+            if task.done():
+                del self._running[identity]
+                worker.leave()
+        for identity in list(self._ended):
+            await self._registry.end(identity.id, lease.id)
+            self._ended.discard(identity)
+
+
+def _stable_name(name: str) -> str:
+    """Name a handler of the main script as a process that imports the script would."""
+    module, _, rest = name.partition(".")
+    if module in ("__main__", "__mp_main__"):
+        main = sys.modules.get(module)
+        spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+        return f"{spec.name if spec else Path(path or '__main__').stem}.{rest}"
+    return name

@@ -1,0 +1,362 @@
+"""The registered subscriptions, and which of them an event becomes a job for.
+
+Every transaction that adds jobs or registrations first locks one row. A relay therefore either
+sees a new subscription, or commits its unclaimed jobs before that subscription looks for them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from datetime import timedelta
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from uuid import uuid4
+
+import sqlalchemy as sa
+
+from tidegate.backends.sql.database import TIMEOUT
+from tidegate.events.outbox.writer import EVENT_COLUMNS, build_row
+from tidegate.events.patterns import Pattern
+from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from sqlalchemy.ext.asyncio import AsyncConnection
+
+    from tidegate.events.outbox.row import Row
+    from tidegate.events.sql.tables import Tables
+    from tidegate.events.transports.base import Frame
+
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_CHUNK: Final = 200
+_HEARTBEAT: Final = 60.0
+_MAX_OVERLAP: Final = timedelta(hours=1)
+"""Subscriptions that run side by side for longer belong to different services, not to a deploy."""
+_compile: Final = lru_cache(4096)(Pattern)
+
+
+class Identity(NamedTuple):
+    """What identifies a subscription across restarts and processes.
+
+    A target alone identifies the owner of its events that match no subscription.
+    """
+
+    target: str
+    name: str = ""
+    group_name: str | None = None
+    pattern: str = ""
+
+    @property
+    def id(self) -> str:
+        """The stored id, which is also the name of the lease claim."""
+        return "@" + hashlib.sha256(ascii(tuple(self)).encode()).hexdigest()[:16]
+
+
+_LOCK: Final = Identity("")
+
+
+class Registry:
+    """A subscription is ``active``, ``replaced`` or ``ended``. Only the last gets no new jobs.
+
+    A rename looks like one service stopping and another starting. The successor therefore gets
+    copies of the jobs, and the ``replaced`` subscription keeps its own in case it returns.
+    """
+
+    def __init__(self, database: BackgroundDatabase, tables: Tables, ttl: float) -> None:
+        self._database = database
+        self._tables = tables
+        self._handler = tables.handler
+        self._job = tables.job
+        self._ttl = ttl
+        self._all = sa.select(tables.handler).where(tables.handler.c.id != _LOCK.id)
+
+    async def enqueue(
+        self,
+        connection: AsyncConnection,
+        target: str,
+        events: Sequence[tuple[Row, Frame]],
+        new: Collection[Identity],
+    ) -> set[str]:
+        """Register ``new``, add the jobs of some rows, and return the unclaimed event types."""
+        handlers = await self._lock(connection)
+        if new:
+            handlers = await self._register(connection, handlers, new)
+        jobs: list[dict[str, Any]] = []
+        unclaimed = set()
+        lock = sa.select(self._handler.c.last_job, self._database.now())
+        last, now = (await connection.execute(lock.where(self._handler.c.id == _LOCK.id))).one()
+        for number, (row, frame) in enumerate(events, last + 1):
+            envelope = frame.envelope
+            owners = [one for one in addressees(row.delivered) if one in handlers]
+            for owner in owners:  # grows to include the successors of successors
+                successors = handlers[owner].successors.split()
+                owners += [one for one in successors if one in handlers and one not in owners]
+            owners = owners or matching(handlers.values(), target, envelope.type)
+            if not owners:
+                unclaimed.add(envelope.type)
+            columns = build_row(frame, [target])  # middleware may have changed the event
+            job = {name: columns[name] for name in EVENT_COLUMNS} | {"id": number}
+            jobs += [job | {"handler": one} for one in owners or [Identity(target).id]]
+        await connection.execute(self._job.insert().values(created_at=now), jobs)
+        await self._update(connection, [_LOCK.id], last_job=last + len(events))
+        await self._update(connection, {job["handler"] for job in jobs}, revision=uuid4().hex)
+        return unclaimed
+
+    @unit_of_work
+    async def revisions(self) -> dict[str, str]:
+        """Return a value for each subscription that changes when it gets jobs."""
+        async with self._database.connect() as connection:
+            rows = await connection.execute(sa.select(*self._handler.c["id", "revision"]))
+            return {row.id: row.revision for row in rows}
+
+    @unit_of_work
+    async def retry_now(self, *conditions: sa.ColumnElement[bool]) -> int:
+        """End the retry delay of jobs, and return their number."""
+        job, now = self._job, self._database.now()
+        async with self._database.begin() as connection:
+            handlers = await self._lock(connection)
+            update = job.update().where(job.c.due_at > now, *conditions).values(due_at=now)
+            if count := (await connection.execute(update)).rowcount:
+                await self._update(connection, list(handlers), revision=uuid4().hex)
+        return count
+
+    @unit_of_work
+    async def register(self, local: Collection[Identity]) -> None:
+        """Record that this process has these subscriptions."""
+        handler = self._handler
+        recently = self._database.now(-min(_HEARTBEAT, self._ttl / 4))
+        fresh = sa.select(handler.c.id).where(
+            handler.c.state == "active", handler.c.seen_at > recently
+        )
+        async with self._database.connect() as connection:
+            if {one.id for one in local} <= set(await connection.scalars(fresh)):
+                return
+        async with self._database.begin() as connection:
+            await self._register(connection, await self._lock(connection), local)
+
+    @unit_of_work
+    async def end(self, handler_id: str, lease_id: str = "") -> bool:
+        """Stop adding jobs for a subscription, unless a process with another lease runs it."""
+        async with self._database.begin() as connection:
+            handlers = await self._lock(connection)
+            if handler_id not in handlers or handler_id in await self.running(connection, lease_id):
+                return False
+            await self._update(
+                connection, [handler_id], state="ended", seen_at=self._database.now()
+            )
+        return True
+
+    @unit_of_work
+    async def drop_inherited(self, handler_id: str) -> None:
+        """Delete those jobs of a replaced subscription that its successors have received too."""
+        job = self._job
+        own = job.c.handler == handler_id
+        async with self._database.connect() as connection:
+            handlers = {row.id: row for row in await connection.execute(self._all)}
+            old = handlers[handler_id]
+            heirs = [handlers[one] for one in old.successors.split() if one in handlers]
+            stored = await connection.scalars(sa.select(job.c.event_type).where(own).distinct())
+            types = [one for one in stored if matching(heirs, old.target, one)]
+        await self.purge(own, job.c.event_type.in_(types))
+
+    async def running(self, connection: AsyncConnection, except_lease: str = "") -> set[str]:
+        """Return the names of the claims that live processes have joined."""
+        claim, relay = self._tables.claim, self._tables.relay
+        query = sa.select(claim.c.name).join(relay, relay.c.id == claim.c.relay)
+        live = relay.c.expires_at > self._database.now(), relay.c.id != except_lease
+        return set(await connection.scalars(query.where(*live)))
+
+    @unit_of_work
+    async def adopt(self, targets: Collection[str]) -> None:
+        """Move unclaimed jobs to all the subscriptions that now match them."""
+        job = self._job
+        for target in targets:
+            unclaimed = job.c.handler == Identity(target).id
+            async with self._database.connect() as connection:
+                handlers = (await connection.execute(self._all)).all()
+                query = sa.select(job.c.event_type).where(unclaimed).distinct()
+                types = [
+                    t for t in await connection.scalars(query) if matching(handlers, target, t)
+                ]
+            last = 0
+            while types:
+                async with self._database.begin() as connection:
+                    current = (await self._lock(connection)).values()
+                    rows = await self._chunk(
+                        connection, unclaimed, job.c.event_type.in_(types), job.c.id > last
+                    )
+                    if not rows:
+                        break
+                    last, moved = rows[-1].id, set()
+                    for one in current:
+                        moved |= await self._copy(connection, rows, one)
+                    await connection.execute(job.delete().where(unclaimed, job.c.id.in_(moved)))
+
+    @unit_of_work
+    async def inherit(self, local: Collection[str]) -> None:
+        """Give new local subscriptions the earlier jobs of those that they seem to replace."""
+        async with self._database.connect() as connection:
+            handlers = (await connection.execute(self._all)).all()
+            present = {*local, *await self.running(connection)}
+        for old in handlers:
+            if old.id not in present and (
+                heirs := [new for new in handlers if new.id in local and _succeeds(new, old)]
+            ):
+                while await self._inherit_chunk(old.id, heirs):
+                    pass
+
+    @unit_of_work
+    async def expire(self) -> None:
+        """End subscriptions that were absent for the retention, and delete old unclaimed jobs."""
+        handler, job, outbox = self._handler, self._job, self._tables.outbox
+        async with self._database.connect() as connection:
+            now = (await connection.execute(sa.select(self._database.now()))).scalar_one()
+            limit = now - timedelta(seconds=self._ttl)
+            absent = (await connection.execute(self._all.where(handler.c.seen_at < limit))).all()
+        for one in absent:
+            if one.state != "ended" and await self.end(one.id):
+                _LOG.warning(
+                    "No process has run handler %s for unclaimed_ttl, so it gets no more events.",
+                    one.name,
+                )
+        gone = sa.and_(handler.c.state == "ended", handler.c.seen_at < limit)
+        expired = job.c.handler.not_in(sa.select(handler.c.id).where(~gone))
+        if count := await self.purge(expired, job.c.created_at < limit):
+            _LOG.error("Deleted %d events that no handler claimed within unclaimed_ttl.", count)
+        if absent:
+            used = sa.union(
+                sa.select(job.c.handler),
+                sa.select(outbox.c.delivered).where(outbox.c.delivered.startswith("@")),
+            )
+            async with self._database.begin() as connection:
+                await self._lock(connection)
+                unused = handler.c.id.not_in([_LOCK.id, *await connection.scalars(used)])
+                await connection.execute(handler.delete().where(gone, unused))
+
+    @unit_of_work
+    async def purge(self, *conditions: sa.ColumnElement[bool]) -> int:
+        """Delete jobs and return their number."""
+        job, total = self._job, 0
+        while True:
+            async with self._database.connect() as connection:
+                rows = await self._chunk(connection, *conditions)
+            if not rows:
+                return total
+            ids = [row.id for row in rows if row.handler == rows[0].handler]
+            delete = job.delete().where(job.c.handler == rows[0].handler, job.c.id.in_(ids))
+            async with self._database.begin() as connection:
+                await self._lock(connection)
+                total += (await connection.execute(delete.where(*conditions))).rowcount
+
+    async def _inherit_chunk(self, old_id: str, heirs: Sequence[Any]) -> bool:
+        job, newest = self._job, max(one.created_at for one in heirs)
+        async with self._database.begin() as connection:
+            old = (await self._lock(connection)).get(old_id)
+            if old is None or not _succeeds(heirs[0], old):
+                return False  # another process has done it
+            earlier = job.c.id > old.last_job, job.c.created_at <= newest
+            if rows := await self._chunk(connection, job.c.handler == old_id, *earlier):
+                for one in heirs:
+                    missed = [row for row in rows if row.created_at <= one.created_at]
+                    await self._copy(connection, missed, one)
+                await self._update(connection, [old_id], last_job=rows[-1].id)
+                return True
+            await self._update(
+                connection,
+                [old_id],
+                state="replaced" if old.state == "active" else old.state,
+                successors=" ".join(one.id for one in heirs),
+                newest_peer_at=newest,
+                last_job=0,
+            )
+        if old.state == "active":
+            _LOG.warning(
+                "Handler %s is not running, and %s seems to replace it. Its events are kept as "
+                "unclaimed. If it will not return, run `tidegate outbox forget %s`.",
+                *(old.name, heirs[0].name, old_id),
+            )
+        return False
+
+    async def _chunk(self, connection: AsyncConnection, *conditions: Any) -> Sequence[Any]:
+        job = self._job
+        query = sa.select(*job.c["handler", "id", "targets", "event_type", "created_at"])
+        query = query.where(*conditions).order_by(job.c.handler, job.c.id).limit(_CHUNK)
+        return (await connection.execute(query)).all()
+
+    async def _copy(self, connection: AsyncConnection, rows: Sequence[Any], to: Any) -> set[int]:
+        """Copy the matching jobs of one owner to a subscription, and return their ids."""
+        job, names = self._job, ("id", *EVENT_COLUMNS, "created_at")
+        ids = {row.id for row in rows if matching([to], row.targets, row.event_type)}
+        if ids:
+            source = sa.select(*job.c[names], sa.literal(to.id))
+            source = source.where(job.c.handler == rows[0].handler, job.c.id.in_(ids))
+            insert = self._database.insert_new(job).from_select([*names, "handler"], source)
+            await connection.execute(insert)
+            await self._update(connection, [to.id], revision=uuid4().hex)
+        return ids
+
+    async def _lock(self, connection: AsyncConnection) -> dict[str, Any]:
+        """Take the lock until the transaction ends, and return the subscriptions by id."""
+        lock = sa.select(self._handler.c.id).where(self._handler.c.id == _LOCK.id)
+        if self._database.dialect == "postgresql":  # a frozen process must not keep it
+            limit = "idle_in_transaction_session_timeout", f"{TIMEOUT:.0f}s", True
+            lock = lock.add_columns(sa.func.set_config(*limit))
+        while await connection.scalar(lock.with_for_update()) is None:
+            await self._insert(connection, _LOCK)
+        return {row.id: row for row in await connection.execute(self._all)}
+
+    async def _register(
+        self, connection: AsyncConnection, known: Collection[str], local: Collection[Identity]
+    ) -> dict[str, Any]:
+        handler, ids = self._handler, [one.id for one in local]
+        for one in local:
+            if one.id not in known:
+                await self._insert(connection, one)
+        await self._update(
+            connection, ids, state="active", successors="", seen_at=self._database.now()
+        )
+        rows = {row.id: row for row in await connection.execute(self._all)}
+        newest = max(rows[one].created_at for one in ids)
+        older = handler.update().where(handler.c.id.in_(ids), handler.c.newest_peer_at < newest)
+        await connection.execute(older.values(newest_peer_at=newest))
+        return rows
+
+    async def _insert(self, connection: AsyncConnection, identity: Identity) -> None:
+        times = dict.fromkeys(("created_at", "seen_at", "newest_peer_at"), self._database.now())
+        insert = self._database.insert_new(self._handler)
+        insert = insert.values(id=identity.id, **identity._asdict())
+        await connection.execute(insert.values(state="ended", successors="", revision="", **times))
+
+    async def _update(self, connection: AsyncConnection, ids: Collection[str], **new: Any) -> None:
+        handler = self._handler
+        await connection.execute(handler.update().where(handler.c.id.in_(ids)).values(new))
+
+
+def addressees(delivered: str | None) -> list[str]:
+    """Return the subscriptions that an outbox row is restricted to, because it failed there."""
+    return [token for token in (delivered or "").split() if token.startswith("@")]
+
+
+def matching(handlers: Collection[Any], target: str, event_type: str) -> list[str]:
+    """Return the ids of the subscription rows that get a job for an event."""
+    return [
+        one.id
+        for one in handlers
+        if one.target == target
+        and one.state != "ended"
+        and _compile(one.pattern).matches(event_type)
+    ]
+
+
+def _succeeds(new: Any, old: Any) -> bool:
+    """Whether ``new`` never ran beside ``old``, and looks like an edited version of it."""
+    if old.successors or new.target != old.target or new.created_at <= old.newest_peer_at:
+        return False
+    if new.name != old.name and old.seen_at > new.created_at + _MAX_OVERLAP:
+        return False
+    if new.name == old.name and _compile(new.pattern).overlaps(_compile(old.pattern)):
+        return bool(new.group_name == old.group_name or old.group_name is None)
+    return (new.group_name, new.pattern) == (old.group_name, old.pattern)

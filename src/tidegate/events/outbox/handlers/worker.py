@@ -1,0 +1,355 @@
+"""Runs the jobs of one subscription.
+
+Unlike a `Consumer`, it returns a key that waits for a retry to the database, so that any number of
+failing keys leaves room for the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections import Counter
+from contextvars import copy_context
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final
+
+from tidegate._internal.clock import monotonic
+from tidegate.errors import (
+    BusStopped,
+    EventBusError,
+    Permanent,
+    TidegateError,
+    UnknownPayload,
+)
+from tidegate.events.attempts import judge_failure
+from tidegate.events.codec import decode
+from tidegate.events.dispatch import Dispatcher
+from tidegate.events.dlq import dead_letter, describe_error
+from tidegate.events.handler_health import HandlerHealth
+from tidegate.events.retry import Retry
+from tidegate.events.transports.base import Frame
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from tidegate.events.outbox.handlers.jobs import Job, JobStore
+    from tidegate.events.outbox.relay.claims import Claim
+    from tidegate.events.outbox.relay.lease import Lease
+    from tidegate.events.transports.base import Deliver, SubscriptionSpec
+
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_ONCE: Final = Retry(attempts=1)
+_WINDOW: Final = 128
+"""The jobs that are read ahead, besides one per concurrent call."""
+_WINDOW_BYTES: Final = 4 * 1024 * 1024
+_MAX_CRASHES: Final = 3
+_PAUSE: Final = 0.5
+
+
+class Worker:
+    """One task alternates between storing outcomes and reading; a dispatcher calls the handler.
+
+    Args:
+        spec: the subscription.
+        deliver: its handler.
+        store: its jobs.
+        isolation: lets one job that may have killed a process run at a time.
+        remove: called when it is unsubscribed.
+    """
+
+    def __init__(
+        self,
+        spec: SubscriptionSpec,
+        deliver: Deliver,
+        store: JobStore,
+        isolation: asyncio.Semaphore,
+        remove: Callable[[], None],
+    ) -> None:
+        self._context = copy_context()  # handlers inherit the context of their subscription
+        self.health = HandlerHealth(spec.name)
+        self._joined: tuple[Lease, Claim] | None = None
+        self._unsubscribed = False
+        self._remove = remove
+        self._spec = spec
+        self._deliver = deliver
+        self._store = store
+        self._isolation = isolation
+        self._calls = asyncio.Semaphore(spec.concurrency)
+        self._keys: dict[str, asyncio.Event] = {}
+        self._held: dict[int, Job] = {}  # until their outcome is stored
+        self._dispatched: dict[int, Job] = {}  # by id() of the frame
+        self._finished: list[Job] = []
+        self._counted: set[int] = set()  # jobs whose call is stored as a crash in advance
+        self._suspects = 0
+        self._revision: str | None = None
+        self._owned: tuple[str, frozenset[int]] = "", frozenset()
+        # The table has nothing runnable outside these keys; None if that is unknown.
+        self._unread: set[bytes] | None = None
+        self._changes = 0
+        self._retry_at = math.inf
+        self._wakeup = asyncio.Event()
+        self.reopen()
+
+    def join(self, lease: Lease, name: str) -> None:
+        """Start sharing the slots with the other processes that have this subscription."""
+        claim = lease.join(name)
+        self._joined = lease, claim
+        claim.busy = lambda: {job.slot for job in self._held.copy().values() if self._started(job)}
+        claim.changed = self._check_slots
+
+    def leave(self) -> None:
+        """Leave the slots to other processes."""
+        if self._joined is not None:
+            (lease, claim), self._joined = self._joined, None
+            lease.leave(claim)
+
+    def unsubscribe(self) -> None:
+        """End the subscription. Its jobs stay in the database. Idempotent."""
+        if not self._unsubscribed:
+            self._unsubscribed = True
+            self.close()
+            self._remove()
+
+    def notify(self, revision: str | None) -> None:
+        """Read again if the subscription's revision or its slots have changed."""
+        self._check_slots()
+        if revision != self._revision:
+            self._revision = revision
+            self._rescan()
+
+    def close(self) -> None:
+        """Start no more jobs. `run` returns when the running ones are recorded."""
+        if self._joined is not None:
+            self._joined[1].leaving = True
+        self.dispatcher.close(BusStopped())
+        self._wakeup.set()
+
+    def reopen(self) -> None:
+        """Undo `close`, once no job is running."""
+        self.dispatcher: Dispatcher = self._context.run(
+            Dispatcher,
+            self._spec.name,
+            self._process,
+            concurrency=self._spec.concurrency,
+            retry=_ONCE,
+            on_failure=lambda _error, frame, _attempts: self._finish(frame),
+        )
+
+    async def deliver(self, frame: Frame, attempt: int = 1) -> None:
+        """Call the handler for a directly published event, within the limits shared with jobs."""
+        async with self._turn(frame.envelope.key):
+            if self._unsubscribed:
+                raise EventBusError(f"handler {self._spec.name} was unsubscribed before delivery")
+            await self._deliver(frame, attempt)
+
+    async def run(self) -> None:
+        """Run jobs until `close`."""
+        task = asyncio.current_task()
+        while task and not task.cancelling():  # a driver can turn a cancellation into an error
+            self._wakeup.clear()
+            try:
+                await self._save()
+                if self.dispatcher.closed and not self._held:
+                    return
+                if await self._read():
+                    continue
+            except Exception as error:  # noqa: BLE001 - the outcomes are kept for the next try
+                self.health.warn(error)
+                await asyncio.sleep(_PAUSE)
+                continue
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(self._retry_at - monotonic(), 60)):
+                    await self._wakeup.wait()
+
+    def _started(self, job: Job) -> bool:
+        return job.state not in ("queued", "returned") or job.id in self._counted
+
+    def _rescan(self) -> None:
+        self._unread = None
+        self._changes += 1
+        self._wakeup.set()
+
+    def _check_slots(self) -> None:
+        if self._joined is None:
+            return
+        lease, claim = self._joined
+        slots = claim.slots if lease.usable else frozenset()
+        if claim.after_crash:
+            claim.after_crash = False
+            self._suspects = 2 * (_WINDOW + self._spec.concurrency)
+        if (lease.id, slots) != self._owned:
+            self._owned = lease.id, slots
+            for job in self._held.values():
+                if job.state == "queued":
+                    job.state = "returned"
+            self._rescan()
+
+    async def _save(self) -> None:
+        jobs = self._finished.copy()
+        if changed := [job for job in jobs if self._started(job)]:
+            await self._store.save(changed)
+        del self._finished[: len(jobs)]
+        for job in jobs:
+            del self._held[job.id]
+            self._counted.discard(job.id)
+            if job.state in ("failed", "returned"):
+                self._rescan()
+
+    def _paused_keys(self) -> set[bytes]:
+        """Return the keys whose next job must be read again before any later one."""
+        return {j.key for j in self._held.values() if j.key and j.state in ("failed", "returned")}
+
+    async def _read(self) -> bool:
+        """Read jobs if there is room. Return whether more may be readable now."""
+        if monotonic() >= self._retry_at:
+            self._retry_at, self._unread = math.inf, None
+        owned, changes, held = self._owned, self._changes, self._held
+        if self.dispatcher.closed or not owned[1] or self._revision is None:
+            return False
+        size = sum(job.size for job in held.values())
+        lanes = Counter(job.key or job.id for job in held.values())
+        skipped = self._paused_keys()
+        if len(held) > _WINDOW // 2 or size > _WINDOW_BYTES // 2:
+            if len(lanes) >= self._spec.concurrency:
+                return False
+            # Slow keys fill the window. Look past them, for work for the idle calls.
+            skipped |= {key for key in lanes if isinstance(key, bytes)}
+        if self._unread is not None and self._unread <= skipped:
+            return False
+        found, delay = await self._store.scan(owned[1], list(held), skipped, _WINDOW)
+        self._retry_at = monotonic() + delay
+        chosen: list[Job] = []
+        for job in found:
+            lane = job.key or job.id
+            full = len(held) + len(chosen) >= _WINDOW or size >= _WINDOW_BYTES
+            if not full or (lane not in lanes and len(lanes) < self._spec.concurrency):
+                chosen.append(job)
+                lanes[lane] += 1
+                size += job.size
+        events = await self._store.load(chosen) if chosen else {}
+        if owned is not self._owned or self.dispatcher.closed:
+            return True
+        paused = self._paused_keys()
+        for job in chosen:
+            if job.id in events and job.key not in paused:
+                self._submit(job, events[job.id])
+        if len(chosen) == len(found) < _WINDOW and changes == self._changes:
+            self._unread = skipped
+            self._suspects = min(self._suspects, len(held))
+        return True
+
+    def _submit(self, job: Job, event: bytes) -> None:
+        self._held[job.id] = job
+        try:
+            envelope = decode(event)
+        except UnknownPayload as error:
+            _LOG.error("Job %d is unreadable and was marked dead: %s", job.id, error)
+            job.state, job.error = "dead", describe_error(error)
+            self._finished.append(job)
+            return
+        frame = Frame(envelope, bytes(envelope.payload))
+        self._dispatched[id(frame)] = job
+        self.dispatcher.put(frame)
+
+    def _finish(self, frame: Frame) -> None:
+        job = self._dispatched.pop(id(frame), None)
+        if job is None:
+            return  # a handler that ignored its cancellation has ended after all
+        if job.state in ("queued", "running"):
+            job.state = "returned"
+        if job.key and job.state in ("failed", "returned"):
+            for later in self._held.values():
+                if later.key == job.key and later.state == "queued":
+                    later.state = "returned"
+        self._finished.append(job)
+        self._wakeup.set()
+
+    @contextlib.asynccontextmanager
+    async def _turn(self, key: str | None) -> AsyncIterator[None]:
+        if key is not None:
+            while key in self._keys:
+                await self._keys[key].wait()
+            self._keys[key] = asyncio.Event()
+        try:
+            async with self._calls:
+                yield
+        finally:
+            if key is not None:
+                self._keys.pop(key).set()
+
+    async def _process(self, frame: Frame, _call: int) -> None:
+        job = self._dispatched[id(frame)]
+        await asyncio.sleep(0)  # handlers that never suspend would starve the lease and `run`
+        if not self._may_start(job):
+            pass
+        elif job.crashes >= _MAX_CRASHES:
+            job.attempts += job.crashes
+            self._give_up(job, frame, Permanent("The process died during the last attempts."))
+        elif job.crashes or self._suspects:
+            self._suspects = max(0, self._suspects - 1)
+            await self._attempt_after_crash(job, frame)
+        else:
+            await self._attempt(job, frame)
+        self._finish(frame)
+
+    def _may_start(self, job: Job) -> bool:
+        self._check_slots()
+        return job.state == "queued" and not self.dispatcher.closed
+
+    async def _attempt_after_crash(self, job: Job, frame: Frame) -> None:
+        """Record the call before and after, so that the next crash counts against its cause."""
+        async with self._isolation if job.crashes else contextlib.nullcontext():
+            self._counted.add(job.id)
+            try:
+                await self._store.set_crashes(job, job.crashes + 1)
+                await self._attempt(job, frame)
+                await self._store.save([job])
+            except TidegateError as error:
+                self.health.warn(error)
+
+    async def _attempt(self, job: Job, frame: Frame) -> None:
+        try:
+            async with self._turn(frame.envelope.key):
+                if self._may_start(job):
+                    job.state, self.health.calls[job.id] = "running", monotonic()
+                    await self._deliver(frame, job.attempts + 1)
+                    job.state = "done"
+        except (KeyboardInterrupt, SystemExit, GeneratorExit):
+            raise
+        except BaseException as error:
+            task = asyncio.current_task()
+            if self.dispatcher.closed and task is not None and task.cancelling():
+                raise  # interrupted by shutdown
+            self._fail(job, frame, error)
+        finally:
+            self.health.calls.pop(job.id, None)
+
+    def _fail(self, job: Job, frame: Frame, error: BaseException) -> None:
+        retry = self._spec.retry or _ONCE
+        error, counts, delay = judge_failure(retry, error, job.attempts + 1)
+        if counts:
+            job.attempts, job.crashes = job.attempts + 1, 0
+        else:
+            self.health.warn(error)
+            delay = _PAUSE
+        if delay is not None:
+            job.state, job.delay, job.error = "failed", delay, describe_error(error)
+            return
+        self._give_up(job, frame, error)
+        if retry is _ONCE and Retry().delay(error, 1, 0) is not None:  # a retry might have helped
+            _LOG.error(
+                "%s %s is now a dead row: handler %s has no retry=, so it gets one attempt. "
+                "Subscribe it with retry=Retry() for five. To run it again, find the row with "
+                "`tidegate outbox list --status dead` and requeue it.",
+                *(frame.envelope.type, frame.envelope.id, self._spec.name),
+            )
+
+    def _give_up(self, job: Job, frame: Frame, error: BaseException) -> None:
+        group, now = self._spec.group, datetime.now(UTC)
+        letter = dead_letter(frame.envelope, error, attempts=job.attempts, group=group, now=now)
+        job.state, job.error = "dead", describe_error(error)
+        job.notice = None if letter is None else Frame(letter, frame.body)
+        self._spec.gave_up(error, frame)

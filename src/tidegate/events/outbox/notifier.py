@@ -1,0 +1,110 @@
+"""Tells relays about new rows. It is only a hint: relays also poll.
+
+On PostgreSQL, the connection that committed sends a ``NOTIFY`` afterwards. One inside the
+transaction would hold a server-wide lock until the commit is durable, and so serialize all commits.
+One on its own waits for neither the disk nor a standby.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+
+from tidegate._internal.clock import monotonic
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
+
+
+NOTIFY_CHANNEL: Final = "tidegate_outbox"
+SINGLE_COMMIT: Final = "single"
+"""After any other payload, such as that of earlier releases, commits may follow unannounced."""
+
+CLAIMS_CHANNEL: Final = "tidegate_claims"
+"""Notified when a relay has changed its claims, with `WAKE_UP` if sleeping relays should know."""
+
+WAKE_UP: Final = "wake"
+
+QUIET_SECONDS: Final = 0.004
+"""How long a notifier may stay silent. A relay then reads again, which covers those commits."""
+
+local_relays: Final[dict[Callable[[], None], str]] = {}
+"""The database name of each relay in this process, by a thread-safe function that wakes it."""
+
+_PENDING: Final = "tidegate.notifier"
+_TIMEOUT: Final = 1.0
+
+_registration: Final = threading.Lock()
+
+
+def announce_write(database: str) -> None:
+    """Tell this process's relays that a row is being inserted, possibly in an open transaction."""
+    for wake, name in local_relays.copy().items():
+        if name == database:
+            wake()
+
+
+class Notifier:
+    """Announces each commit until they come quickly, and then one per `QUIET_SECONDS`."""
+
+    def __init__(self) -> None:
+        self._burst_until = 0.0  # a commit before this time follows another closely
+        self._silent_until = 0.0
+
+    def after_release(self, connection: sa.Connection) -> None:
+        """Notify when a connection returns to its pool, as a session's does when it commits."""
+        call_on_release(connection, Notifier, self.notify)
+
+    def after_django_commit(self, connection: Any) -> None:
+        """Notify when the outermost ``atomic`` block commits."""
+        if connection.in_atomic_block:
+            connection.on_commit(partial(self._notify_django, connection))
+
+    def notify(self, connection: Any) -> None:
+        """Notify through a DBAPI connection. This never commits an open transaction."""
+        now = monotonic()
+        in_burst, self._burst_until = now < self._burst_until, now + QUIET_SECONDS
+        if now < self._silent_until:
+            return
+        if in_burst:
+            self._silent_until = now + QUIET_SECONDS
+        statement = f"NOTIFY {NOTIFY_CHANNEL}, '{'' if in_burst else SINGLE_COMMIT}'"
+        if hasattr(getattr(connection, "driver_connection", None), "fetchval"):  # asyncpg
+            with contextlib.suppress(Exception):
+                connection.run_async(lambda driver: driver.execute(statement, timeout=_TIMEOUT))
+            return
+        autocommit = connection.autocommit
+        try:
+            with contextlib.suppress(Exception):
+                connection.autocommit = True  # refused inside a transaction
+                with contextlib.closing(connection.cursor()) as cursor:
+                    cursor.execute(statement)
+        finally:
+            if connection.autocommit != autocommit:
+                connection.autocommit = autocommit  # if this fails, the pool discards it
+
+    def _notify_django(self, connection: Any) -> None:
+        if getattr(connection.connection, "autocommit", False):
+            self.notify(connection.connection)
+
+
+def call_on_release(connection: sa.Connection, key: object, call: Callable[[Any], None]) -> None:
+    """Pass the DBAPI connection to one function per key, when it next returns to its pool."""
+    connection.info.setdefault(_PENDING, {})[key] = call
+    pool = connection.engine.pool
+    with _registration:
+        if _on_reset not in pool.dispatch.reset:
+            sa.event.listen(pool, "reset", _on_reset)
+
+
+def _on_reset(connection: Any, entry: ConnectionPoolEntry | None, state: PoolResetState) -> None:
+    calls = {} if entry is None else entry.info.pop(_PENDING, {})
+    if state.asyncio_safe and not state.terminate_only:
+        for call in calls.values():
+            call(connection)

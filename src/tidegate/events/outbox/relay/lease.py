@@ -1,0 +1,409 @@
+"""A relay's lease: its registration in the database and the claims that depend on it.
+
+The registration id is the fencing token. Slots change owner only when their owner releases them or
+its registration is deleted, and every write by a relay locks its registration first.
+
+A lease is usable from a renewal until most of its time has passed. After that no send starts, and
+the next `rebalance` either finds the registration or creates a new one, with no claims.
+
+Relays use a subclass from ``legacy.py``, which adds what relays of the first schema need.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import uuid
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import sqlalchemy as sa
+
+from tidegate._internal.activity import MAX_SLEEP
+from tidegate._internal.clock import monotonic
+from tidegate.errors import DatabaseUnavailable
+from tidegate.events.outbox.notifier import CLAIMS_CHANNEL, WAKE_UP
+from tidegate.events.outbox.relay.claims import Claim, Holder
+from tidegate.events.outbox.relay.liveness import (
+    SleepLock,
+    is_running,
+    read_pid_namespace,
+)
+from tidegate.events.outbox.writer import SLOTS
+from tidegate.events.sql.database import unit_of_work
+from tidegate.events.sql.tables import RELAY_VERSION
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from sqlalchemy.ext.asyncio import AsyncConnection
+
+    from tidegate.events.outbox.database import OutboxDatabase
+    from tidegate.events.sql.tables import Tables
+
+
+_LOG: Final = logging.getLogger("tidegate.events")
+ALL_SLOTS: Final = frozenset(range(SLOTS))
+_NOTHING: Final = Holder(frozenset(), "", "")
+ID_PREFIX: Final = "v1"
+"""Tells the registration of a relay with claims from that of a legacy relay."""
+
+_USABLE: Final = 0.8
+"""No send starts after this fraction of the lease."""
+
+_MIN_COMBINED_LEASE: Final = 5.0
+"""A shorter lease cannot risk the wait for a combined statement that turns out to be slow."""
+
+_ASLEEP: Final = " (asleep)"
+"""Follows the host of a registration that a `SleepLock` keeps alive, instead of renewals."""
+
+_Holders = dict[str, dict[str, Holder]]  # by name, then by relay
+
+
+class LeaseLost(Exception):
+    """Another relay has taken over this relay's slots."""
+
+
+class View(NamedTuple):
+    """One snapshot of all relays."""
+
+    live: set[str]  # the ids of those that are running
+    owners: dict[int, str | None]  # the slot table, if it was selected
+    holders: _Holders
+
+
+class Lease:
+    """Expiry uses the database clock, so relays need not agree on the time.
+
+    Attributes:
+        id: the current registration; empty if there is none.
+        changed: called when `rebalance` has new work.
+    """
+
+    def __init__(
+        self,
+        database: OutboxDatabase,
+        tables: Tables,
+        seconds: float,
+        *,
+        notify: bool,
+    ) -> None:
+        self.id = ""
+        self.seconds = seconds
+        self.changed: Callable[[], None] = lambda: None
+        self._database = database
+        self._tables = tables
+        self._relay = tables.relay
+        self._claims: dict[str, Claim] = {}
+        self._usable_until = 0.0  # monotonic; each renewal moves it
+        self._lenient_until = 0.0  # after our own outage, others get until then to renew
+        self._pid_namespace = read_pid_namespace()
+        self._neighbors: list[int] = []  # the pids of the other relays in that namespace
+        self._notify = notify and database.dialect == "postgresql"
+        self._lock = SleepLock(database.name) if database.dialect == "sqlite" else None
+        self._extended = False  # the registration is marked with `_ASLEEP`
+        self._view = self._select_view()
+        self._renewal = (
+            self._relay.update()
+            .where(self._relay.c.id == sa.bindparam("lease"))
+            .values(expires_at=database.now(seconds), host=socket.gethostname())
+        )
+        self._returning_renewal = self._renewal.returning(self._relay.c.id)
+
+    @property
+    def usable(self) -> bool:
+        """Whether enough of the lease is left to start a send."""
+        return monotonic() < self._usable_until
+
+    @unit_of_work
+    async def renew(self) -> None:
+        """Extend the lease, unless it has been taken over."""
+        if not (lease_id := self.id):
+            return
+        asked = monotonic()
+        if self._database.shared is None:
+            async with self._transaction() as connection:
+                held = (await connection.execute(self._renewal, {"lease": lease_id})).rowcount
+        else:
+            rows = await self._database.fetch(self._returning_renewal, urgent=True, lease=lease_id)
+            held = len(rows)
+        self._extended = False
+        if lease_id == self.id:
+            self._usable_until = asked + self.seconds * _USABLE if held else 0.0
+
+    @property
+    def can_combine(self) -> bool:
+        """Whether `renew` may be sent together with other checks."""
+        return self.seconds >= _MIN_COMBINED_LEASE
+
+    def join(self, name: str, **options: bool) -> Claim:
+        """Offer to work for ``name`` from the next `rebalance`. See `Claim` for the options."""
+        claim = self._claims[name] = Claim(name, **options)
+        self.changed()
+        return claim
+
+    def leave(self, claim: Claim) -> None:
+        """Release a claim at the next `rebalance`. It must have no work in flight."""
+        claim.assign(frozenset())
+        if self._claims.get(claim.name) is claim:
+            del self._claims[claim.name]
+            self.changed()
+
+    def has_exited_neighbor(self) -> bool:
+        """Return whether a relay that the last `rebalance` saw has since died on this host."""
+        return not all(map(is_running, self._neighbors))
+
+    @asynccontextmanager
+    async def fenced(self, lease_id: str | None = None) -> AsyncIterator[AsyncConnection]:
+        """Run a transaction during which no takeover is possible, or raise `LeaseLost`.
+
+        ``lease_id`` is the registration under which the work started; by default the current one.
+        """
+        own = sa.select(self._relay.c.id).where(self._relay.c.id == (lease_id or self.id))
+        async with self._transaction() as connection:
+            if await connection.scalar(own.with_for_update(read=True, key_share=True)) is None:
+                raise LeaseLost
+            yield connection
+
+    async def rebalance(self) -> None:
+        """Take or release slots until each claim has its share. Calls must not overlap."""
+        if self._extended:
+            await self.renew()
+        if self.id and not self.usable:
+            # If the database was unavailable, the other relays could not renew either.
+            self._lenient_until = monotonic() + self.seconds / 2
+        view = await self._read()
+        if self.id not in view.live:
+            if self.id:
+                _LOG.warning("The outbox relay lost its lease and registers again.")
+            for claim in self._claims.values():
+                claim.assign(frozenset())
+            await self._register()
+            view = await self._read()
+        await self._distribute(view)
+
+    def orders_channels(self, claim: Claim) -> bool:  # noqa: ARG002
+        """Return whether a failed row may hold back its channels, and not only its key."""
+        return True
+
+    async def release(self) -> None:
+        """Free all slots and unregister."""
+        try:
+            await self._give_up(None, WAKE_UP)
+        finally:
+            if self._lock is not None:
+                self._lock.release()
+
+    async def wake_others(self) -> bool:
+        """Ask sleeping relays to wake up, and return whether the database can tell them."""
+        await self._announce(WAKE_UP)
+        return self._notify
+
+    async def sleep(self, keep: Claim | None) -> bool:
+        """Release all claims but one until the next `rebalance`. No work may be in flight.
+
+        Without ``keep`` this unregisters. Return whether `renew` has to continue meanwhile.
+        """
+        self._extended = keep is not None and self._lock is not None and self._lock.acquire()
+        await self._give_up(keep, "")
+        if keep is None:
+            self.id = ""
+        return keep is not None and not self._extended
+
+    @unit_of_work
+    async def _give_up(self, keep: Claim | None, announcement: str) -> None:
+        relay = self._relay
+        if keep is None or self._extended:
+            self._usable_until = 0.0
+        if not self.id:
+            return
+        async with self._transaction() as connection:
+            if keep is None:
+                await connection.execute(relay.delete().where(relay.c.id == self.id))
+            elif self._extended:
+                # Earlier releases know nothing of the lock. They see that the process has exited
+                # only within its PID namespace, and otherwise wait for this time.
+                until, host = self._database.now(1.2 * MAX_SLEEP), socket.gethostname() + _ASLEEP
+                extend = relay.update().where(relay.c.id == self.id)
+                await connection.execute(extend.values(expires_at=until, host=host))
+            await self._release_claims(connection, keep)
+        await self._announce(announcement)
+
+    async def _announce(self, payload: str) -> None:
+        """Notify the other relays in a transaction that writes nothing; see ``notifier.py``."""
+        if self._notify:
+            with suppress(DatabaseUnavailable):  # they also poll
+                async with self._database.begin() as connection:
+                    await connection.execute(sa.select(sa.func.pg_notify(CLAIMS_CHANNEL, payload)))
+
+    async def _release_claims(self, connection: AsyncConnection, keep: Claim | None) -> None:
+        claim = self._tables.claim
+        others = sa.true() if keep is None else claim.c.name != keep.name
+        await connection.execute(claim.delete().where(claim.c.relay == self.id, others))
+
+    async def _distribute(self, view: View) -> None:
+        await self._update_claims(view, ALL_SLOTS)
+
+    async def _update_claims(self, view: View, reserved: frozenset[int]) -> None:
+        wanted, changes = {}, {}
+        for name, holders in view.holders.items():
+            if self.id in holders and name not in self._claims:
+                changes[name] = _NOTHING
+        for name, claim in list(self._claims.items()):
+            holders = view.holders.setdefault(name, {})
+            stored = holders.get(self.id, _NOTHING)
+            others = [holders[one] for one in view.live if one in holders and one != self.id]
+            plan = claim.plan(stored.slots, reserved if claim.outbox else ALL_SLOTS, others)
+            claim.assign(plan.slots & stored.slots)
+            wanted[claim] = plan.slots
+            plan = plan._replace(slots=plan.slots | stored.slots.intersection(claim.busy()))
+            if plan != stored:
+                changes[name] = plan
+        if not changes:
+            return
+        granted = await self._write_claims(view, changes)
+        for claim, slots in wanted.items():
+            if claim.name in granted and self._claims.get(claim.name) is claim:
+                claim.after_crash |= granted[claim.name]
+                claim.assign(slots)
+        if granted.keys() != changes.keys() and self.id in (view := await self._read()).live:
+            await self._update_claims(view, reserved)
+
+    @unit_of_work
+    async def _write_claims(self, view: View, changes: dict[str, Holder]) -> dict[str, bool]:
+        """Store the claims whose view still holds; return for each whether it follows a crash."""
+        table, granted, rows = self._tables.claim, {}, []
+        async with self.fenced() as connection:
+            await connection.execute(sa.select(self._tables.relay_version).with_for_update())
+            current = await self._read_holders(connection)
+            for name, own in changes.items():
+                if (holders := current.get(name, {})) != view.holders[name]:
+                    continue
+                dead = {relay: one for relay, one in holders.items() if relay not in view.live}
+                granted[name] = any(one.slots & own.slots for one in dead.values())
+                if self.id in holders or dead:
+                    replaced = table.c.relay.in_([self.id, *dead])
+                    await connection.execute(table.delete().where(table.c.name == name, replaced))
+                # A dead relay's claim stays until its slots have new owners, to tell them.
+                for relay, one in dead.items():
+                    if left := one.slots - own.slots:
+                        rows.append(_claim_row(relay, name, one._replace(slots=left)))
+                if own is not _NOTHING:
+                    rows.append(_claim_row(self.id, name, own))
+            if rows:
+                await connection.execute(table.insert(), rows)
+        if granted:
+            await self._announce("")
+        return granted
+
+    @asynccontextmanager
+    async def _transaction(self) -> AsyncIterator[AsyncConnection]:
+        async with self._database.begin() as connection:
+            if self._database.dialect == "postgresql":
+                # A frozen relay must not hold the lock on its registration forever.
+                await connection.exec_driver_sql(
+                    f"SET LOCAL idle_in_transaction_session_timeout = '{max(self.seconds, 5):.0f}s'"
+                )
+            yield connection
+
+    @unit_of_work
+    async def _register(self) -> None:
+        self._usable_until, asked = 0.0, monotonic()
+        self.id = self._create_id()
+        async with self._transaction() as connection:
+            await self._prepare_tables(connection)
+            await connection.execute(
+                self._relay.insert().values(
+                    id=self.id,
+                    host=socket.gethostname(),
+                    pid=os.getpid(),
+                    pid_namespace=self._pid_namespace,
+                    expires_at=self._database.now(self.seconds),
+                )
+            )
+        self._usable_until = asked + self.seconds * _USABLE
+
+    def _create_id(self) -> str:
+        return (ID_PREFIX + uuid.uuid4().hex)[:32]
+
+    async def _prepare_tables(self, connection: AsyncConnection) -> None:
+        """Insert the fixed rows, which the application's own migration leaves out."""
+        version = frozenset([RELAY_VERSION])
+        await self._insert_missing(connection, self._tables.relay_version, version)
+
+    async def _insert_missing(
+        self, connection: AsyncConnection, table: sa.Table, keys: frozenset[int]
+    ) -> None:
+        insert = self._database.insert_new(table)
+        if missing := keys.difference(await connection.scalars(sa.select(table))):
+            await connection.execute(insert.values([{table.c[0].name: n} for n in sorted(missing)]))
+
+    def _select_view(self) -> sa.Executable:
+        """Select the relays and what they hold in one statement, and so from one snapshot.
+
+        Each row has its kind, a relay id, a number and four texts.
+        """
+        relay, null = self._relay, sa.null()
+        expired = relay.c.expires_at < self._database.now()
+        kind: sa.Case[str] = sa.case(
+            (expired, sa.literal_column("'late'")), else_=sa.literal_column("'live'")
+        )
+        relays = sa.select(kind, *relay.c["id", "pid", "pid_namespace", "host"], null, null)
+        return sa.union_all(relays, *self._select_holdings())
+
+    def _select_holdings(self) -> list[sa.Select[*tuple[Any, ...]]]:
+        claim = self._tables.claim
+        texts = claim.c["name", "slots", "role", "destination"]
+        return [sa.select(sa.literal_column("'claim'"), claim.c.relay, sa.null(), *texts)]
+
+    @unit_of_work
+    async def _read(self) -> View:
+        """Also unregister the relays whose lease has expired or whose process has exited."""
+        view, neighbors = View(set(), {}, {}), []
+        for kind, relay, number, *texts in await self._database.fetch(self._view):
+            if kind == "slot":
+                view.owners[number] = relay
+            elif kind == "claim":
+                name, slots, *rest = texts
+                view.holders.setdefault(name, {})[relay] = _parse_holder(slots, *rest)
+            elif not await self._evict(relay, number, *texts[:2], expired=kind == "late"):
+                view.live.add(relay)
+                neighbors += [number] if texts[0] == self._pid_namespace else []
+        self._neighbors = neighbors
+        return view._replace(owners=dict(sorted(view.owners.items())))
+
+    async def _evict(
+        self, relay_id: str, pid: int, namespace: str, host: str, *, expired: bool
+    ) -> bool:
+        """Delete a registration if its relay is dead, and return whether it was deleted."""
+        relay, lock = self._relay, self._lock
+        condition: sa.ColumnElement[bool]
+        if namespace == self._pid_namespace and not is_running(pid):
+            condition = sa.true()
+        elif relay_id == self.id:
+            return False
+        elif host.endswith(_ASLEEP) and (lock is None or not lock.is_held()):
+            condition = relay.c.host == host
+        elif expired and monotonic() >= self._lenient_until:
+            condition = relay.c.expires_at < self._database.now()
+        else:
+            return False
+        async with self._transaction() as connection:
+            delete = relay.delete().where(relay.c.id == relay_id, condition)
+            return bool((await connection.execute(delete)).rowcount)
+
+    async def _read_holders(self, connection: AsyncConnection) -> _Holders:
+        holders: _Holders = {}
+        for relay, name, slots, *rest in await connection.execute(sa.select(self._tables.claim)):
+            holders.setdefault(name, {})[relay] = _parse_holder(slots, *rest)
+        return holders
+
+
+def _parse_holder(slots: str, role: str, destination: str) -> Holder:
+    return Holder(frozenset(map(int, slots.split())), role, destination)
+
+
+def _claim_row(relay: str, name: str, holder: Holder) -> dict[str, Any]:
+    slots = " ".join(map(str, sorted(holder.slots)))
+    return holder._asdict() | {"relay": relay, "name": name, "slots": slots}

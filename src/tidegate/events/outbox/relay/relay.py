@@ -1,0 +1,463 @@
+"""The relay: a lease, one lane per target, and their periodic jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import sqlalchemy as sa
+
+from tidegate._internal import activity
+from tidegate._internal.clock import monotonic
+from tidegate._internal.tasks import Jobs, wait_for_event
+from tidegate.errors import DatabaseUnavailable, SchemaMismatch, TidegateError
+from tidegate.events.outbox.log import TARGET
+from tidegate.events.outbox.relay.adoption import Adoption
+from tidegate.events.outbox.relay.delayed import DelayedRows
+from tidegate.events.outbox.relay.journal import Journal
+from tidegate.events.outbox.relay.lane import BASE_ROWS, MAX_APPEND_ROWS, Lane
+from tidegate.events.outbox.relay.lease import LeaseLost
+from tidegate.events.outbox.relay.legacy import LegacyLease, SlotLease
+from tidegate.events.outbox.relay.postgres import PostgresStore
+from tidegate.events.outbox.relay.sender import QueueSender, Sender
+from tidegate.events.outbox.relay.staging import StagingSender
+from tidegate.events.outbox.relay.store import Store
+from tidegate.events.outbox.relay.wakeups import Wakeups
+from tidegate.events.outbox.row import needs
+from tidegate.events.transports.memory import MemoryTransport
+from tidegate.events.transports.relay_target import RelayTarget
+
+if TYPE_CHECKING:
+    from collections import Counter
+
+    from tidegate.config.events import OutboxTransportConfig
+    from tidegate.events.outbox.database import OutboxDatabase
+    from tidegate.events.outbox.handlers.queue import HandlerQueue
+    from tidegate.events.outbox.relay.claims import Claim
+    from tidegate.events.outbox.relay.log_reader import LogReader
+    from tidegate.events.outbox.writer import Writer
+    from tidegate.events.sql.tables import Tables
+    from tidegate.events.transports.base import BusContext
+
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_NEIGHBOR_INTERVAL: Final = 0.5
+_TARGET_INTERVAL: Final = 1.0
+_WAITING_INTERVAL: Final = 5.0
+_CATCH_UP_TIMEOUT: Final = 5.0
+_SLEEPERS_TURN: Final = 2.0
+_JOURNAL_MARGIN: Final = 3600.0
+_UNSENT: Final = ("pending", "failed", "blocked")
+_STANDBY: Final = (
+    "Another gateway receives this outbox's events, and it does not share this gateway's broker. "
+    "This one refuses streams until the other stops. To run both, give them the same broker, "
+    'as in broker="redis://..." or --broker redis://...'
+)
+
+
+def lease_seconds(config: OutboxTransportConfig) -> float:
+    """Return how long a silent relay keeps its slots."""
+    return max(config.min_lease, config.relay_interval * config.lease_multiplier)
+
+
+class Relay(activity.Sleeper):
+    """Call `add_lanes`, `register`, `start`, `stop_lanes` and `close`, each once and in that order.
+
+    Between `start` and `stop_lanes`, the gateway in this process may put it to sleep and wake it.
+
+    ``upkeep`` has slow jobs, which keep the relay awake while they run and pause while it sleeps.
+    Without ``may_sleep``, it never does.
+
+    Attributes:
+        upgraded: whether the database has the tables for claims and the journal; see ``legacy.py``.
+        lanes: by target.
+    """
+
+    def __init__(
+        self,
+        database: OutboxDatabase,
+        tables: Tables,
+        writer: Writer,
+        context: BusContext,
+        config: OutboxTransportConfig,
+        *,
+        upgraded: bool,
+        upkeep: Jobs,
+        may_sleep: bool,
+    ) -> None:
+        self.upgraded = upgraded
+        lease_type = SlotLease if upgraded else LegacyLease
+        self.lease = lease_type(
+            database, tables, lease_seconds(config), notify=config.notify == "on"
+        )
+        self.lanes: dict[str, Lane] = {}
+        self._database = database
+        self._tables = tables
+        self._writer = writer
+        self._context = context
+        self._config = config
+        self._may_sleep = may_sleep and upgraded
+        self._asleep = False  # from the start of `sleep` until the start of `wake`
+        self._upkeep = upkeep
+        # Each group stops at another time. The renewal may even continue during sleep.
+        self._renewal, self._lease_jobs, self._lane_jobs = Jobs(_LOG), Jobs(_LOG), Jobs(_LOG)
+        self._rebalanced = asyncio.Event()  # set by each attempt
+        self._wakeups = Wakeups(database, self.lanes.values())
+        self._delayed = DelayedRows(database, tables.outbox, writer, self.lease)
+        self._activities: list[activity.Activity] = []  # of this process's gateways
+        self._tasks: list[asyncio.Task[None]] = []
+        self._claims: list[Claim] = [self._delayed.claim]
+        self._journals: list[tuple[Journal, RelayTarget]] = []
+        self._gateways: dict[Claim, RelayTarget] = {}  # the routed targets that have channels
+        self._standby: set[Claim] = set()  # those that refuse streams, because of a `Claim.rival`
+        self._adoption: Adoption | None = None  # on SQLite, unless this process reads the log
+
+    def add_lanes(
+        self, counts: Counter[tuple[str, str]], queue: HandlerQueue | None, reader: LogReader | None
+    ) -> None:
+        """Create a lane for each transport. ``queue`` takes the rows for in-process handlers.
+
+        A transport that no route names gets rows only while no other relay has a route for it.
+        """
+        context, config = self._context, self._config
+        routed = {name for route in context.router.ways for name in route.relayed}
+        history = config.completed_ttl > 0
+        store_type = PostgresStore if self._database.dialect == "postgresql" else Store
+        for name, transport in context.transports.items():
+            local = isinstance(transport, MemoryTransport)
+            spare = name not in routed and (local or bool(routed))
+            queued = queue is not None and name in queue.targets
+            idle = isinstance(transport, MemoryTransport) and not transport.dispatchers
+            if transport.capabilities.relays or (spare and idle and not queued):
+                continue
+            exclusive = isinstance(transport, RelayTarget) or queued
+            claim = self.lease.join(name, exclusive=exclusive, spare=spare, outbox=True)
+            sender, limit = Sender(name, context), config.batch_size or BASE_ROWS
+            if queue is not None and queued:
+                sender = QueueSender(name, context, queue)
+            elif isinstance(transport, RelayTarget) and not _bypasses_publish(transport):
+                grows = config.batch_size is None and transport.takes_large_batches
+                journal, limit = None, MAX_APPEND_ROWS if grows else min(limit, MAX_APPEND_ROWS)
+                if self.upgraded:
+                    journal = Journal(self._database, self._tables, self.lease, name)
+                    self._journals.append((journal, transport))
+                    if transport.has_channels and not spare:
+                        self._gateways[claim] = transport
+                sender = StagingSender(
+                    self._database,
+                    claim,
+                    context,
+                    transport,
+                    journal,
+                    history=history,
+                    counts=counts,
+                )
+            store = store_type(
+                self._database, self._tables, self._writer, self.lease, target=name, history=history
+            )
+            if name == TARGET and reader is not None:
+                store.select_ready = reader.keep_older
+            elif name == TARGET and self._has_log:
+                self._adoption = Adoption(self._database, self.lease, claim)
+            lane = Lane(
+                store,
+                sender,
+                lease=self.lease,
+                claim=claim,
+                context=context,
+                config=config,
+                max_rows=limit,
+                is_notified=self._wakeups.is_listening,
+            )
+            self.lanes[name] = lane
+            self._claims.append(claim)
+        outbox = self._tables.outbox
+        self._unsent = (
+            sa.select(outbox.c.id)
+            .where(outbox.c.status.in_([sa.literal_column(f"'{one}'") for one in _UNSENT]))
+            .where(sa.or_(sa.false(), *(needs(outbox, name) for name in self.lanes)))
+            .limit(1)
+        )
+
+    async def register(self) -> None:
+        """Take the first claims, so that a gateway which has to stand by never appears ready."""
+        for claim, transport in self._gateways.items():
+            claim.shared = transport.has_shared_broker
+            await self._identify(claim)
+        with contextlib.suppress(DatabaseUnavailable):  # the periodic job repeats and reports it
+            await self._yield_to_sleepers()
+            await self._rebalance()
+
+    def start(self) -> None:
+        """Start the tasks."""
+        lease, wakeups, repeat = self.lease, self._wakeups, self._lane_jobs.repeat
+        self._renewal.repeat(
+            "The outbox lease renewal",
+            lease.renew,
+            self._renewal_interval,
+            wait_first=True,
+            periodic=lease.can_combine,
+        )
+        wakeups.on_claims = lease.changed = self._lease_jobs.repeat(
+            "The outbox rebalance",
+            self._rebalance,
+            lambda: min(wakeups.interval(), _TARGET_INTERVAL, lease.seconds / 3),
+            periodic=True,
+        )
+        self._lease_jobs.repeat(
+            "The process check",
+            self._check_neighbors,
+            lambda: _TARGET_INTERVAL if self._has_sqlite_peers else _NEIGHBOR_INTERVAL,
+            periodic=True,
+        )
+        for name, lane in self.lanes.items():
+            self._tasks.append(asyncio.create_task(lane.run(), name=f"tidegate relay to {name}"))
+            if not lane.spare:
+                repeat(f"The check of {name}", lane.check_target, _TARGET_INTERVAL, periodic=True)
+        scan = partial(self._delayed.scan, wakeups.wake_lanes)
+        wakeups.on_delayed = self._delayed.claim.changed = repeat(
+            "The outbox scan for delayed rows", scan, self._poll_interval, periodic=True
+        )
+        repeat("The outbox poll", wakeups.poll, self._poll_interval, wait_first=True, periodic=True)
+        repeat("The outbox journal cleanup", self.prune_journals, self._config.cleanup_interval)
+        if self._adoption is not None:
+            wakeups.on_log = repeat(
+                "The outbox scan for logged rows", self._adopt, wakeups.interval
+            )
+        for claim, transport in self._gateways.items():
+            identify, pause = partial(self._identify, claim), partial(self._check_interval, claim)
+            repeat("The gateway check", identify, pause, wait_first=True, periodic=True)
+            if transport.gateway_activity is not None:
+                transport.gateway_activity.relays.append(self)
+                self._activities.append(transport.gateway_activity)
+                wakeups.on_write = transport.gateway_activity.touch
+        wakeups.may_sleep = lambda: any(not one.is_used() for one in self._activities)
+        self._database.set_awake(awake=True)  # its predecessor may have stopped in its sleep
+        if self._has_log:
+            wakeups.watch_file()
+        wakeups.start(notify=self._config.notify == "on")
+
+    @property
+    def hosts_gateway(self) -> bool:
+        """Whether it has started, and relays to a gateway in this process."""
+        return bool(self._activities)
+
+    def find_problems(self) -> dict[str, str | None]:
+        """Return the state of each lane, and of the database as the lease's statements show it."""
+        found = {"database": self._renewal.problem or self._lease_jobs.problem}
+        for name, lane in self.lanes.copy().items():
+            problem = lane.find_problem()
+            if lane.has_slots and not self.lease.usable:  # it does not try, and so meets no error
+                problem = problem or found["database"]
+            if not lane.spare or (problem and not found["database"]):
+                found[f"relay to {name}"] = problem
+        return found
+
+    async def plan_sleep(self) -> float:
+        """Sleep only if the gateway is the one target, and until the next delayed row is due."""
+        lanes, quiet_since = self.lanes.values(), monotonic() - activity.SLEEP_AFTER
+        # Every bus has a memory transport, which is a target only if it has a route or handlers.
+        transports = self._context.transports
+        targets = [
+            name
+            for name, lane in self.lanes.items()
+            if not (lane.spare and isinstance(one := transports[name], MemoryTransport))
+            or one.dispatchers
+        ]
+        if (
+            not self._may_sleep
+            or len(targets) > 1
+            or any(lane.busy_at > quiet_since for lane in lanes)
+            or any(self.find_problems().values())
+            or any(
+                claim.contested and one.has_shared_broker for claim, one in self._gateways.items()
+            )
+            or self._upkeep.busy
+            or not self._wakeups.would_wake()
+            or await self._database.fetch(self._unsent)
+        ):
+            return 0.0
+        return await self._delayed.find_wait()
+
+    async def sleep(self) -> None:
+        """Stop working, and leave the claims to other relays.
+
+        The claim for a gateway with an unshared broker is kept. Its clients' cursors would not
+        resume if another gateway received events meanwhile.
+        """
+        self._asleep = self._wakeups.asleep = True
+        self._wakeups.update()
+        for jobs in self._upkeep, self._lane_jobs, self._lease_jobs:
+            await jobs.pause()
+        for claim in self._claims:
+            claim.assign(frozenset())
+        for lane in self.lanes.values():
+            await lane.caught_up.wait()  # it has ended its step; each of those has a timeout
+        await self._renewal.pause()
+        if not self._activities:  # it was stopped meanwhile
+            self._renewal.resume()
+            return
+        ((claim, transport),) = self._gateways.items()
+        if await self.lease.sleep(None if transport.has_shared_broker else claim):
+            self._renewal.resume()
+        elif self._activities:
+            self._database.set_awake(awake=False)
+
+    async def wake(self) -> None:
+        """Take claims again, and let the lanes repair the broker and empty the outbox.
+
+        Otherwise a new stream would get the rows of the whole sleep as if they were new.
+        """
+        if not self._asleep:
+            return
+        self._asleep = self._wakeups.asleep = False
+        self._database.set_awake(awake=True)
+        self._rebalanced.clear()
+        self.lease.changed()
+        for jobs in self._renewal, self._lease_jobs, self._lane_jobs, self._upkeep:
+            jobs.resume()
+        # After a failure or a timeout, streams wait for their events as in any outage.
+        deadline = monotonic() + _CATCH_UP_TIMEOUT
+        await wait_for_event(self._rebalanced, _CATCH_UP_TIMEOUT)
+        if self._adoption is not None:
+            with contextlib.suppress(TidegateError):  # the periodic job repeats and reports it
+                if await self._adopt():
+                    self._adoption.claim.changed()  # so that the lane has to catch up again
+        for lane in self.lanes.values():
+            if lane.has_slots and not lane.spare:
+                await wait_for_event(lane.caught_up, deadline - monotonic())
+
+    def wake_lanes(self) -> None:
+        """Make the lanes read."""
+        self._wakeups.wake_lanes()
+
+    async def stop_lanes(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Finish the sends in flight. Unsent rows stay in the table for another relay."""
+        tasks, self._tasks = self._tasks, []
+        while self._activities:
+            self._activities.pop().relays.remove(self)
+        for lane in self.lanes.values():
+            lane.stop()
+        try:
+            if tasks:
+                await asyncio.wait(tasks, timeout=0.75 * timeout)
+        finally:
+            tasks = [task for task in tasks if task.cancel()] + self._lane_jobs.cancel()
+        if tasks:
+            await asyncio.wait(tasks, timeout=timeout / 4)
+        while self._claims:
+            self.lease.leave(self._claims.pop())
+
+    async def close(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Release the lease. If that fails, it expires."""
+        tasks = self._renewal.cancel() + self._lease_jobs.cancel()
+        with contextlib.suppress(TimeoutError, DatabaseUnavailable, SchemaMismatch):
+            async with asyncio.timeout(timeout):
+                await self._wakeups.stop()
+                if tasks:
+                    await asyncio.wait(tasks)
+                await self.lease.release()
+
+    async def _rebalance(self) -> None:
+        adoption = self._adoption
+        try:
+            had_slots = adoption is None or adoption.claim.slots
+            if adoption is not None:
+                await adoption.find_rival()
+            with contextlib.suppress(LeaseLost):  # the next call registers again
+                await self.lease.rebalance()
+            if adoption is not None and adoption.claim.slots and not had_slots:
+                self._wakeups.on_log()
+            self._wakeups.update()
+            await self._update_standby()
+        finally:
+            self._rebalanced.set()
+
+    async def _adopt(self) -> bool:
+        with contextlib.suppress(LeaseLost):
+            if self._adoption is not None and await self._adoption.adopt():
+                self.wake_lanes()
+                return True
+        return False
+
+    async def _yield_to_sleepers(self) -> None:
+        """Let sleeping gateways of another shared broker take their claim back first."""
+        for claim, transport in self._gateways.items():
+            for journal in (journal for journal, target in self._journals if target is transport):
+                store = await journal.read_last_store()
+                if claim.is_foreign(store) and await self.lease.wake_others():
+                    await asyncio.sleep(_SLEEPERS_TURN)
+
+    async def _check_neighbors(self) -> None:
+        if self.lease.has_exited_neighbor():
+            self.lease.changed()
+
+    @property
+    def _has_log(self) -> bool:
+        """Whether writers may add rows to the log; see ``../log.py``."""
+        return self.upgraded and self._database.dialect == "sqlite"
+
+    @property
+    def _has_sqlite_peers(self) -> bool:
+        """Whether this may be one of an application's several workers on SQLite."""
+        shared = any(claim.shared for claim in self._gateways)
+        return shared and self.hosts_gateway and self._database.dialect == "sqlite"
+
+    def _renewal_interval(self) -> float:
+        if self._has_sqlite_peers and not any(claim.slots for claim in self._claims):
+            return self.lease.seconds / 2  # each renewal takes the application's only write lock
+        return min(self.lease.seconds / 5, 5.0)
+
+    def _check_interval(self, claim: Claim) -> float:
+        # A relay without slots also checks its broker's id when the owner announces another one.
+        return _WAITING_INTERVAL if self._has_sqlite_peers and not claim.slots else _TARGET_INTERVAL
+
+    def _poll_interval(self) -> float:
+        if self._has_sqlite_peers:  # the watcher polls more often than `relay_interval`
+            return self._wakeups.interval()
+        return min(self._wakeups.interval(), self._config.relay_interval)
+
+    async def _update_standby(self) -> None:
+        for claim, transport in self._gateways.items():
+            if claim.rival and claim not in self._standby:
+                # A shared broker gets a new id when it is emptied.
+                if await self._identify(claim) and claim.is_foreign(claim.rival):
+                    self._standby.add(claim)
+                    _LOG.error("%s", _STANDBY)
+                    transport.stand_by(_STANDBY)
+            elif not claim.rival:
+                if claim in self._standby:
+                    self._standby.remove(claim)
+                    _LOG.info("This gateway now receives the outbox's events.")
+                transport.stand_by(None)
+
+    async def _identify(self, claim: Claim) -> bool:
+        try:
+            async with asyncio.timeout(self._context.config.events.publish_timeout):
+                destination = await self._gateways[claim].identify()
+        except (TidegateError, TimeoutError):  # the lane reports outages
+            return False
+        if destination and destination != claim.destination:
+            claim.destinations.append(destination)
+            self.lease.changed()  # a new process stands by until the claim has this id
+        return True
+
+    async def prune_journals(self) -> None:
+        """Delete the batches that no repair can need any more."""
+        for journal, transport in self._journals:
+            seconds = max(self._config.completed_ttl, transport.cursor_lifetime)
+            await journal.prune(seconds + _JOURNAL_MARGIN)
+
+
+def _bypasses_publish(transport: RelayTarget) -> bool:
+    """Return whether ``append`` would skip a subclass's own ``publish``, and warn if so."""
+    for cls in type(transport).__mro__:
+        if "append" in vars(cls) and issubclass(cls, RelayTarget) and "publish" in vars(cls):
+            break
+        if "publish" in vars(cls) and not transport.has_channels:  # `live` checks this itself
+            _LOG.warning("%s overrides publish, so the relay cannot repair it.", cls.__name__)
+            return True
+    return False

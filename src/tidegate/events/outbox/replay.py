@@ -1,0 +1,154 @@
+"""Queues delivered events again, each once per target and in their original order.
+
+Replays and requeues leave several rows of one event, of which the first that went to a target gives
+its place for that target.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import sqlalchemy as sa
+
+from tidegate.backends.sql.database import as_utc
+from tidegate.errors import UnknownPayload
+from tidegate.events.codec import decode
+from tidegate.events.outbox.relay.journal import Batch
+from tidegate.events.outbox.replay_plan import ReplayRow
+from tidegate.events.outbox.row import REQUEUED, accepted_targets
+from tidegate.events.outbox.writer import EVENT_COLUMNS
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+
+    from tidegate.backends.sql.database import Database
+    from tidegate.events.outbox.replay_plan import Plan
+    from tidegate.events.sql.tables import Tables
+
+
+_PAGE: Final = 100
+"""Rows per query. They include their payloads."""
+
+_CLOCK_SKEW: Final = timedelta(minutes=5)
+"""How far a publisher's clock may be ahead of the database's."""
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+
+class Replay:
+    """Call `select`, then `read_rows`."""
+
+    def __init__(self, database: Database, tables: Tables, plan: Plan, *, journaled: bool) -> None:
+        self._database = database
+        self._tables = tables
+        self._plan = plan
+        self._journaled = journaled
+
+    async def select(self, since: datetime, event_type: str | None, transport: str | None) -> None:
+        """Find the events that were delivered since a time."""
+        outbox, history, plan = self._tables.outbox, self._tables.history, self._plan
+        start = since  # the earliest publish time of a selected event
+
+        def want(one: ReplayRow, targets: Sequence[str]) -> None:
+            nonlocal start
+            if chosen := [name for name in targets if transport in (None, name)]:
+                plan.add(one, chosen)
+                start = min(start, one.published_at)
+
+        loaded: set[str] = set()  # the targets whose journals the plan has
+        # The outbox comes first, because rows move to the history meanwhile.
+        async for one in self._scan(outbox, event_type, outbox.c.delivered.is_not(None)):
+            if one.created_at >= since:
+                want(one, one.targets)
+                continue
+            for name in set(one.targets) - loaded:
+                await self._load_sent(name, since)
+                loaded.add(name)
+            want(one, [name for name in one.targets if plan.was_sent(name, one.id)])
+        async for one in self._scan(history, event_type, history.c.completed_at >= since):
+            want(one, one.targets)
+        # A selected row may be a copy from an earlier replay, whose original has its real place.
+        start = max(start, _EPOCH) - _CLOCK_SKEW
+        earlier = history.c.completed_at >= start, history.c.completed_at < since
+        async for one in self._scan(history, event_type, *earlier):
+            if plan.is_wanted(one):
+                plan.add(one)
+
+    async def read_rows(self) -> AsyncIterator[tuple[list[dict[str, Any]], int]]:
+        """Yield pages of new outbox rows, each with the number of events that it finishes."""
+        plan = self._plan
+        ordered = plan.read()
+        while page := list(islice(ordered, _PAGE)):
+            found = await self._load([one for one in page if plan.is_wanted(one)])
+            rows, finished = [], 0
+            for one in page:
+                # A row that was moved or purged since `select` leaves the turn to the next one.
+                if one in found and (targets := plan.take_targets(one)):
+                    finished += not plan.is_wanted(one)
+                    columns = {name: getattr(found[one], name) for name in EVENT_COLUMNS}
+                    state = {"targets": " ".join(targets), "status": "pending", "due_at": None}
+                    rows.append(columns | state)
+            if rows:
+                yield rows, finished
+
+    async def _load(self, page: list[ReplayRow]) -> dict[ReplayRow, Any]:
+        found: dict[ReplayRow, Any] = {}
+        outbox, history = self._tables.outbox, self._tables.history
+        for table in outbox, history:
+            if own := {one.id: one for one in page if one.completed == (table is history)}:
+                rows = await self._fetch(sa.select(table).where(table.c.id.in_(own)))
+                found |= {own[row.id]: row for row in rows}
+        if moved := {one.event: one for one in page if not (one.completed or one in found)}:
+            ids = [one.event_id for one in moved.values()]
+            recent = history.c.completed_at >= min(one.created_at for one in moved.values())
+            query = sa.select(history).where(recent, history.c.event_id.in_(ids))
+            for row in await self._fetch(query):
+                if one := moved.get(_describe(row, completed=True).event):
+                    found[one] = row
+        return found
+
+    async def _scan(
+        self, table: sa.Table, event_type: str | None, *conditions: sa.ColumnElement[bool]
+    ) -> AsyncIterator[ReplayRow]:
+        if event_type is not None:
+            conditions += (table.c.event_type == event_type,)
+        # "+ 0" makes the database use the conditions' index instead of walking the primary key.
+        bounds = sa.select(sa.func.min(table.c.id + 0), sa.func.max(table.c.id + 0))
+        ((first, last),) = await self._fetch(bounds.where(*conditions))
+        query = sa.select(table).where(*conditions).order_by(table.c.id).limit(_PAGE)
+        while first and (rows := await self._fetch(query.where(table.c.id.between(first, last)))):
+            first = rows[-1].id + 1
+            for row in rows:
+                yield _describe(row, completed=table is self._tables.history)
+
+    async def _load_sent(self, target: str, since: datetime) -> None:
+        """Give the plan the ids of the rows that the journal has for a target since a time."""
+        journal, after = self._tables.journal, 0
+        query = sa.select(journal).where(journal.c.target == target, journal.c.sent_at >= since)
+        query = query.order_by(journal.c.batch).limit(_PAGE)
+        while self._journaled and (rows := await self._fetch(query.where(journal.c.batch > after))):
+            after = rows[-1].batch
+            for row in rows:
+                batch = msgspec.msgpack.decode(row.entries, type=Batch)
+                ids = (one.row for entries in batch.entries.values() for one in entries)
+                self._plan.add_sent(target, ids)
+
+    async def _fetch(self, query: sa.Select[*tuple[Any, ...]]) -> Sequence[Any]:
+        async with self._database.connect() as connection:
+            return (await connection.execute(query)).all()
+
+
+def _describe(row: Any, *, completed: bool) -> ReplayRow:
+    created = as_utc(row.created_at)
+    try:
+        published = decode(row.frame, now=lambda: created).published_at
+    except UnknownPayload:
+        published = created
+    targets = row.targets.split() if completed else accepted_targets(row.targets, row.delivered)
+    return ReplayRow(
+        *(created, published, row.id, completed, completed and row.targets.endswith(REQUEUED)),
+        *(row.event_id, row.event_type, row.event_key, row.channels, tuple(targets)),
+    )

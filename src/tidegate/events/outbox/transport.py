@@ -1,0 +1,446 @@
+"""The outbox as a bus transport: stores events, and owns the relay's tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self
+
+import sqlalchemy as sa
+from msgspec.structs import asdict
+
+from tidegate._internal.health import Monitored, Problems
+from tidegate._internal.tasks import Jobs, on_the_second
+from tidegate.checkpoints import LogStore
+from tidegate.config import load_config
+from tidegate.errors import (
+    BusStopped,
+    ConfigError,
+    InvalidConfig,
+    SubscribeUnsupported,
+)
+from tidegate.events.outbox.admin import OutboxAdmin, OutboxDeadLetters, OutboxStatus
+from tidegate.events.outbox.database import OutboxDatabase, bind_execute
+from tidegate.events.outbox.handlers.queue import HandlerQueue
+from tidegate.events.outbox.handlers.registry import Registry
+from tidegate.events.outbox.log import TARGET, Log, LogWriter, claim_cleanup
+from tidegate.events.outbox.notifier import announce_write
+from tidegate.events.outbox.relay import legacy
+from tidegate.events.outbox.relay.lane import retry_policy
+from tidegate.events.outbox.relay.log_reader import LogReader, RelayControl
+from tidegate.events.outbox.relay.relay import Relay, lease_seconds
+from tidegate.events.outbox.writer import Writer, build_row
+from tidegate.events.sql.database import unit_of_work
+from tidegate.events.sql.migrations import check_schema, is_upgraded
+from tidegate.events.sql.tables import Tables
+from tidegate.events.transports.base import Capabilities, PreparesRelay
+from tidegate.events.transports.memory import add_job_source
+from tidegate.events.transports.relay_target import RelayTarget
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from tidegate.config.events import EventsConfig
+    from tidegate.events.transports.base import (
+        BusContext,
+        Deliver,
+        Frame,
+        SubscriptionSpec,
+        TransportSubscription,
+    )
+
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_STATUS_INTERVAL: Final = 2.0
+_FLUSH_POLL: Final = 1.0
+_RESTART_TIMEOUT: Final = 20.0
+_HANDOVER_TIMEOUT: Final = 0.1
+"""Allowed for returning jobs to other processes, even if handlers have used up the timeout."""
+_COUNTERS: Final = (
+    *("outbox_resent", "outbox_unrecoverable", "outbox_target_resets", "outbox_database_rewinds"),
+)
+
+
+class OutboxTransport(PreparesRelay, Monitored):
+    """Stores events in the application's database; a relay forwards them after the commit.
+
+    Args:
+        url: the database URL.
+        schema: the PostgreSQL schema of the tables.
+        name: the name that routes use.
+        settings: keys of ``[events.outbox]``, such as ``batch_size=500``.
+
+    Attributes:
+        admin: lists, requeues, purges and replays rows.
+        standalone: this process has no application code, and so no handlers.
+    """
+
+    capabilities = Capabilities(
+        durable=True,
+        transactional=True,
+        ordered=True,
+        at_least_once=True,
+        publish_only=True,
+        relays=True,
+    )
+
+    def __init__(
+        self, url: str, *, schema: str | None = None, name: str = "outbox", **settings: Any
+    ) -> None:
+        try:
+            overrides = {"events": {"transports": {"outbox": settings}}}
+            config = load_config(environ={}, overrides=overrides).events.outbox
+        except ConfigError as error:
+            raise InvalidConfig(str(error)) from None
+        self.name = name
+        self.sink = config.sink
+        self.runs_relay = config.relay
+        self._config = config
+        self._database = database = OutboxDatabase(url, schema)
+        self._tables = tables = Tables(sa.MetaData(schema=schema))
+        self._writer = Writer(database, tables.outbox, notify=config.notify == "on")
+        self._registry = Registry(database, tables, config.unclaimed_ttl)
+        self.admin = OutboxAdmin(database, tables, self._writer, self._registry)
+        self.admin.on_queued = self._announce
+        self.dead_letters = OutboxDeadLetters(self.admin)
+        self._context: BusContext | None = None
+        self.standalone = False
+        self._running = False  # from `start` until `stop`
+        self._upgraded = False  # as at the relay's last start; see relay/legacy.py
+        self._queue: HandlerQueue | None = None
+        self._relay: Relay | None = None
+        self._log: Log | None = None  # see `use_log`
+        self._reader: LogReader | None = None  # on SQLite, if the broker is the log's history file
+        self._jobs, self._upkeep = Jobs(_LOG), Jobs(_LOG)  # the second pauses during sleep
+        self._counts: Counter[tuple[str, str]] = Counter()
+        self._status: OutboxStatus | None = None
+        self._status_at = 0.0  # when it is due again
+        self._status_wanted = False  # `readings` has been called
+
+    @classmethod
+    def from_config(cls, config: EventsConfig) -> Self:
+        """Create the outbox that the ``[events]`` section describes."""
+        if config.database.url is None:
+            raise InvalidConfig("[events.outbox] needs a database. Set url in [events.database].")
+        settings = asdict(config.transports.outbox)
+        return cls(config.database.url, schema=config.database.schema, **settings)
+
+    @property
+    def retry_window(self) -> float:
+        """The most seconds between the first and last attempt, outages excluded."""
+        timeout = 0.0 if self._context is None else self._context.config.events.publish_timeout
+        sends = self._config.max_retries * timeout
+        return retry_policy(self._config).longest() + sends + lease_seconds(self._config)
+
+    def limit_connections(self, limit: int) -> None:
+        """Before `start`, set the most connections to a database server; at least 3."""
+        self._database.max_connections = limit
+
+    def use_log(self, log: Log) -> None:
+        """Before `start`, on SQLite: write to the log, and run the relay only on demand."""
+        self._log, self._writer.log = log, LogWriter(log, self._config.completed_ttl)
+
+    def bind(self, context: BusContext) -> None:
+        """Attach the transport to its bus."""
+        self._context = context
+
+    async def start(self) -> None:
+        """Check that the database is reachable and has the tables."""
+        try:
+            self._database.share()
+            await self._database.run(check_schema(self._database))
+            self._upgraded = await self._database.run(is_upgraded(self._database, self._tables))
+        except BaseException:
+            await self._database.close()
+            raise
+        self._running, self._status = True, None
+        self._jobs, self._upkeep = Jobs(_LOG), Jobs(_LOG)  # this may be another event loop
+        if self.runs_relay and (context := self._context) is not None:
+            parts = self._database, self._tables, self._writer, self._registry, context.router
+            self._queue = queue = HandlerQueue(*parts)
+            for name, transport in context.transports.items():
+                if add_job_source(transport, self.name, queue):
+                    queue.targets.add(name)
+
+    async def prepare_relay(self) -> None:
+        """Register the relay, unless `runs_relay` is off or the relay runs only on demand."""
+        if self._queue is None or self._context is None:
+            return
+        self._reader = self._reader or self._create_reader(self._context)
+        if not self._is_on_demand:
+            await self._register_relay()
+
+    async def _register_relay(self) -> None:
+        if self._queue is None or self._context is None:
+            return
+        if self._upgraded:
+            await self._queue.start()
+        elif self.standalone:
+            legacy.check_standalone_routes(self._context.router)
+        parts = self._database, self._tables, self._writer, self._context, self._config
+        may_sleep = not (self.standalone or self._is_on_demand)
+        self._relay = Relay(
+            *parts, upgraded=self._upgraded, upkeep=self._upkeep, may_sleep=may_sleep
+        )
+        self._relay.add_lanes(self._counts, self._queue if self._upgraded else None, self._reader)
+        await self._relay.register()
+
+    def start_relay(self) -> None:
+        """Start the relay, unless `runs_relay` is off. Also works after `stop_relay`."""
+        if self._queue is None:
+            return
+        pause = partial(on_the_second, _STATUS_INTERVAL)
+        if self._reader is not None and self._is_on_demand:
+            self._reader.start()
+            self._reader.jobs.repeat("The outbox status query", self._refresh_status, pause)
+            return
+        if not self._queue.closed:
+            self._start_relay()
+        self._upkeep.resume()
+        self._jobs.repeat("The outbox relay restart", self._restart, pause)
+        self._upkeep.repeat("The outbox cleanup", self._clean_up, self._config.cleanup_interval)
+        self._upkeep.repeat("The outbox status query", self._refresh_status, pause)
+        if not self._upgraded:
+            legacy.warn_not_upgraded(self._database)
+
+    async def catch_up(self) -> None:
+        """On SQLite, wait until the logged events are in the history file, or a timeout."""
+        if self._reader is not None:
+            await self._reader.catch_up()
+
+    async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Finish the sends in flight and release the slots. Unsent rows stay in the table.
+
+        Running handlers keep their jobs, and with them the lease, until `stop`.
+        """
+        jobs = self._jobs.cancel() + self._upkeep.cancel()
+        if self._reader is not None:
+            await self._reader.stop()
+            jobs += self._jobs.cancel()  # it may have started the relay meanwhile
+        if self._queue is not None:
+            self._queue.close()
+        if self._queue is not None and self._relay is not None and self._queue.busy:
+            await self._relay.stop_lanes(timeout / 2)
+        else:
+            await self._stop_relay(timeout)
+        if jobs:
+            await asyncio.wait(jobs, timeout=timeout / 4)
+
+    async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Stop the relay and close all connections."""
+        self._running = False
+        try:
+            await self.stop_relay(timeout / 2)
+            await self._stop_relay(timeout / 2)
+        finally:
+            self._queue = self._reader = None
+            await self._database.close()
+
+    async def publish(self, frames: Sequence[Frame]) -> list[BaseException | None]:
+        """Store frames in a transaction of their own."""
+        if not self._running:
+            raise BusStopped
+        if frames:
+            await self._insert(self._rows(frames))
+            self._announce()
+        return [None] * len(frames)
+
+    async def publish_tx(self, tx: Any, frames: Sequence[Frame]) -> list[BaseException | None]:
+        """Store frames in the caller's transaction. Works without `start`."""
+        if frames:
+            await self._writer.write(tx, self._rows(frames))
+        return [None] * len(frames)
+
+    async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> TransportSubscription:  # noqa: ARG002
+        """Raise `SubscribeUnsupported`; handlers subscribe to the relay's targets."""
+        raise SubscribeUnsupported(self.name)
+
+    async def run_sync(self, check: Callable[[sa.Connection], None]) -> None:
+        """Call a function with a connection of the running transport.
+
+        Raises:
+            DatabaseUnavailable: connecting or a statement failed.
+        """
+
+        async def run() -> None:
+            async with self._database.connect() as connection:
+                await connection.run_sync(check)
+
+        await self._database.run(run())
+
+    async def flush_backlog(self) -> None:
+        """Wait until relays have sent the rows that are waiting now, and delete expired ones.
+
+        The caller sets the timeout.
+        """
+        clock = asyncio.get_running_loop().time
+        started = clock()
+        while True:
+            await asyncio.sleep(_FLUSH_POLL)  # first, so that due delayed rows are queued
+            if (await self.admin.status()).oldest_seconds < clock() - started - _FLUSH_POLL / 2:
+                break
+        await self._clean_up()
+        if self._relay is not None:
+            await self._relay.prune_journals()
+
+    def find_problems(self) -> Problems:
+        """Return the state of the database, the relay's lanes and the durable handlers."""
+        relay, queue, reader = self._relay, self._queue, self._reader
+        found = {**relay.find_problems(), **queue.find_problems()} if relay and queue else {}
+        if reader is not None:
+            name = f"relay to {TARGET}"
+            found = {"database": None, **found, name: found.get(name) or reader.jobs.problem}
+        return found
+
+    def readings(self) -> dict[str, Any]:
+        """Return the backlog and repair metrics, for ``gateway.metrics(outbox.readings)``."""
+        status, relay, self._status_wanted = self._status, self._relay, True
+        lanes = set() if relay is None else set(relay.lanes.copy())
+        if self._reader is not None:
+            lanes.add(TARGET)
+        found: dict[str, Any] = {
+            name: {(target,): self._counts[name, target] for target in sorted(lanes)}
+            for name in _COUNTERS
+        }
+        found["outbox_up"] = int(status is not None)
+        if status is not None:
+            found["outbox_backlog"] = status.backlog
+            found["outbox_oldest_age_seconds"] = round(status.oldest_seconds)
+            found["outbox_dead"] = status.dead
+            found["outbox_unclaimed"] = status.unclaimed
+        return found
+
+    @unit_of_work
+    async def _insert(self, rows: list[dict[str, Any]]) -> None:
+        # Not `begin`, which on SQLite would wait for a transaction that the caller has open.
+        async with self._database.connect() as connection, connection.begin():
+            await connection.run_sync(self._writer.insert_rows, rows, {})
+            if self._writer.notifier is not None and connection.sync_connection is not None:
+                self._writer.notifier.after_release(connection.sync_connection)
+
+    def _rows(self, frames: Sequence[Frame]) -> list[dict[str, Any]]:
+        rows = []
+        for frame in frames:
+            route = self._context and self._context.router.way(frame.envelope.type)
+            rows.append(build_row(frame, (route and route.relayed) or [self.sink]))
+        return rows
+
+    def _announce(self) -> None:
+        announce_write(self._database.name)
+
+    @property
+    def _is_on_demand(self) -> bool:
+        """Whether the relay, which writes, runs only while ``tidegate_outbox`` has rows for it."""
+        return self._log is not None and self._reader is not None
+
+    def _create_reader(self, context: BusContext) -> LogReader | None:
+        """Return a reader if this process can copy the log straight into its history file."""
+        target: object = context.transports.get(TARGET)
+        has_log = self._upgraded and self._database.dialect == "sqlite"
+        if not (has_log and isinstance(target, RelayTarget)):
+            return None
+        try:
+            store = target.direct_store
+        except (BusStopped, RuntimeError):  # it has nothing to send, or its gateway starts later
+            return None
+        log = self._log or Log.beside(self._database.name)
+        if not isinstance(store, LogStore) or store.path != Path(log.history).resolve():
+            return None
+        return LogReader(
+            *(self._database, log, target, store),
+            relay=RelayControl(self._set_running, self._wake_relay, self._wake_lanes),
+            on_demand=[] if self._log is None else list(context.transports),
+            counts=self._counts,
+        )
+
+    async def _set_running(self, running: bool) -> None:
+        if self._queue is None or running == (self._relay is not None):
+            return
+        if not running:
+            self._queue.close()
+            await self._jobs.cancel_tasks()
+            await self._stop_relay(_RESTART_TIMEOUT)
+            return
+        self._queue.reopen()
+        try:
+            await self._register_relay()
+        except Exception:
+            await self._stop_relay(_RESTART_TIMEOUT)
+            raise
+        self._start_relay()
+
+    async def _wake_relay(self) -> None:
+        if self._relay is not None:
+            await self._relay.wake()
+
+    def _wake_lanes(self) -> None:
+        if self._relay is not None:
+            self._relay.wake_lanes()
+
+    def _start_relay(self) -> None:
+        if self._reader is not None:
+            self._reader.start()
+        if self._relay is not None and self._queue is not None:
+            self._relay.start()
+            if self._relay.upgraded:
+                poll = partial(self._queue.poll, self._relay.lease)
+                self._jobs.repeat("The outbox handler queue", poll, partial(on_the_second, 1))
+
+    async def _stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
+        relay, self._relay = self._relay, None
+        if relay is None:
+            return
+        share = timeout / 4
+        try:
+            await relay.stop_lanes(timeout / 2)
+            if relay.upgraded and self._queue is not None and self._queue.started:
+                share = max(share, _HANDOVER_TIMEOUT)
+                await self._queue.stop(share)
+        finally:
+            await relay.close(share)
+
+    async def _restart(self) -> None:
+        """Replace a relay that was stopped or never prepared, or that predates a schema upgrade."""
+        queue, upgraded = self._queue, self._upgraded or await self.admin.is_upgraded()
+        if queue is None or queue.busy:
+            return
+        if self._relay is None or queue.closed or upgraded != self._upgraded:
+            await self._stop_relay(_RESTART_TIMEOUT)
+            queue.reopen()
+            self._upgraded = upgraded
+            try:
+                await self.prepare_relay()
+            except Exception:
+                queue.close()
+                raise
+            self._start_relay()
+
+    async def _clean_up(self) -> None:
+        await self.admin.purge(status="completed", older_than=self._config.completed_ttl)
+        if self._upgraded:
+            await self._registry.expire()
+            if self._database.dialect == "sqlite" and not self._is_on_demand:
+                await self._claim_cleanup()
+
+    @unit_of_work
+    async def _claim_cleanup(self) -> None:
+        ttl = self._config.completed_ttl
+        async with self._database.begin() as connection:
+            await connection.run_sync(lambda one: claim_cleanup(bind_execute(one), ttl))
+
+    async def _refresh_status(self) -> None:
+        """Count the rows for `readings`. An application that never calls it gets one count."""
+        clock, relay = asyncio.get_running_loop().time, self._relay
+        hosts_gateway = self._is_on_demand or (relay is not None and relay.hosts_gateway)
+        unwanted = hosts_gateway and not (self.standalone or self._status_wanted)
+        if (started := clock()) < self._status_at or (unwanted and self._status is not None):
+            return
+        try:
+            self._status = await self.admin.status()
+        except Exception:
+            self._status = None
+            raise
+        self._status_at = clock() + min(60, 10 * (clock() - started))  # counting is not free
