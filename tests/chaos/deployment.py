@@ -152,8 +152,8 @@ class Deployment:
             "gateway.broker": broker,
             "gateway.max_event_bytes": MAX_EVENT_BYTES,
             "events.database.url": route("database", self.url),
-            "events.outbox.enabled": True,
-            "events.outbox.relay": relay,
+            "events.transports.outbox.enabled": True,
+            "events.transports.outbox.relay": relay,
             "events.transports.live.enabled": True,
         }
         if live_url:

@@ -73,7 +73,7 @@ def test_check_rejects_a_disabled_built_in_transport(file, capfd, text):
     for name, status in ("custom", 0), ("memory", 0), ("outbox", 2):
         file.write_text(f"events.{text.replace('NAME', name)}")
         assert run(["config", "check", str(file)]) == status
-    assert "events.outbox.enabled = true" in capfd.readouterr().err
+    assert "events.transports.outbox.enabled = true" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("relay", ["true", "false"])

@@ -65,7 +65,7 @@ def test_config_falls_back_to_environment(cli):
         ("[events]\ncolour = 1", "a", "there is no key colour"),
         ('[events]\ndefault_transport = "kafka"', "a", "there is no transport 'kafka'"),
         (CONFIG.replace("page.*", "page.["), "a", "pattern 'page.[' ends too early"),
-        ("[events.outbox]\nenabled = true", "a", "needs a database"),
+        ("[events.transports.outbox]\nenabled = true", "a", "needs a database"),
     ],
 )
 def test_errors_are_one_line(cli, config, content, event_type, problem):

@@ -44,7 +44,7 @@ UNSET = {
     "access.ticket_key": "derived",
     "namespaces.NAME.idempotency_ttl": "as `history_ttl`",
     "namespaces.NAME.max_subscribers": "no limit",
-    "events.outbox.batch_size": "automatic",
+    "events.transports.outbox.batch_size": "automatic",
 }
 
 

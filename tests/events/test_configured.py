@@ -210,7 +210,7 @@ def test_incomplete_transport_is_rejected(changed, said):
 def test_a_route_to_a_disabled_transport_names_the_setting():
     with pytest.raises(AttributeError, match="no attribute 'Nothing'"):
         _ = transports.Nothing
-    with pytest.raises(TransportNotFound, match=r"enabled = true in \[events.outbox"):
+    with pytest.raises(TransportNotFound, match=r"enabled = true in \[events.transports.outbox"):
         EventBus(routes=[Route("a", ["outbox"])])
     with pytest.raises(InvalidConfig, match=r"session_factory is .* needs a database"):
         EventBus(session_factory=dict)

@@ -97,7 +97,7 @@ class MemoryTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
 
 
 class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The section ``[events.outbox]``: the transactional outbox."""
+    """The section ``[events.transports.outbox]``: the transactional outbox."""
 
     enabled: Annotated[bool, boolean()] = False
     """Whether the transport is enabled."""

@@ -19,4 +19,4 @@ def read_outbox_config(options: Mapping[str, Any]) -> OutboxTransportConfig:
     if not (settings := {name: options[name] for name in OUTBOX_SETTINGS & options.keys()}):
         return OutboxTransportConfig()
     overrides = {"events": {"transports": {"outbox": settings}}}
-    return load_config(environ={}, overrides=overrides).events.outbox
+    return load_config(environ={}, overrides=overrides).events.transports.outbox

@@ -79,7 +79,7 @@ class ServerEvents:
             return
         from tidegate.events import EventBus, middleware, standalone, transports  # noqa: PLC0415
 
-        outbox, live = self._config.events.outbox, self._config.events.transports.live
+        outbox, live = self._config.events.transports.outbox, self._config.events.transports.live
         local = [transports.LiveTransport(gateway)] if live.enabled and live.url is None else []
         measured = self._config.events.middleware.metrics
         recorder = middleware.PrometheusRecorder(self.registry) if measured else None

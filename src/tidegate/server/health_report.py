@@ -21,7 +21,7 @@ _TIMEOUT: Final = 3.0
 _STALLED_SECONDS: Final = 60.0
 _START_RELAY: Final = (
     "Run `tidegate relay` with this server's --config; a route to live also needs "
-    "events.transports.live.url. Or set events.outbox.relay = true. "
+    "events.transports.live.url. Or set events.transports.outbox.relay = true. "
     "An unused Live or Django process is not listed: it sleeps, and relays when it wakes."
 )
 

@@ -90,7 +90,7 @@ async def test_clients_get_exactly_the_committed_orders(
         database.url = "{url}"
         transports.live = {{ enabled = true{live} }}
         routing = [{{ pattern = "*", transports = ["outbox", "live"] }}]
-        [events.outbox]
+        [events.transports.outbox]
         enabled = true
         relay = {str(not separate_relay).lower()}
         relay_interval = 0.5

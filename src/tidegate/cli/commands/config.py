@@ -74,7 +74,7 @@ def _check_transports_enabled(events: EventsConfig) -> None:
     ]
     lists = [(events.default_transport,), *(tuple(one.transports) for one in events.routing)]
     if ("outbox",) in lists:
-        uses.append(("events.outbox.sink", events.outbox.sink))
+        uses.append(("events.transports.outbox.sink", events.transports.outbox.sink))
     for where, name in uses:
         if not getattr(getattr(events.transports, name, None), "enabled", True):
             raise ConfigError(
@@ -85,7 +85,7 @@ def _check_transports_enabled(events: EventsConfig) -> None:
 
 def _check_unrelayed_routes(events: EventsConfig) -> None:
     """Resolve the routes that a server without a relay leaves to other processes."""
-    if events.outbox.enabled and not events.outbox.relay:
+    if events.transports.outbox.enabled and not events.transports.outbox.relay:
         from tidegate.events import EventBus  # noqa: PLC0415 - an extra
 
         with suppress(TransportNotFound):  # the application's own

@@ -71,7 +71,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         url: the database URL.
         schema: the PostgreSQL schema of the tables.
         name: the name that routes use.
-        settings: keys of ``[events.outbox]``, such as ``batch_size=500``.
+        settings: keys of ``[events.transports.outbox]``, such as ``batch_size=500``.
 
     Attributes:
         admin: lists, requeues, purges and replays rows.
@@ -92,7 +92,7 @@ class OutboxTransport(PreparesRelay, Monitored):
     ) -> None:
         try:
             overrides = {"events": {"transports": {"outbox": settings}}}
-            config = load_config(environ={}, overrides=overrides).events.outbox
+            config = load_config(environ={}, overrides=overrides).events.transports.outbox
         except ConfigError as error:
             raise InvalidConfig(str(error)) from None
         self.name = name
@@ -124,7 +124,9 @@ class OutboxTransport(PreparesRelay, Monitored):
     def from_config(cls, config: EventsConfig) -> Self:
         """Create the outbox that the ``[events]`` section describes."""
         if config.database.url is None:
-            raise InvalidConfig("[events.outbox] needs a database. Set url in [events.database].")
+            raise InvalidConfig(
+                "[events.transports.outbox] needs a database. Set url in [events.database]."
+            )
         settings = asdict(config.transports.outbox)
         return cls(config.database.url, schema=config.database.schema, **settings)
 

@@ -14,7 +14,7 @@ const outbox = new Table(
     const status = await request("events/outbox");
     if (!status.enabled)
       return {
-        empty: "No outbox. Enable [events.outbox] in this server's configuration.",
+        empty: "No outbox. Enable [events.transports.outbox] in this server's configuration.",
       };
     const { backlog, failed, blocked, delayed, dead, relays } = status;
     const oldest = backlog ? formatDuration(status.oldest_seconds) : null;
