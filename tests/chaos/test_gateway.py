@@ -11,7 +11,7 @@ import pytest
 
 from tests.chaos.gateway_chaos import KEPT, Chaos, bad_relay
 from tidegate.gateway.continuity import Chain
-from tidegate.gateway.node import local
+from tidegate.gateway.node import ring
 from tidegate.gateway.subscription.follower import ChannelFollower
 
 
@@ -39,7 +39,7 @@ def test_no_silent_gap_under_faults(seed):
 @pytest.mark.parametrize("seed", seeds("20-24"))
 def test_no_silent_gap_with_small_rings(seed, monkeypatch):
     """With a ring of a few events all that a client missed comes from the history."""
-    monkeypatch.setattr(local, "RING_EVENTS", 4)
+    monkeypatch.setattr(ring, "RING_EVENTS", 4)
     outcome = Chaos(seed).run()
     assert not outcome.problems, str(outcome)
 

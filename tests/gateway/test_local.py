@@ -173,7 +173,7 @@ async def test_unlinked_message_buffer_is_bounded():
         h.broker.release(*range(1, 2 * MAX_UNLINKED + 5))
         local = h.node.channels()[0]
         await settled()
-        assert len(local._unlinked) <= MAX_UNLINKED
+        assert len(local.unlinked) <= MAX_UNLINKED
         h.broker.gates["history"].set()
         await reader.events(*range(2 * MAX_UNLINKED + 5))
         assert reader.resyncs == []

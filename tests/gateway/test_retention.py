@@ -34,7 +34,7 @@ def broker(request, tmp_path, clock, monkeypatch):
 @pytest.fixture
 def budget(monkeypatch):
     budget = MemoryBudget(1_000_000)
-    for module in ("node.local", "brokers.memory", "service"):
+    for module in ("node.ring", "brokers.memory", "service"):
         monkeypatch.setattr(f"tidegate.gateway.{module}.history_budget", budget)
     return budget
 

@@ -8,7 +8,7 @@ from tests.gateway.support import HeldBroker, Namespace, hub, unavailable
 from tests.stream.driver import Exchange
 from tests.support.servers import eventually
 from tidegate.gateway.cursor import parse_cursor
-from tidegate.gateway.node.local import BURST
+from tidegate.gateway.node.ring import BURST
 from tidegate.gateway.streams import StreamSubscription
 from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.sse import Decoder

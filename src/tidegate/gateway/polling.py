@@ -9,20 +9,21 @@ from __future__ import annotations
 
 import asyncio
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate._internal.clock import monotonic
 from tidegate.errors import StreamDenied
 from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash, parse_cursor
 from tidegate.gateway.frames import ControlFrame, poll_open, replay_complete
-from tidegate.gateway.node.local import UNKNOWN_EPOCH, LocalChannel
+from tidegate.gateway.node.local import LocalChannel
+from tidegate.gateway.node.ring import UNKNOWN_EPOCH
 from tidegate.gateway.subscription.follower import ChannelFollower, StartMode
 from tidegate.gateway.subscription.subscription import Subscription
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from tidegate.gateway.brokers.base import Head, HistoryPage
+    from tidegate.gateway.brokers.base import Head
     from tidegate.gateway.node.node import Node
     from tidegate.gateway.subscription.subscription import StreamRequest
 
@@ -54,6 +55,8 @@ class Polled(NamedTuple):
 class _PolledChannel(LocalChannel):
     __slots__ = ()
 
+    is_private = True
+
     @property
     def unconfirmed(self) -> bool:
         """False, because the ring holds nothing from before the poll."""
@@ -64,12 +67,6 @@ class _PolledChannel(LocalChannel):
         self.stop_waiting(follower)
         self._remove(follower)
         self.abandon()
-
-    async def _history(self, **bounds: Any) -> HistoryPage:
-        page = await super()._history(**bounds)
-        # Nobody else could share the next read, so only a failure delays it.
-        self._last_read = float("-inf")
-        return page
 
 
 class _Poll(Subscription):

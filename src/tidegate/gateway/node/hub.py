@@ -9,7 +9,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.node.local import CALL_SECONDS, LocalChannel, Phase
+from tidegate.gateway.node.local import LocalChannel
+from tidegate.gateway.node.reader import CALL_SECONDS
+from tidegate.gateway.node.ring import Phase
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator

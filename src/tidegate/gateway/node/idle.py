@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate.gateway.appending import overrides
 from tidegate.gateway.brokers.base import ChangeLog
-from tidegate.gateway.node.local import CALL_SECONDS, Phase
+from tidegate.gateway.node.reader import CALL_SECONDS
+from tidegate.gateway.node.ring import Phase
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -23,8 +23,9 @@ from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
 from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.node.hub import BATCH, Hub
 from tidegate.gateway.node.idle import IdleChannels
-from tidegate.gateway.node.local import BURST, CALL_SECONDS, UNKNOWN_EPOCH, Phase
 from tidegate.gateway.node.losses import LossMonitor
+from tidegate.gateway.node.reader import CALL_SECONDS
+from tidegate.gateway.node.ring import BURST, UNKNOWN_EPOCH, Phase
 from tidegate.gateway.node.snapshots import fetch_snapshot
 from tidegate.gateway.subscription.counts import NodeCounts
 from tidegate.gateway.subscription.follower import ChannelFollower, StartMode
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.cursor import CursorSlot, ParsedCursor
     from tidegate.gateway.namespaces import Namespaces
     from tidegate.gateway.node.local import LocalChannel
+    from tidegate.gateway.node.ring import ChannelRing
     from tidegate.gateway.subscription.counts import NodeStatistics
 
 __all__ = ["STANDING_BY", "Node"]
@@ -108,7 +110,7 @@ class Node:
             wake=self.wake,
         )
         self._hub = self._create_hub()
-        self._caching: list[LocalChannel] = []  # those with cached pages, until these expire
+        self._caching: list[ChannelRing] = []  # those with cached pages, until these expire
         self._streams: dict[Subscription, None] = {}  # open subscriptions; see `forget`
         self._sharing = 0  # further streams that share one of them
         # Streams that owe their client a cursor frame. The housekeeper queues it, and the event
@@ -623,9 +625,9 @@ class Node:
         """Note that a channel's last stream has left."""
         self._hub.vacated(channel)
 
-    def track_pages(self, channel: LocalChannel) -> None:
+    def track_pages(self, ring: ChannelRing) -> None:
         """Note that a channel has started to cache pages."""
-        self._caching.append(channel)
+        self._caching.append(ring)
 
     async def snapshot_of(self, channel: str) -> Snapshot | None:
         """Fetch a channel's snapshot from its configured source."""

@@ -1,0 +1,463 @@
+"""The broker reads of one channel: to fill a gap in its ring, and for followers that are behind.
+
+One task reads history and another fetches snapshots. They exist only while reads are pending, and
+hold no locks.
+
+One history read is in flight at a time. It serves only followers that waited before it started,
+because an older page cannot prove that a position is missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.brokers.base import Head
+from tidegate.gateway.node.ring import Phase, find_page_start
+from tidegate.gateway.subscription.follower import PendingRead
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+    from tidegate.gateway.brokers.base import Broker, HistoryPage, Publication, Snapshot
+    from tidegate.gateway.node.ring import ChannelRing
+    from tidegate.gateway.subscription.counts import NodeCounts
+    from tidegate.gateway.subscription.follower import ChannelFollower
+
+
+_log = logging.getLogger("tidegate.gateway")
+
+READ_PAUSE: Final = 0.1
+"""The seconds between two reads of a channel, unless a follower is catching up."""
+
+READ_LIMIT: Final = 1000
+CALL_SECONDS: Final = 10.0
+"""The timeout of a broker call."""
+
+_MAX_BACKOFF: Final = 5.0
+_YIELD_EVERY: Final = 32
+"""Each served follower has data to write. Without yielding after this many, thousands of
+reconnects would block the event loop for seconds."""
+
+
+class ReaderHost(Protocol):
+    """The node operations that a reader uses."""
+
+    broker: Broker
+    counts: NodeCounts
+
+    def start_task(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
+        """Run work in a task that the node owns."""
+
+    def snapshot_of(self, channel: str) -> Awaitable[Snapshot | None]:
+        """Fetch a channel's snapshot from its configured source."""
+
+    def track_pages(self, ring: ChannelRing) -> None:
+        """Call `ChannelRing.expire_pages` regularly, until it returns true."""
+
+
+class _Divergence(NamedTuple):
+    """Where a replaced or rolled-back history leaves the ring's events."""
+
+    start: str
+    """The position before the first new event."""
+
+    new_events: Sequence[Publication]
+
+
+class _PagePlan(NamedTuple):
+    """Where a page starts, and whom it serves."""
+
+    after: str | None
+    """``None`` reads from the oldest event."""
+
+    lagging: list[ChannelFollower]
+    beginners: list[ChannelFollower]
+
+
+class ChannelReader:
+    """Performs the reads that a ring and its followers are waiting for."""
+
+    __slots__ = (
+        "_healing",
+        "_history_task",
+        "_host",
+        "_oldest_first",
+        "_ring",
+        "_snapshot_task",
+        "_turn",
+        "_waiting",
+        "_wake",
+    )
+
+    def __init__(self, ring: ChannelRing, host: ReaderHost) -> None:
+        self._ring = ring
+        self._host = host
+        # Followers by the read that they need, oldest first. See `wait` and `stop_waiting`.
+        self._waiting: dict[PendingRead, dict[ChannelFollower, None]] = {}
+        # The tasks that serve them. Each is started on demand, and clears its attribute as it ends.
+        self._history_task: asyncio.Task[None] | None = None
+        self._snapshot_task: asyncio.Task[None] | None = None
+        # Counts the reads, so that `_choose_read` rotates between their kinds.
+        self._turn = 0
+        # Alternated by `_plan_page`: whether it reads from the oldest waiting position.
+        self._oldest_first = False
+        # Set by a `_read_fresh` that advanced but needs another page, cleared by the next one. That
+        # page is read without a pause.
+        self._healing = False
+        # Exists while the history task pauses. `wait` sets it for a follower that is catching up.
+        self._wake: asyncio.Event | None = None
+
+    def start(self) -> None:
+        """Start the task that reads history, unless it is running."""
+        if self._history_task is None:
+            name = f"reader of {self._ring.name}"
+            self._history_task = self._host.start_task(self._serve_reads, name)
+
+    def cancel(self) -> None:
+        """Cancel both tasks."""
+        for task in (self._history_task, self._snapshot_task):
+            if task is not None:
+                task.cancel()
+
+    def wait(self, follower: ChannelFollower) -> None:
+        """Queue a follower's pending read."""
+        assert follower.pending_read is not None  # noqa: S101 - set by the caller
+        self._waiting.setdefault(follower.pending_read, {})[follower] = None
+        if follower.pending_read is PendingRead.SNAPSHOT:
+            if self._snapshot_task is None:
+                name = f"snapshot of {self._ring.name}"
+                self._snapshot_task = self._host.start_task(self._fetch_snapshots, name)
+        else:
+            if follower.catching_up and self._wake is not None:
+                self._wake.set()
+            self.start()
+
+    def stop_waiting(self, follower: ChannelFollower) -> None:
+        """Remove a follower from the read queues."""
+        for pending_read, waiting in tuple(self._waiting.items()):
+            waiting.pop(follower, None)
+            if not waiting:
+                del self._waiting[pending_read]
+
+    def _list_waiting(self, pending_read: PendingRead) -> list[ChannelFollower]:
+        return list(self._waiting.get(pending_read, ()))
+
+    # -- pacing ----------------------------------------------------------------------------
+
+    async def _serve_reads(self) -> None:
+        """Read history, one page at a time, for as long as it is needed."""
+        failures = 0
+        try:
+            while self._choose_read() is not None:
+                if failures:
+                    await self._pause(min(_MAX_BACKOFF, READ_PAUSE * 2 ** min(failures, 10)))
+                elif self._count_pause_left(READ_PAUSE) > 0:
+                    await self._gather_requests()
+                read = self._choose_read()  # followers come and go during a pause
+                if read is None:
+                    break
+                self._turn += 1
+                try:
+                    await read()
+                except Exception as error:  # noqa: BLE001 - a broker's bug must not end the channel
+                    failures += 1
+                    if failures == 1:
+                        self._log_failure(error)
+                else:
+                    failures = 0
+        finally:
+            self._history_task = None
+
+    def _log_failure(self, error: Exception) -> None:
+        is_outage = isinstance(error, BrokerUnavailable | TimeoutError)
+        _log.warning(
+            "channel %s: cannot read history: %r", self._ring.name, error, exc_info=not is_outage
+        )
+
+    def _choose_read(self) -> Callable[[], Awaitable[None]] | None:
+        """Choose the next kind of read round-robin, so that none starves."""
+        if self._ring.phase is not Phase.READY:
+            return None
+        reads = []
+        if self._ring.needs_refresh or PendingRead.FRESH in self._waiting:
+            reads.append(self._read_fresh)
+        if PendingRead.TAIL in self._waiting:
+            reads.append(self._read_tail)
+        if PendingRead.PAGE in self._waiting or PendingRead.BEGINNING in self._waiting:
+            reads.append(self._read_page)
+        if not reads:
+            return None
+        return reads[self._turn % len(reads)]
+
+    async def _gather_requests(self) -> None:
+        """Space reads by `READ_PAUSE`, so that clients reconnecting together share one.
+
+        A catch-up in progress skips the pause, or it could never overtake a fast channel.
+        """
+        lagging = self._waiting.get(PendingRead.PAGE, ())
+        if self._healing or any(follower.catching_up for follower in lagging):
+            await asyncio.sleep(0)  # the memory broker never suspends
+            return
+        wake = self._wake = asyncio.Event()
+        try:
+            while not wake.is_set() and (left := self._count_pause_left(READ_PAUSE)) > 0:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(left):
+                        await wake.wait()
+        finally:
+            self._wake = None
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait until ``seconds`` after the last read."""
+        # Loop, because some event loops fire timers slightly early.
+        while (left := self._count_pause_left(seconds)) > 0:  # noqa: ASYNC110
+            await asyncio.sleep(left)
+
+    def _count_pause_left(self, seconds: float) -> float:
+        return self._ring.last_read + seconds - self._ring.monotonic()
+
+    async def _fetch_page(
+        self, *, after: str | None = None, limit: int = READ_LIMIT, newest_first: bool = False
+    ) -> HistoryPage:
+        ring = self._ring
+        ring.last_read = ring.monotonic()
+        self._host.counts.history_reads += 1
+        try:
+            async with asyncio.timeout(CALL_SECONDS):
+                page = await self._host.broker.history(
+                    ring.name, after=after or None, limit=limit, newest_first=newest_first
+                )
+        finally:
+            # Measure from the end: the broker may process a read long after it was sent.
+            ring.last_read = ring.monotonic()
+        if ring.is_private:
+            # Nobody else could share the next read, so only a failure delays it.
+            ring.last_read = float("-inf")
+        return page
+
+    # -- gaps in the ring ------------------------------------------------------------------
+
+    async def _read_fresh(self) -> None:
+        """Advance the ring to the broker's head, filling or reporting any gap."""
+        ring, chain = self._ring, self._ring.chain
+        waiting = self._list_waiting(PendingRead.FRESH)
+        # This read covers what has arrived so far. What arrives during it sets these again.
+        received, ring.unlinked = ring.unlinked, ()
+        was_stale, ring.needs_refresh = ring.needs_refresh, False
+        self._healing = False
+        after, generation = chain.head, chain.generation
+        try:
+            page = await self._fetch_page(after=after)
+            since = self._find_reread_start(page, after, received)
+            if since is not None:
+                await self._pause(READ_PAUSE)
+                page = await self._fetch_page(after=since)
+        except BaseException:
+            ring.unlinked = [*received, *ring.unlinked]
+            ring.needs_refresh |= was_stale
+            raise
+        if ring.phase is not Phase.READY:
+            return
+
+        if chain.generation != generation:  # the ring was restarted during the read
+            self._read_again(received)
+            return
+        gap = ring.extend(page, after)
+        if gap == "uncertain":
+            self._read_again(received)
+            return
+        if gap is None:
+            has_advanced = chain.head != after
+            if not page.complete:
+                self._read_again(received)
+                self._healing = has_advanced
+                return
+            if received or (was_stale and has_advanced):
+                self._host.counts.gaps_healed += 1
+        elif gap == "ring_evicted":
+            # The missing events have expired. The ring skips to the broker's head.
+            ring.resync(gap, page.head)
+        else:
+            # The history was replaced or rolled back, so its events are new to the streams.
+            divergence = self._find_divergence(page, received)
+            ring.resync(gap, Head(page.epoch, divergence.start), divergence.new_events)
+            if not page.complete:
+                self._read_again(received)
+                return
+
+        ring.verified = ring.monotonic()
+        ring.retry_unlinked()
+        await self._notify_refreshed(waiting)
+
+    async def _notify_refreshed(self, waiting: Iterable[ChannelFollower]) -> None:
+        for served, follower in enumerate(waiting, 1):
+            if follower.pending_read is PendingRead.FRESH:
+                follower.on_refreshed()
+            if served % _YIELD_EVERY == 0:
+                await asyncio.sleep(0)
+
+    def _read_again(self, received: Sequence[Publication]) -> None:
+        """Schedule another read. Only the last page is certain to cover ``received``."""
+        self._ring.unlinked = [*received, *self._ring.unlinked]
+        self._ring.needs_refresh = True
+
+    def _find_reread_start(
+        self, page: HistoryPage, after: str, messages: Sequence[Publication]
+    ) -> str | None:
+        """Return the position to reread from to find where a diverged history starts.
+
+        Its new events may sort before the old head ``after`` if a clock went back. Return ``None``
+        if the history has not diverged or this page shows the start.
+        """
+        chain = self._ring.chain
+        if page.epoch == chain.epoch and find_page_start(page) >= after:
+            return None
+        start = self._find_divergence(page, messages).start
+        if page.epoch != chain.epoch:
+            return "" if start else None  # all events of a new epoch are new
+        if chain.holds(start) or chain.base >= after:
+            return None
+        return chain.base
+
+    def _find_divergence(self, page: HistoryPage, messages: Sequence[Publication]) -> _Divergence:
+        """Find the unseen events of a diverged history.
+
+        Received messages that lead up to the page are included, even if history lacks them.
+        """
+        chain = self._ring.chain
+
+        def is_in_ring(position: str) -> bool:
+            return page.epoch == chain.epoch and chain.holds(position)
+
+        new_events = [event for event in page.publications if not is_in_ring(event.position)]
+        start = new_events[0].prev if new_events else page.head.position
+        # Include messages received during the read; the page's head may be one of them.
+        received = [*messages, *self._ring.unlinked]
+        by_position = {event.position: event for event in received if event.epoch == page.epoch}
+        earlier: list[Publication] = []
+        while start in by_position and not is_in_ring(start):
+            event = by_position.pop(start)
+            earlier.append(event)
+            start = event.prev
+        return _Divergence(start, [*reversed(earlier), *new_events])
+
+    # -- followers that are behind ---------------------------------------------------------
+
+    async def _read_page(self) -> None:
+        """Serve lagging followers with one shared page."""
+        ring = self._ring
+        plan = self._plan_page()
+        generation = ring.chain.generation
+        page = await self._fetch_page(after=plan.after)
+        if ring.phase is not Phase.READY:
+            return
+        frames = ring.build_page_frames(page)
+        ring.append_newer(page, frames)
+        is_current = page.epoch == ring.chain.epoch and generation == ring.chain.generation
+        if is_current and len(ring.followers) > 1:
+            if not ring.has_pages:
+                self._host.track_pages(ring)
+            ring.cache_page(frames)
+        for follower in plan.beginners:
+            if follower.pending_read is PendingRead.BEGINNING:
+                follower.on_first_page(page, frames)
+        for served, follower in enumerate(plan.lagging, 1):
+            if follower.pending_read is PendingRead.PAGE:
+                follower.on_page(page, frames)
+            if served % _YIELD_EVERY == 0:
+                await asyncio.sleep(0)
+
+    def _plan_page(self) -> _PagePlan:
+        """Choose where the next page starts.
+
+        Reads alternate between the oldest position and the longest-waiting follower's. Otherwise a
+        steady flow of reconnects would starve followers that are further ahead.
+        """
+        lagging = self._list_waiting(PendingRead.PAGE)
+        beginners = self._list_waiting(PendingRead.BEGINNING)
+        self._oldest_first = not self._oldest_first
+        if beginners and (self._oldest_first or not lagging):
+            return _PagePlan(None, lagging, beginners)
+
+        chain = self._ring.chain
+        positions: dict[ChannelFollower, str] = {}  # of those in the ring's epoch, oldest first
+        for follower in lagging:
+            epoch, position = follower.read_position()
+            if epoch == chain.epoch:
+                positions[follower] = position
+        if not positions:
+            after = chain.head  # any page tells followers in another epoch that it has changed
+        elif self._oldest_first:
+            after = min(positions.values())
+        else:
+            after = next(iter(positions.values()))
+        # A page cannot serve positions before its start.
+        too_old = {follower for follower, position in positions.items() if position < after}
+        return _PagePlan(after, [follower for follower in lagging if follower not in too_old], [])
+
+    async def _read_tail(self) -> None:
+        """Serve all tail requests together, reading backwards as far as needed.
+
+        Beyond the first page, only positions are kept, as starting points.
+        """
+        waiting = self._list_waiting(PendingRead.TAIL)
+        count = max(follower.count for follower in waiting)
+        page = await self._fetch_page(limit=count, newest_first=True)
+        prevs = [publication.prev for publication in page.publications]
+        last = page
+        while len(prevs) < count and not last.complete and last.publications:
+            await self._pause(READ_PAUSE)
+            oldest = last.publications[-1].position
+            last = await self._fetch_page(after=oldest, limit=count - len(prevs), newest_first=True)
+            if last.epoch != page.epoch:
+                break
+            prevs += [publication.prev for publication in last.publications]
+        if self._ring.phase is not Phase.READY:
+            return
+        frames = self._ring.build_page_frames(page)[::-1]
+        for follower in waiting:
+            if follower.pending_read is PendingRead.TAIL:
+                follower.on_tail(page, frames, prevs)
+
+    # -- snapshots -------------------------------------------------------------------------
+
+    async def _fetch_snapshots(self) -> None:
+        """Fetch one snapshot for all waiting followers, repeating until none are left."""
+        name = self._ring.name
+        try:
+            while waiting := self._list_waiting(PendingRead.SNAPSHOT):
+                snapshot = None
+                try:
+                    async with asyncio.timeout(CALL_SECONDS):
+                        snapshot = await self._host.snapshot_of(name)
+                except Exception as error:  # noqa: BLE001 - application code, or the broker
+                    _log.warning("channel %s: cannot fetch the snapshot: %r", name, error)
+                self._deliver_snapshot(waiting, snapshot)
+                if snapshot is not None:
+                    self._deliver_snapshot(self._list_late_followers(snapshot), snapshot)
+        finally:
+            self._snapshot_task = None
+
+    def _list_late_followers(self, snapshot: Snapshot) -> list[ChannelFollower]:
+        """Return those that arrived during the fetch, unless they are already past the snapshot."""
+        late = []
+        for follower in self._list_waiting(PendingRead.SNAPSHOT):
+            epoch, position = follower.read_position()
+            if epoch == snapshot.epoch and position <= snapshot.position:
+                late.append(follower)
+        return late
+
+    def _deliver_snapshot(
+        self, followers: Iterable[ChannelFollower], snapshot: Snapshot | None
+    ) -> None:
+        for follower in followers:
+            if follower.pending_read is not PendingRead.SNAPSHOT:
+                continue
+            try:
+                follower.on_snapshot(snapshot)
+            except Exception:  # noqa: BLE001 - the others still wait
+                _log.exception("channel %s: cannot deliver the snapshot", self._ring.name)
