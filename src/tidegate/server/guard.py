@@ -70,7 +70,7 @@ class Guard:
         self._app = app
         self._settings = settings
         self._token = token
-        # Cached: these properties parse strings, which would cost 3 µs per request.
+        # Cached: these properties parse strings, which is too slow for each request.
         self._on_loopback = settings.on_loopback
         self._has_access = settings.access.is_set
         self._closed = not settings.is_guarded and not settings.dev
@@ -101,7 +101,8 @@ class Guard:
 
         The gateway checks channel permissions separately.
         """
-        if _CONTROL.search(scope["path"]) is not None:
+        path = scope["path"]
+        if _CONTROL.search(path) is not None:
             # Route patterns accept a trailing newline, which would bypass the path checks here.
             return error_response(
                 400, "invalid_path", "the path must not contain control characters"
@@ -109,50 +110,43 @@ class Guard:
         host = header_of(scope, b"host")
         # Browsers always send Host, so a request without it is not DNS rebinding.
         if self._on_loopback and host is not None and not self._is_ours(host):
-            return error_response(
-                403,
-                "host_not_allowed",
-                "this server is bound to loopback and accepts only local Host headers; use "
-                f"http://127.0.0.1:{scope['server'][1]}, or allow your proxy's origin "
-                "with --allow-origin",
-            )
-        if self._closed and scope["path"] not in OPEN_PATHS and _is_gateway_path(scope["path"]):
-            return error_response(
-                401,
-                "unauthorized",
-                "channels are disabled because no authentication is configured; start the server "
-                "with --token TOKEN (or TIDEGATE_TOKEN), configure [access], or use --dev "
-                "to allow all local clients",
-                {"www-authenticate": "Bearer"},
-            )
+            return _host_denied(scope)
+        if self._closed and path not in OPEN_PATHS and _is_gateway_path(path):
+            return _channels_disabled()
+
         origin = header_of(scope, b"origin")
-        foreign = origin is not None and not may_call(self._settings, origin, host or "")
-        unsafe = scope["method"] not in _SAFE_METHODS
-        if scope["path"] in self._open_paths:
-            return _origin_denied() if foreign and unsafe else None
-        if self._token is None:
-            # Browsers never attach bearer tokens automatically, so these are safe from CSRF.
-            borne = self._has_access and bearer_of(scope) is not None
-            return _origin_denied() if foreign and unsafe and not borne else None
-        if self._token.is_bearer(header_of(scope, b"authorization") or ""):
+        is_cross_origin = origin is not None and not may_call(self._settings, origin, host or "")
+        is_cross_origin_write = is_cross_origin and scope["method"] not in _SAFE_METHODS
+        if path in self._open_paths:
+            return _origin_denied() if is_cross_origin_write else None
+        if self._token is not None:
+            return self._check_token(scope, self._token, is_cross_origin=is_cross_origin)
+        if not is_cross_origin_write:
+            return None
+        if self._has_access and bearer_of(scope) is not None:
+            return None  # browsers never attach a bearer token automatically, so this is no CSRF
+        return _origin_denied()
+
+    def _check_token(
+        self, scope: Scope, token: TokenCheck, *, is_cross_origin: bool
+    ) -> Response | None:
+        """Check a request to a server with a token. The token and its cookie grant everything."""
+        if token.is_bearer(header_of(scope, b"authorization") or ""):
             scope[GRANT] = _EVERYTHING
             return None
+
         cookies = [value.decode("latin-1") for name, value in scope["headers"] if name == b"cookie"]
-        if not any(self._token.is_cookie(value) for value in cookies):
-            with_ticket = ticket_of(scope) is not None and is_reading(scope)
-            if self._sessions is not None and (self._has_access or with_ticket):
-                return None
-            return error_response(
-                401,
-                "unauthorized",
-                "this server needs its token; send Authorization: Bearer TOKEN, "
-                "or the cookie that POST /login sets",
-                {"www-authenticate": "Bearer"},
-            )
-        if foreign:
-            return _origin_denied()
-        scope[GRANT] = _EVERYTHING
-        return None
+        if any(token.is_cookie(header) for header in cookies):
+            if is_cross_origin:  # the browser attaches the cookie for any page
+                return _origin_denied()
+            scope[GRANT] = _EVERYTHING
+            return None
+
+        # The request may have other credentials. It passes without a grant, so `access` checks it.
+        reads_with_ticket = ticket_of(scope) is not None and is_reading(scope)
+        if self._sessions is not None and (self._has_access or reads_with_ticket):
+            return None
+        return _token_required()
 
     def _needs_authorization(self, scope: Scope) -> bool:
         """Return whether the request still needs authorization and is not for the gateway."""
@@ -180,6 +174,37 @@ def may_call(settings: ServerSettings, origin: str, host: str) -> bool:
 
 def _is_gateway_path(path: str) -> bool:
     return path == GATEWAY_PATH or path.startswith(f"{GATEWAY_PATH}/")
+
+
+def _host_denied(scope: Scope) -> Response:
+    _, port = scope["server"]
+    return error_response(
+        403,
+        "host_not_allowed",
+        "this server is bound to loopback and accepts only local Host headers; use "
+        f"http://127.0.0.1:{port}, or allow your proxy's origin with --allow-origin",
+    )
+
+
+def _channels_disabled() -> Response:
+    return error_response(
+        401,
+        "unauthorized",
+        "channels are disabled because no authentication is configured; start the server "
+        "with --token TOKEN (or TIDEGATE_TOKEN), configure [access], or use --dev "
+        "to allow all local clients",
+        {"www-authenticate": "Bearer"},
+    )
+
+
+def _token_required() -> Response:
+    return error_response(
+        401,
+        "unauthorized",
+        "this server needs its token; send Authorization: Bearer TOKEN, "
+        "or the cookie that POST /login sets",
+        {"www-authenticate": "Bearer"},
+    )
 
 
 def _origin_denied() -> Response:
