@@ -203,7 +203,9 @@ class Metrics:
 def _family(name: str, metric: Metric, readings: Sequence[Reading]) -> Family:
     full = f"tidegate_{name}"
     if metric.type == "histogram":
-        return _histogram(full, metric, [one for one in readings if isinstance(one, Histogram)])
+        return _histogram(
+            full, metric, [reading for reading in readings if isinstance(reading, Histogram)]
+        )
     kind = CounterMetricFamily if metric.type == "counter" else GaugeMetricFamily
     family = kind(full, metric.help, labels=metric.labels)
     values: dict[tuple[str, ...], int] = dict.fromkeys(metric.samples if metric.labels else [()], 0)
@@ -221,8 +223,8 @@ def _family(name: str, metric: Metric, readings: Sequence[Reading]) -> Family:
 def _histogram(full: str, metric: Metric, readings: Sequence[Histogram]) -> Family:
     below, buckets = 0, []
     for number, bound in enumerate([*metric.bounds, float("inf")]):
-        below += sum(one.counts[number] for one in readings)
+        below += sum(reading.counts[number] for reading in readings)
         buckets.append(("+Inf" if bound == float("inf") else str(float(bound)), below))
     family = HistogramMetricFamily(full, metric.help)
-    family.add_metric((), buckets, sum(one.sum for one in readings))
+    family.add_metric((), buckets, sum(reading.sum for reading in readings))
     return family

@@ -5,21 +5,21 @@ import random
 import pytest
 
 from tidegate.gateway.brokers.memory import MemoryBroker
-from tidegate.testing import BadRelay, MessageFaults, RecordingSink, check_broker
+from tidegate.testing import LossyBroker, MessageFaults, RecordingSink, check_broker
 from tidegate.testing.broker_harness import requests_for
 
 
 @pytest.mark.slow
 async def test_contract_holds_without_faults():
     def make():
-        return BadRelay(MemoryBroker(), MessageFaults(), random.Random(0))
+        return LossyBroker(MemoryBroker(), MessageFaults(), random.Random(0))
 
     report = await check_broker(make)
     assert len(report.passed) >= 35
 
 
 async def test_messages_are_lost_and_the_history_is_whole():
-    relay = BadRelay(MemoryBroker(), MessageFaults(lose=1.0), random.Random(0))
+    relay = LossyBroker(MemoryBroker(), MessageFaults(lose=1.0), random.Random(0))
     assert relay.counts == {}
     sink = RecordingSink()
     await relay.start(sink)

@@ -135,7 +135,10 @@ def running_servers(folders: Sequence[Path] | None = None) -> list[RunningServer
             for path in folder.glob("*.pid"):
                 with suppress(OSError):
                     found.append(RunningServer.read(path))
-    return sorted((one for one in found if one is not None), key=lambda one: (one.port, one.url))
+    return sorted(
+        (server for server in found if server is not None),
+        key=lambda server: (server.port, server.url),
+    )
 
 
 def _write_in(folders: Sequence[Path], name: str, text: str) -> tuple[Path, int] | None:

@@ -118,7 +118,7 @@ class Subscriber:
             return
         self.waiter = None
         if not waiter.done():
-            # contextlib.suppress would add 0.3 µs per delivery, more than the rest costs.
+            # contextlib.suppress would cost more than the rest of a delivery.
             try:  # noqa: SIM105
                 waiter.set_result(None)
             except RuntimeError:

@@ -50,7 +50,7 @@ def serve_probes(
             if path in ("/", "/metrics"):
                 super().do_GET()
                 return
-            faults = [{"part": one.part, "reason": one.cause} for one in health.faults()]
+            faults = [{"part": fault.part, "reason": fault.cause} for fault in health.faults()]
             statuses = {
                 "/healthz": 503 if lag() > _DEAD_SECONDS else 200,
                 "/readyz": 503 if faults else 200,

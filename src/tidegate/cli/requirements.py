@@ -27,6 +27,9 @@ def add_command_extras(error: MissingExtra, arguments: Sequence[str]) -> Missing
         return MissingExtra(error.package, "all")
     if command not in _COMMANDS:
         return error
-    urls = [one.partition("=")[2] if one.startswith("--") else one for one in arguments]
+    urls = [
+        argument.partition("=")[2] if argument.startswith("--") else argument
+        for argument in arguments
+    ]
     urls += [value for name, value in os.environ.items() if name.startswith("TIDEGATE_")]
     return add_extras(error, _COMMANDS[command], *list_url_extras(*urls))

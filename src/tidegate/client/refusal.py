@@ -25,8 +25,8 @@ def escape_text(text: str, limit: int = MAX_SHOWN) -> str:
     Control characters, line endings and bidirectional marks become escapes such as ``\x1b``.
     """
     escaped = "".join(
-        one if one.isprintable() else one.encode("unicode_escape").decode("ascii")
-        for one in text[: limit + 1]
+        character if character.isprintable() else character.encode("unicode_escape").decode("ascii")
+        for character in text[: limit + 1]
     )
     return escaped if len(escaped) <= limit else f"{escaped[: limit - 1]}…"
 

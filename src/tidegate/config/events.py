@@ -49,8 +49,8 @@ def _routes() -> FieldType:
     def check(value: Any) -> tuple[Route, ...] | None:
         if not isinstance(value, list | tuple):
             return None
-        routes = [one if isinstance(one, Route) else _route(one) for one in value]
-        return None if None in routes else tuple(one for one in routes if one is not None)
+        routes = [entry if isinstance(entry, Route) else _route(entry) for entry in value]
+        return None if None in routes else tuple(route for route in routes if route is not None)
 
     return FieldType(allowed, check, lambda _: None)
 

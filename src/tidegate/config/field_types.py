@@ -113,10 +113,12 @@ def strings(
     allowed: str, pattern: str, *, secret: bool = False, from_environ: bool = False
 ) -> FieldType:
     """A list of strings that match ``pattern``; comma-separated in the environment."""
-    one = string(allowed, pattern)
+    string_type = string(allowed, pattern)
 
     def check(value: Any) -> tuple[str, ...] | None:
-        if not isinstance(value, list | tuple) or any(one.check(part) is None for part in value):
+        if not isinstance(value, list | tuple) or any(
+            string_type.check(part) is None for part in value
+        ):
             return None
         return tuple(value)
 
@@ -130,7 +132,7 @@ def networks() -> FieldType:
         if not isinstance(value, list | tuple):
             return None
         try:
-            return tuple([str(ip_network(_text(one), strict=False)) for one in value])
+            return tuple([str(ip_network(_text(network), strict=False)) for network in value])
         except ValueError:
             return None
 

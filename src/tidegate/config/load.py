@@ -86,11 +86,11 @@ def _add(settings: dict[tuple[str, ...], Setting], more: Iterable[Setting]) -> N
     """Merge a source's settings over the earlier ones."""
     layer = {setting.path: setting for setting in more}
     # Each pair is one setting with two spellings, so either overrides the other.
-    for one, other in ((_BROKER, _DATA), (_KEY, _KEY_FILE)):
-        if one in layer and other in layer:
-            raise ConfigError(f"{layer[other].where}: give {one[1]} or {other[1]}, not both")
-        if one in layer or other in layer:
-            settings.pop(one, None)
+    for spelling, other in ((_BROKER, _DATA), (_KEY, _KEY_FILE)):
+        if spelling in layer and other in layer:
+            raise ConfigError(f"{layer[other].where}: give {spelling[1]} or {other[1]}, not both")
+        if spelling in layer or other in layer:
+            settings.pop(spelling, None)
             settings.pop(other, None)
     settings.update(layer)
 

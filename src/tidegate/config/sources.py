@@ -195,7 +195,7 @@ def _kinds_in(section: str, name: str, key: str, where: str) -> Mapping[str, Fie
 def _parse_section(name: str, table: Mapping[str, Any], where: str) -> Iterator[Setting]:
     """Yield the settings of a section and its subsections."""
     kinds = get_field_types(SECTIONS[name])
-    inner = [one for one in SECTIONS[name].__struct_fields__ if one not in kinds]
+    inner = [field for field in SECTIONS[name].__struct_fields__ if field not in kinds]
     for key in inner:
         if table.get(key) is not None:
             within = f"{where}.{key}"

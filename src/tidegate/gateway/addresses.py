@@ -33,7 +33,7 @@ class Proxies:
     """
 
     def __init__(self, trusted: Iterable[str] = LOOPBACK) -> None:
-        self._networks = tuple(ip_network(one, strict=False) for one in trusted)
+        self._networks = tuple(ip_network(network, strict=False) for network in trusted)
         # The same few addresses recur, and each lookup takes microseconds.
         self._trusts = lru_cache(maxsize=_CACHE_SIZE)(self._is_trusted)
 

@@ -116,7 +116,7 @@ class BrokerAppender:
         broker = self._broker
         if self._intercepted or not isinstance(broker, CheckpointStore):
             return None
-        owner = next(one for one in type(broker).__mro__ if "append" in vars(one))
+        owner = next(base for base in type(broker).__mro__ if "append" in vars(base))
         return None if overrides(broker, owner, "publish") else broker
 
     async def read_status(self, source: str) -> RelayStatus:
@@ -148,29 +148,29 @@ class BrokerAppender:
             Append(
                 [
                     self._encode(item, now_ms, denied, check or _check_encoding)
-                    for item in one.items
+                    for item in append.items
                 ],
-                one.partition,
-                one.expected,
-                one.value,
+                append.partition,
+                append.expected,
+                append.value,
             )
-            for one in appends
+            for append in appends
         ]
 
         async def send(chunk: Sequence[Append[PublishRequest]]) -> Errors:
             if (store := self.store) is None:
-                return [await self._append_unchecked(one) for one in chunk]
+                return [await self._append_unchecked(append) for append in chunk]
             results = await store.append(source, chunk)
-            for one, some in zip(chunk, results, strict=True):
+            for append, some in zip(chunk, results, strict=True):
                 if self._record is not None:
                     self._record(some)
-                if self._watch is not None and one.expected is None:
-                    self._watch(one.items, some)
+                if self._watch is not None and append.expected is None:
+                    self._watch(append.items, some)
             return [_keep_errors(some) for some in results]
 
         # Brokers with checkpoints pace their own deliveries, and `publish` paces the others.
         return await append_in_chunks(
-            encoded, send, lambda one: len(one.payload), _CHUNK_EVENTS, _CHUNK_BYTES
+            encoded, send, lambda request: len(request.payload), _CHUNK_EVENTS, _CHUNK_BYTES
         )
 
     def _encode(
@@ -211,8 +211,8 @@ class BrokerAppender:
         if append.expected is not None:
             problem = "this gateway's broker keeps no checkpoints"
             return [
-                PublishError(channel=one.channel, code=UNAVAILABLE, error=problem)
-                for one in append.items
+                PublishError(channel=item.channel, code=UNAVAILABLE, error=problem)
+                for item in append.items
             ]
         if self._intercepted or overrides(self._broker, MemoryBroker, "publish"):
             return await send_in_rounds(append.items, send)
@@ -230,25 +230,30 @@ async def append_in_chunks(
 
     An item that is a `PublishError` fails in its place.
     """
-    todo = states = [_Progress(one) for one in appends]
-    while todo := [one for one in todo if one.waiting or one.only_checkpoint]:
+    states = [_Progress(append) for append in appends]
+    unfinished = states
+    while unfinished := [state for state in unfinished if state.waiting or state.only_checkpoint]:
+        # The appends of the next chunk, each with the number of its items that fit.
         taken: list[tuple[_Progress[_Item], int]] = []
         items = size = 0
-        for state in todo:
+        for state in unfinished:
             before = items
             size += state.overhead
             for _, item in state.waiting:
                 size += size_of(item)
-                if (items or taken) and (items >= max_items or size > max_bytes):
+                is_first = items == 0 and not taken  # always sent, however large it is
+                if not is_first and (items >= max_items or size > max_bytes):
                     break
                 items += 1
-            if items == before and (state.waiting or (taken and size > max_bytes)):
-                break
+            if state.waiting and items == before:
+                break  # none of its items fits
+            if not state.waiting and taken and size > max_bytes:
+                break  # its checkpoint alone does not fit
             taken.append((state, items - before))
         chunk = [state.build_chunk(length) for state, length in taken]
         for (state, _), sent, errors in zip(taken, chunk, await send(chunk), strict=True):
             state.record(sent, errors)
-    return [one.errors for one in states]
+    return [state.errors for state in states]
 
 
 class _Progress(Generic[_Item]):
@@ -290,7 +295,7 @@ class _Progress(Generic[_Item]):
         cause = next(iter(failed.values()))
         # After a failure the checkpoint is unknown, so no further chunk can be linked.
         stopped = self._expected is not None or all(
-            one and one.code == UNAVAILABLE for one in errors
+            error and error.code == UNAVAILABLE for error in errors
         )
         for index, item in self.waiting:
             if item.channel in failed:
@@ -300,7 +305,7 @@ class _Progress(Generic[_Item]):
                 self.errors[index] = PublishError(
                     channel=item.channel, code=UNAVAILABLE, error=problem
                 )
-        self.waiting = [one for one in self.waiting if self.errors[one[0]] is None]
+        self.waiting = [(index, item) for index, item in self.waiting if self.errors[index] is None]
 
 
 async def send_in_rounds(
@@ -323,7 +328,9 @@ async def send_in_rounds(
 
 def cursor_lifetime(namespaces: Namespaces) -> float:
     """Return the longest time for which an unused channel keeps its epoch, in seconds."""
-    return max(max(keep_seconds(one.policy), one.snapshot_ttl) for one in namespaces)
+    return max(
+        max(keep_seconds(namespace.policy), namespace.snapshot_ttl) for namespace in namespaces
+    )
 
 
 def overrides(instance: object, base: type, *names: str) -> bool:
@@ -350,11 +357,11 @@ def _encode_placeholder(channel: str) -> PublishRequest:
     """
     wanted = partition_of(channel, _PARTITIONS)
     names = (f"$void:{number}" for number in count())
-    name = next(one for one in names if partition_of(one, _PARTITIONS) == wanted)
+    name = next(candidate for candidate in names if partition_of(candidate, _PARTITIONS) == wanted)
     return PublishRequest(
         channel=name, type=GAP, payload=b'{"data":null}', policy=HistoryPolicy(size=0)
     )
 
 
 def _keep_errors(results: _Results) -> list[PublishError | None]:
-    return [one if isinstance(one, PublishError) else None for one in results]
+    return [result if isinstance(result, PublishError) else None for result in results]

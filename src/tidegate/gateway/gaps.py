@@ -40,7 +40,7 @@ async def precedes_gap(broker: Broker, channel: str, snapshot: Snapshot) -> bool
     after = snapshot.position
     for _ in range(_MAX_PAGES):
         page = await broker.history(channel, after=after or None)
-        if page.epoch == snapshot.epoch and any(one.type == GAP for one in page.publications):
+        if page.epoch == snapshot.epoch and any(event.type == GAP for event in page.publications):
             return True
         if page.complete or not page.publications:
             break

@@ -33,9 +33,11 @@ class Namespaces:
                 raise ValueError(f"the namespace {namespace.name} is configured twice")
             self._configured[namespace.name] = namespace
         self._public = list(self._configured.values())  # without those of `reserve`
-        self.any_presence = any(one.presence or one.join_leave for one in self._configured.values())
+        self.any_presence = any(
+            namespace.presence or namespace.join_leave for namespace in self._configured.values()
+        )
         self._fallback = Namespace() if open_to_all or not self._configured else None
-        self._policies = {name: one.policy for name, one in self._configured.items()}
+        self._policies = {name: namespace.policy for name, namespace in self._configured.items()}
         self._fallback_policy = HistoryPolicy() if self._fallback is None else self._fallback.policy
 
     def reserve(self, prefix: str, options: Namespace) -> None:
@@ -58,7 +60,7 @@ class Namespaces:
     @property
     def any_anonymous(self) -> bool:
         """Whether any namespace allows anonymous reads."""
-        return any(one.anonymous for one in self)
+        return any(namespace.anonymous for namespace in self)
 
     def of(self, channel: str) -> Namespace:
         """Return the options of a channel.

@@ -276,7 +276,7 @@ class _Thread:
 
 
 def _find(entities: list[Chunk], entity_id: str) -> Chunk:
-    return next((one for one in reversed(entities) if one.get("id") == entity_id), {})
+    return next((entity for entity in reversed(entities) if entity.get("id") == entity_id), {})
 
 
 class _Replay:

@@ -90,7 +90,7 @@ async def start(
     message: Chunk = {"id": message_id, "role": "assistant", "parts": []}
     # For `resume`. Clients do not receive it.
     meta = {"continues": earlier, "saves": on_end is not None}
-    question = [one["id"] for one in _list_messages(body)[-1:] if "id" in one]
+    question = [message["id"] for message in _list_messages(body)[-1:] if "id" in message]
     return await runs.start(
         chat_id,
         Chunks(partial(_convert, message_id, meta), source),
@@ -210,7 +210,11 @@ def _list_messages(body: Any) -> list[Chunk]:
         return []
     # Applications that save the history often post only the last message.
     posted = body.get("messages") or [body.get("message")]
-    return [one for one in posted if isinstance(one, dict)] if isinstance(posted, list) else []
+    return (
+        [message for message in posted if isinstance(message, dict)]
+        if isinstance(posted, list)
+        else []
+    )
 
 
 def _find_continued(body: Any) -> Chunk | None:
@@ -220,7 +224,11 @@ def _find_continued(body: Any) -> Chunk | None:
     if not isinstance(body, dict) or body.get("trigger") == "regenerate-message":
         return None
     messages = _list_messages(body)
-    named = [one for one in messages if "id" in one and one["id"] == body.get("messageId")]
+    named = [
+        message
+        for message in messages
+        if "id" in message and message["id"] == body.get("messageId")
+    ]
     match (named or messages)[-1:]:
         case [{"role": "assistant", "id": str()} as message]:
             parts = message["parts"] if isinstance(message.get("parts"), list) else []

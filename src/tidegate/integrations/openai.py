@@ -138,11 +138,13 @@ async def _convert(base: Chunk, source: AsyncIterator[Any]) -> Items:
 def _merge(previous: tuple[str, Chunk], item: tuple[str, Chunk]) -> tuple[str, Chunk] | None:
     first, second = previous[1], item[1]
     try:
-        (one,), (other,) = first["choices"], second["choices"]
-        delta = _merge_deltas(one["delta"], other["delta"])
+        (choice,), (next_choice,) = first["choices"], second["choices"]
+        delta = _merge_deltas(choice["delta"], next_choice["delta"])
     except (AttributeError, KeyError, TypeError, ValueError):
         return None
-    if delta is None or one.get("logprobs") or {**other, "delta": one["delta"]} != one:
+    if delta is None or choice.get("logprobs"):
+        return None
+    if {**next_choice, "delta": choice["delta"]} != choice:  # more than the delta differs
         return None
     merged = {**second, "choices": first["choices"]}
     # These can differ in every chunk. The second is random padding.
@@ -151,7 +153,7 @@ def _merge(previous: tuple[str, Chunk], item: tuple[str, Chunk]) -> tuple[str, C
             merged[name] = first[name]
     if merged != first:
         return None
-    merged["choices"] = [{**one, "delta": delta}]
+    merged["choices"] = [{**choice, "delta": delta}]
     return "message", merged
 
 
@@ -166,18 +168,24 @@ def _merge_deltas(first: Chunk, second: Chunk) -> Chunk | None:
                 return None
             merged[name] = value + more
         elif name == "tool_calls" and more:
-            (one,), (other,) = value, more
-            if not (one.keys() == other.keys() == {"index", "function"}) or (
-                one["index"] != other["index"]
-                or not (one["function"].keys() == other["function"].keys() == {"arguments"})
-            ):
+            (call,), (next_call,) = value, more
+            if not _continue_same_call(call, next_call):
                 return None
-            arguments = one["function"]["arguments"] + other["function"]["arguments"]
-            merged[name] = [{**one, "function": {"arguments": arguments}}]
+            arguments = call["function"]["arguments"] + next_call["function"]["arguments"]
+            merged[name] = [{**call, "function": {"arguments": arguments}}]
         elif more != value or (more and name != "role"):
             return None
         started = started or (name != "role" and bool(value))
     return merged if started else None
+
+
+def _continue_same_call(first: Chunk, second: Chunk) -> bool:
+    """Return whether both deltas only add arguments to the same tool call."""
+    if not (first.keys() == second.keys() == {"index", "function"}):
+        return False
+    if first["index"] != second["index"]:
+        return False
+    return bool(first["function"].keys() == second["function"].keys() == {"arguments"})
 
 
 def _build_completion(base: Chunk, chunks: list[Chunk]) -> Chunk:
@@ -206,7 +214,7 @@ def _accumulate(total: Any, delta: Any) -> Any:
         total = total if isinstance(total, list) else []
         for entry in delta:
             index = entry.get("index") if isinstance(entry, dict) else None
-            if same := [one for one in total if index is not None and one.get("index") == index]:
+            if same := [item for item in total if index is not None and item.get("index") == index]:
                 _accumulate(same[0], entry)
             else:
                 total.append(entry)

@@ -72,7 +72,7 @@ def _apply(message: Chunk, texts: dict[tuple[str, Any], Chunk], chunk: Chunk) ->
         _update_tool(_find_tool(parts, chunk), chunk)
     elif family == "data" and not chunk.get("transient"):
         key = pick(chunk, "type", "id")
-        if "id" in key and (same := [one for one in parts if pick(one, "type", "id") == key]):
+        if "id" in key and (same := [part for part in parts if pick(part, "type", "id") == key]):
             same[0]["data"] = chunk["data"]
         else:
             parts.append(dict(chunk))
@@ -85,12 +85,12 @@ def _apply(message: Chunk, texts: dict[tuple[str, Any], Chunk], chunk: Chunk) ->
 
 
 def _find_step(parts: list[Chunk]) -> int:
-    return max((at for at, one in enumerate(parts, 1) if one["type"] == "step-start"), default=0)
+    return max((at for at, part in enumerate(parts, 1) if part["type"] == "step-start"), default=0)
 
 
 def _find_tool(parts: list[Chunk], chunk: Chunk) -> Chunk:
     if chunk["type"] == "tool-approval-response":
-        return {(one.get("approval") or {}).get("id"): one for one in parts}[chunk["approvalId"]]
+        return {(part.get("approval") or {}).get("id"): part for part in parts}[chunk["approvalId"]]
     # A call's id can repeat in a later step.
     candidates = parts[_find_step(parts) :] if "toolName" in chunk else parts
     for part in reversed(candidates):

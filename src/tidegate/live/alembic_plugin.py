@@ -158,7 +158,7 @@ def _replace_operations(context: Any, ops: list[Any], outbox: Table) -> None:
     # An earlier migration created the outbox, so reversing this one must not drop everything.
     for table in tables:
         if table.name not in existing:
-            indexes = sorted(table.indexes, key=lambda one: str(one.name))
+            indexes = sorted(table.indexes, key=lambda index: str(index.name))
             ops += [CreateTableOp.from_table(table), *map(CreateIndexOp.from_index, indexes)]
     if context.dialect.name != "postgresql":
         return

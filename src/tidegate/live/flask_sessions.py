@@ -102,4 +102,6 @@ def _remove_cookies(app: flask.Flask, response: flask.Response, *, keeps_logout:
         return bool(name == app.config["SESSION_COOKIE_NAME"])
 
     cookies = response.headers.getlist("Set-Cookie")
-    response.headers.setlist("Set-Cookie", [one for one in cookies if not is_unwanted(one)])
+    response.headers.setlist(
+        "Set-Cookie", [cookie for cookie in cookies if not is_unwanted(cookie)]
+    )

@@ -97,7 +97,7 @@ class _HistoryFile(SharedSqliteBroker):
         """
         checkpoints = await self.read_all_checkpoints()
         self._opened = True
-        for source in [one for one in checkpoints if one.startswith(f"{LOG_SOURCE}-")]:
+        for source in [name for name in checkpoints if name.startswith(f"{LOG_SOURCE}-")]:
             del checkpoints[source]  # that of a Django project's other database
         if not any(checkpoints):
             return
@@ -122,7 +122,9 @@ class _HistoryFile(SharedSqliteBroker):
                 known = (batches.keys() & checkpoints.keys()) - {LOG_SOURCE}
                 if not (known or _has_same_log(file, checkpoints)):
                     return "is new"
-                lost = any(_has_lost_rows(file, batches[one], checkpoints[one]) for one in known)
+                lost = any(
+                    _has_lost_rows(file, batches[source], checkpoints[source]) for source in known
+                )
                 return "was restored" if lost else None
         except sqlite3.Error as error:
             if _is_temporary(error):
@@ -148,7 +150,7 @@ def _has_lost_rows(database: sqlite3.Connection, last_batch: int, checkpoint: st
     # A relay records a batch after sending it, so one more is normal while its rows still exist.
     # Their ids prove nothing, because a restored database assigns them again.
     missing = sent._replace(carried=b"").listed()
-    for short_id in {int.from_bytes(one[:4]) for one in missing}:
+    for short_id in {int.from_bytes(entry[:4]) for entry in missing}:
         for row, channels, frame in database.execute(_SELECT_ROW, (short_id,)):
             checksum = zlib.crc32(frame)
             missing -= {

@@ -47,7 +47,7 @@ def upgrade(op: Any, *, version: int, schema: str | None = None) -> None:
     if op.get_context().as_sql:  # `alembic upgrade --sql` has no database to inspect
         for table in tables.metadata.sorted_tables:
             op.execute(sa.schema.CreateTable(table))
-            for index in sorted(table.indexes, key=lambda one: str(one.name)):
+            for index in sorted(table.indexes, key=lambda index: str(index.name)):
                 op.execute(sa.schema.CreateIndex(index))
     else:
         create_missing_tables(op.get_bind(), tables)
@@ -112,7 +112,7 @@ def _define_tables(metadata: sa.MetaData, schema: str | None) -> None:
         table = Tables(metadata).outbox
     else:
         tables = Tables(sa.MetaData(schema=schema))
-        copies = {one: one.to_metadata(metadata) for one in tables.metadata.sorted_tables}
+        copies = {table: table.to_metadata(metadata) for table in tables.metadata.sorted_tables}
         table = copies[tables.outbox]
     table.info[LIVE_OUTBOX] = True
 

@@ -119,7 +119,7 @@ def _is_tidegates(pooled: Any) -> bool:
 def _list_live_paths() -> set[str]:
     # `keyrefs` copies, so another thread may add an engine meanwhile.
     engines = filter(None, (reference() for reference in _live_engines.keyrefs()))
-    return {_live_engines[one] for one in engines}
+    return {_live_engines[engine] for engine in engines}
 
 
 def _get_settings(engine: sa.Engine) -> _Settings:

@@ -139,8 +139,8 @@ class RunLog:
                     version = record.version
                     break
                 records.append(record)
-        saved = any(one.version is None and decode_data(one) for one in records)
-        final = next((one for one in records if one.version == END), None)
+        saved = any(record.version is None and decode_data(record) for record in records)
+        final = next((record for record in records if record.version == END), None)
         if final is None:
             return None if version < 0 else RunState("running", version, None, saved)
         outcome = decode_data(final)
@@ -180,7 +180,7 @@ class RunLog:
 
     async def ends_with(self, channel: str, batch: list[PublishRequest]) -> bool:
         """Return whether a run's newest records are exactly this batch and its predecessor."""
-        versions = [(batch[0].version or 0) - 1, *(one.version for one in batch)]
+        versions = [(batch[0].version or 0) - 1, *(record.version for record in batch)]
         async with aclosing(self._read_backwards(channel, len(versions))) as newest:
             async for record in newest:
                 if record.version != versions.pop():

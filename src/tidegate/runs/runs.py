@@ -317,7 +317,7 @@ class Runs:
                 producer.discard()
                 # Its last events should be written before they are deleted.
                 await asyncio.wait([producer.task], timeout=_FLUSH_SECONDS)
-            for reader in [one for one in self._readers if one.channel == records]:
+            for reader in [reader for reader in self._readers if reader.channel == records]:
                 reader.end(stop_failure())
                 reader()
             await self._log.discard(records)
@@ -410,7 +410,7 @@ class Runs:
             finally:
                 for producer in producers:
                     producer.abandon()
-            saving = any(one.unsaved for one in producers)
+            saving = any(producer.unsaved for producer in producers)
             extra = CLEANUP_SECONDS + self._on_end_timeout if saving else 0
             await asyncio.wait(tasks, timeout=extra + _FLUSH_SECONDS)
             for task in tasks:

@@ -56,7 +56,7 @@ class ServerEvents:
         )
         transports = settings.events.transports
         durable = transports.outbox, transports.redis_stream, transports.jetstream
-        self._enabled = any(one.enabled for one in durable)
+        self._enabled = any(transport.enabled for transport in durable)
         self._wait = settings.wait
         self._started = asyncio.Event()
         self.bus: EventBus | None = None
@@ -142,7 +142,9 @@ class ServerEvents:
 
         events = self._config.events
         routes = *events.routing, Route("*", [events.default_transport])
-        route = next(one for one in routes if patterns.Pattern(one.pattern).matches(event_type))
+        route = next(
+            route for route in routes if patterns.Pattern(route.pattern).matches(event_type)
+        )
         if "live" in route.transports and not route.pattern.startswith("tidegate."):
             return None  # a catch-all route must not send presence to browsers
         return None if set(route.transports) == {"memory"} else route

@@ -19,7 +19,7 @@ _SHORT: Final = 256
 def _cached(function: Callable[..., T]) -> Callable[..., T]:
     """Cache a pure function of short strings, since most requests repeat the same values.
 
-    Parsing a host and an origin takes 15 µs. Implausibly long values are not cached.
+    Implausibly long values are not cached.
     """
     cached = lru_cache(maxsize=512)(function)
 

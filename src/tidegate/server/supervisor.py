@@ -104,7 +104,9 @@ class Supervisor:
         for worker in self._workers:
             worker.process.terminate()
         deadline = monotonic() + self._stop_seconds
-        while alive := [one.process.sentinel for one in self._workers if one.process.is_alive()]:
+        while alive := [
+            worker.process.sentinel for worker in self._workers if worker.process.is_alive()
+        ]:
             if self._signals > 1 or monotonic() >= deadline:
                 _log.warning("killing %d workers that have not finished draining", len(alive))
                 break

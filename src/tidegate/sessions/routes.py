@@ -124,13 +124,13 @@ class SessionRoutes:
         self._options_of = options_of
         self._rng = rng
         answered = self._wrap_endpoint
-        one = "/session/{session_id}"
+        session_path = "/session/{session_id}"
         table: dict[str, dict[str, Callable[[Request], Awaitable[Response]]]] = {
             "/session": {"GET": self._list, "POST": self._create},
-            one: {"DELETE": self._delete},
-            f"{one}/events": {"GET": self._stream, "POST": self._publish},
-            f"{one}/snapshot": {"PUT": self._put_snapshot},
-            f"{one}/load": {"POST": self._load},
+            session_path: {"DELETE": self._delete},
+            f"{session_path}/events": {"GET": self._stream, "POST": self._publish},
+            f"{session_path}/snapshot": {"PUT": self._put_snapshot},
+            f"{session_path}/load": {"POST": self._load},
             "/capabilities": {"GET": self._capabilities},
         }
         self.routes = [
@@ -198,7 +198,7 @@ class SessionRoutes:
     async def _list(self, request: Request) -> Response:
         sessions = self._sessions.list()
         if self._visible is not None:
-            sessions = [one for one in sessions if self._visible(request, one.id)]
+            sessions = [session for session in sessions if self._visible(request, session.id)]
         return json_response({"sessions": [_summary(s) for s in sessions]})
 
     async def _create(self, request: Request) -> Response:

@@ -167,7 +167,7 @@ class EventStream(Response):
                 theirs.pop(name, None)
             self.init_headers({**theirs, **SSE_HEADERS, **own})
         else:
-            # Equivalent to init_headers(), but 8 µs faster.
+            # Equivalent to init_headers(), but faster.
             self.raw_headers = [*_SSE_HEADERS, *_encoded(own)] if own else [*_SSE_HEADERS]
         if _GZIP_HOLDS_EVENTS:
             self.headers.setdefault("content-encoding", "identity")
@@ -337,7 +337,9 @@ class EventStream(Response):
 
     async def _take_socket(self, detach: DetachExtension, send: Send) -> DetachedSocket | None:
         # A detached socket closes with its stream, so the client must not reuse it.
-        kept = [one for one in self.raw_headers if one[0] not in (b"connection", b"keep-alive")]
+        kept = [
+            header for header in self.raw_headers if header[0] not in (b"connection", b"keep-alive")
+        ]
         await send({**self._start(), "headers": [*kept, (b"connection", b"close")]})
         # Middleware may delay the head until the first body message.
         await send({"type": "http.response.body", "body": b"", "more_body": True})
@@ -355,7 +357,7 @@ class EventStream(Response):
     ) -> None:
         seconds, with_token = self._lifetime()
         group = opened.group
-        # Using the group's engine saves a 1 µs lookup.
+        # Using the group's engine saves a lookup.
         engine = engine_of_loop() if group is None else cast("Engine", group.engine)
         connection = engine.add(
             taken,
@@ -423,7 +425,7 @@ class EventStream(Response):
                 # The drain started during the failed detach attempt.
                 drain.end(asgi_writer)
         # Write in a new task and listen in the request's. Otherwise each event would resume the
-        # whole middleware stack: 40 µs per delivery instead of 31, at 1,000 streams.
+        # whole middleware stack.
         writer = loop.create_task(asgi_writer.run(start, retry))
         try:
             await _listen_until(writer, receive, asgi_writer)
@@ -545,7 +547,7 @@ def _opener(
             # Sessions count deliveries. Plain channels do not.
             deliveries=getattr(source, "deliveries", None),
         )
-    # isinstance() on a protocol would take 10 µs.
+    # isinstance() on a protocol is slow.
     if hasattr(source, "open_wire"):
         if from_beginning:
             raise ValueError("for a gateway subscription, pass from_beginning to subscribe()")

@@ -222,7 +222,7 @@ class WireOpener:
 
     def open_now(self) -> Opened | None:
         """Subscribe the client without waiting, if its source can do that."""
-        # isinstance() on a protocol would take 10 µs.
+        # isinstance() on a protocol is slow.
         if not hasattr(self._source, "open_wire_now"):
             return None
         source = cast("ImmediateSource", self._source)

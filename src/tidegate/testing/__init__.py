@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from tidegate.testing.clocks import ManualClock
     from tidegate.testing.faults import BrokerFaults
     from tidegate.testing.faulty_store import Appended, FaultyBroker, FaultyStore, StoreFaults
+    from tidegate.testing.lossy_broker import BadRelay, LossyBroker
     from tidegate.testing.recording_bus import RecordingBus
-    from tidegate.testing.relay import BadRelay
     from tidegate.testing.report import CheckFailed, CheckReport, Failure
     from tidegate.testing.simulation import SimulatedClock, SimulatedLoop, run_simulated
     from tidegate.testing.sinks import FaultySink, MessageFaults, RecordingSink
@@ -37,6 +37,7 @@ __all__ = [
     "FaultyBroker",
     "FaultySink",
     "FaultyStore",
+    "LossyBroker",
     "ManualClock",
     "MessageFaults",
     "RecordingBus",
@@ -59,7 +60,7 @@ __all__ = [
 _MODULES: Final = {
     "Appended": "tidegate.testing.faulty_store",
     "At": "tidegate.testing.watch",
-    "BadRelay": "tidegate.testing.relay",
+    "BadRelay": "tidegate.testing.lossy_broker",
     "BrokerFaults": "tidegate.testing.faults",
     "CheckFailed": "tidegate.testing.report",
     "CheckReport": "tidegate.testing.report",
@@ -67,6 +68,7 @@ _MODULES: Final = {
     "FaultyBroker": "tidegate.testing.faulty_store",
     "FaultySink": "tidegate.testing.sinks",
     "FaultyStore": "tidegate.testing.faulty_store",
+    "LossyBroker": "tidegate.testing.lossy_broker",
     "ManualClock": "tidegate.testing.clocks",
     "MessageFaults": "tidegate.testing.sinks",
     "RecordingBus": "tidegate.testing.recording_bus",

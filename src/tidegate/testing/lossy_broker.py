@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tidegate.testing.sinks import MessageFaults
 
 
-class BadRelay:
+class LossyBroker:
     """Wraps an unstarted broker, with a `FaultySink` between it and its node.
 
     ``faults`` can be changed at any time. ``rng`` decides the fault of each message.
@@ -98,3 +98,7 @@ class BadRelay:
     async def get_snapshot(self, channel: str) -> Snapshot | None:
         """Delegate to the wrapped broker."""
         return await self._broker.get_snapshot(channel)
+
+
+BadRelay = LossyBroker
+"""Compatibility alias."""

@@ -11,7 +11,7 @@ from tidegate.gateway.namespaces import Namespace, Namespaces
 from tidegate.gateway.node.node import Node
 from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.testing.broker_harness import requests_for
-from tidegate.testing.relay import BadRelay
+from tidegate.testing.lossy_broker import LossyBroker
 from tidegate.testing.sinks import MessageFaults
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class NodeHarness:
         self._harness = harness
         self._size = size
         faults = MessageFaults() if messages is None else messages
-        self.broker = BadRelay(harness.make(), faults, harness.rng)
+        self.broker = LossyBroker(harness.make(), faults, harness.rng)
         namespaces = Namespaces([Namespace(name="check", history_size=size)])
         self.node = Node(self.broker, namespaces, rng=harness.rng.random)
         self._streams: dict[StreamWatch, tuple[tuple[str, ...], Subscription]] = {}

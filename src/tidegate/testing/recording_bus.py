@@ -103,11 +103,9 @@ class RecordingBus(EventBus):
     def events(self, of: str) -> list[Any]: ...
     def events(self, of: type | str) -> list[Any]:
         """Return the published events of a class or a type."""
-        return [
-            one.payload
-            for one in self.published
-            if (one.type == of if isinstance(of, str) else isinstance(one.payload, of))
-        ]
+        if isinstance(of, str):
+            return [event.payload for event in self.published if event.type == of]
+        return [event.payload for event in self.published if isinstance(event.payload, of)]
 
     async def settled(self) -> None:
         """Wait until all events have been handled.

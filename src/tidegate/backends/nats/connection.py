@@ -88,7 +88,7 @@ class NatsUrl:
         address, _, query = url.strip().partition("?")
         parts = re.split(r"(?i)\s*,\s*(?=(?:nats|tls)://)", address)
         matches = [match for part in parts if (match := _SERVERS.fullmatch(part))]
-        servers = [_parse_server(host.strip()) for one in matches for host in one[3].split(",")]
+        servers = [_parse_server(host.strip()) for match in matches for host in match[3].split(",")]
         if len(matches) < len(parts) or not all(servers) or re.search("[#@]", query):
             raise ConfigError(
                 "The NATS URL is invalid. Use nats://[USER:PASSWORD@]HOST[:PORT][,HOST[:PORT]] "
@@ -371,7 +371,9 @@ class Connection(Jobs):
         loop, reply = asyncio.get_running_loop(), f"{self.inbox}.{next(self._ids)}"
         future = self._replies[reply.encode()] = loop.create_future()
         timer = loop.call_at(deadline, _resolve, future, None)
-        largest = max(messages, key=lambda one: len(one.data)) if len(messages) > 1 else None
+        largest = (
+            max(messages, key=lambda message: len(message.data)) if len(messages) > 1 else None
+        )
         try:
             for index, message in enumerate(messages[:-1]):
                 await self.send(message, f"{reply}-" if not index or message is largest else "")

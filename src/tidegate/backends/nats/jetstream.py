@@ -266,7 +266,7 @@ class Stream:
         """Update and return `max_message`. No message can take all of the stream's space."""
         config = (await self.api("STREAM.INFO"))["config"]
         limits = config["max_msg_size"], int(config["max_bytes"] * _NEARLY_FULL)
-        self.max_message = min((one for one in limits if one > 0), default=math.inf)
+        self.max_message = min((limit for limit in limits if limit > 0), default=math.inf)
         return self.max_message
 
     def describe_oversize(self, size: int) -> str:
@@ -453,7 +453,7 @@ class Stream:
         self, messages: Sequence[Outgoing], known_limit: float, *, refused: bool
     ) -> None:
         """Raise `BatchTooLarge` if a size limit that was not known explains a rejection."""
-        size = max(len(one.data) for one in messages)
+        size = max(len(message.data) for message in messages)
         if (limit := await self.read_size_limit()) < known_limit and (refused or size > limit):
             raise BatchTooLarge(self.describe_oversize(size))
 

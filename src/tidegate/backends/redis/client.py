@@ -249,8 +249,8 @@ def encode_command(command: tuple[Any, ...]) -> bytes:
     try:
         data: bytes = pack_command(command)
     except TypeError:  # hiredis takes neither a bytearray nor a subclass of int.
-        values = (int(one) if isinstance(one, int) else one for one in command)
-        command = tuple(bytes(one) if isinstance(one, bytearray) else one for one in values)
+        values = (int(part) if isinstance(part, int) else part for part in command)
+        command = tuple(bytes(part) if isinstance(part, bytearray) else part for part in values)
         data = pack_command(command)
     return data
 

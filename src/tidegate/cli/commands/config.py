@@ -61,7 +61,9 @@ def show(
     """Print the defaults merged with the file and the environment. Secrets are hidden."""
     loaded = _load(file or option)
     tables = _redact(loaded, type(loaded))
-    tables["namespaces"] = {one.name: _redact(one, NamespaceOptions) for one in loaded.namespaces}
+    tables["namespaces"] = {
+        namespace.name: _redact(namespace, NamespaceOptions) for namespace in loaded.namespaces
+    }
     text = json.dumps(tables, indent=2) if as_json else "\n".join(_format_tables(tables))
     write_line(text.strip())
 
@@ -70,9 +72,11 @@ def _check_transports_enabled(events: EventsConfig) -> None:
     """Check the built-in transports. Other names may be the application's own."""
     uses = [("events.default_transport", events.default_transport)]
     uses += [
-        (f'The route "{one.pattern}"', name) for one in events.routing for name in one.transports
+        (f'The route "{route.pattern}"', name)
+        for route in events.routing
+        for name in route.transports
     ]
-    lists = [(events.default_transport,), *(tuple(one.transports) for one in events.routing)]
+    lists = [(events.default_transport,), *(tuple(route.transports) for route in events.routing)]
     if ("outbox",) in lists:
         uses.append(("events.transports.outbox.sink", events.transports.outbox.sink))
     for where, name in uses:
@@ -126,5 +130,5 @@ def _format_value(value: Any) -> str:
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(_format_value, value))}]"
     if isinstance(value, dict):
-        return f"{{{', '.join(f'{key} = {_format_value(one)}' for key, one in value.items())}}}"
+        return f"{{{', '.join(f'{key} = {_format_value(item)}' for key, item in value.items())}}}"
     return json.dumps(value, ensure_ascii=False)

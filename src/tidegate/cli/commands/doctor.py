@@ -95,7 +95,9 @@ def doctor(
 
     counts = run_command(check())
     if not as_json:
-        write_line(f"\n{', '.join(f'{counts[one]} {one}' for one in _COLORS if counts[one])}")
+        write_line(
+            f"\n{', '.join(f'{counts[status]} {status}' for status in _COLORS if counts[status])}"
+        )
     raise typer.Exit(1 if counts["fail"] else 0)
 
 

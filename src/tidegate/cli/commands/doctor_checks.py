@@ -139,9 +139,9 @@ class DeploymentChecks:
             return []  # the connection check explains it
         self._health = "" if report.faults else "It reports no faults."
         findings = []
-        for one in report.faults:
-            detail = f"{one.part}{one.node and f' on {one.node}'}: {one.reason}"
-            findings.append(Finding("warn" if one.warning else "fail", detail, one.fix))
+        for fault in report.faults:
+            detail = f"{fault.part}{fault.node and f' on {fault.node}'}: {fault.reason}"
+            findings.append(Finding("warn" if fault.warning else "fail", detail, fault.fix))
         if report.streams:
             return findings
         self.names = ()

@@ -54,7 +54,7 @@ async def find_live_stream(http: httpx.AsyncClient, url: httpx.URL) -> httpx.URL
             return url
         page = await read(url, "text/html")
         if script := _SCRIPT.search(page):
-            signed = [".".join(one) for one in dict(_SIGNED.findall(page)).items()]
+            signed = [".".join(pair) for pair in dict(_SIGNED.findall(page)).items()]
             folder = httpx.URL(html.unescape(script[1])).path
             return url.copy_with(path=folder, params={"signed": signed})
         for candidate in dict.fromkeys([f"{path}/live", "/live"]):
@@ -122,7 +122,8 @@ class LiveChecks(DeploymentChecks):
         self._polls = opening.poll
         count = sum(name.partition(":")[0] != "tidegate-idle" for name in opening.channels)
         how = "The server is WSGI, so pages poll" if self._polls else "The stream opens at once"
-        return Finding("ok", f"{how}. This login has {count} channel{'s' * (count != 1)}.")
+        noun = "channel" if count == 1 else "channels"
+        return Finding("ok", f"{how}. This login has {count} {noun}.")
 
     async def _check_resume(self) -> Finding:
         _, opening = await self._read_opening({"Last-Event-ID": self._cursor})
@@ -136,8 +137,8 @@ class LiveChecks(DeploymentChecks):
         if self.origin and has_cookie and f"{self.origin}/" != str(self.http.base_url.join("/")):
             async with self._open({"Origin": self.origin}) as stream:
                 allowed = [
-                    stream.headers.get(f"access-control-allow-{one}")
-                    for one in ("origin", "credentials")
+                    stream.headers.get(f"access-control-allow-{suffix}")
+                    for suffix in ("origin", "credentials")
                 ]
             if allowed != [self.origin, "true"]:
                 raise CheckFailed(f"Pages of {self.origin} may not send the login's cookie.")

@@ -69,7 +69,7 @@ def drain(
 
 
 def _find_server(port: int | None) -> RunningServer:
-    servers = [one for one in running_servers() if port in {None, one.port}]
+    servers = [server for server in running_servers() if port in {None, server.port}]
     if not servers:
         where = "" if port is None else f" on port {port}"
         raise CommandFailed(
@@ -77,8 +77,8 @@ def _find_server(port: int | None) -> RunningServer:
             "or by another user, pass --pid-file FILE"
         )
     if len(servers) > 1:
-        urls = ", ".join(one.url for one in servers)
-        same = len({one.port for one in servers}) == 1
+        urls = ", ".join(server.url for server in servers)
+        same = len({server.port for server in servers}) == 1
         how = f"--pid-file FILE, such as {servers[0].path}" if same else "--port"
         raise CommandFailed(f"several servers are running: {urls}; select one with {how}", 2)
     return servers[0]

@@ -216,8 +216,10 @@ def _one_target(
     targets: Sequence[SessionTarget | ChannelTarget],
 ) -> SessionTarget | tuple[ChannelTarget, ...]:
     """Return the single session, or the distinct channels."""
-    channels = tuple(dict.fromkeys(one for one in targets if isinstance(one, ChannelTarget)))
-    sessions = [one for one in targets if isinstance(one, SessionTarget)]
+    channels = tuple(
+        dict.fromkeys(target for target in targets if isinstance(target, ChannelTarget))
+    )
+    sessions = [target for target in targets if isinstance(target, SessionTarget)]
     if sessions and len(targets) > 1:
         raise CommandFailed("follow one session, or one or several channels", 2)
     if len(channels) > _MAX_CHANNELS:

@@ -135,10 +135,14 @@ class Child:
                 return False
             before = self._read
             self._changed.clear()
+            if held:
+                timeout = None  # nothing is read until the publisher catches up
+            elif pending:
+                timeout = patience
+            else:
+                timeout = min(patience, left)
             try:
-                async with asyncio.timeout(
-                    None if held else patience if pending else min(patience, left)
-                ):
+                async with asyncio.timeout(timeout):
                     await self._changed.wait()
             except TimeoutError:
                 if self._read == before and not self._paused:

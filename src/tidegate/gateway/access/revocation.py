@@ -86,7 +86,7 @@ class Revocations:
                 self._size,
                 excess,
             )
-            ranks = ((not one.lifted, one.until, key) for key, one in self._entries.items())
+            ranks = ((not entry.lifted, entry.until, key) for key, entry in self._entries.items())
             for _, _, key in heapq.nsmallest(excess, ranks):
                 del self._entries[key]
         return changed

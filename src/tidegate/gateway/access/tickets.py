@@ -51,7 +51,7 @@ class Tickets:
         self.secret = secret
         # Derived, because the secret may also sign JWTs.
         key = hmac.digest(secret, b"tidegate ticket 1", "sha256")
-        earlier = [one for one in self._keys if one != key and self.generated]
+        earlier = [known for known in self._keys if known != key and self.generated]
         self._keys = [key, *earlier[:_EARLIER_KEYS]]
 
     def make(self, grant: Grant, channels: Iterable[str], ends: int) -> str:

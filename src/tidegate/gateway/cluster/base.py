@@ -46,7 +46,10 @@ class Revocation(NamedTuple):
     def merge(self, other: Revocation) -> Revocation:
         """Combine two copies. Of those revoked since the last lift, the later ``until`` wins."""
         lifted_before = max(self.lifted_before, other.lifted_before)
-        _, until = max((one.revoked_at >= lifted_before, one.until) for one in (self, other))
+        _, until = max(
+            (revocation.revoked_at >= lifted_before, revocation.until)
+            for revocation in (self, other)
+        )
         revoked_at = max(self.revoked_at, other.revoked_at)
         return Revocation(self.kind, self.name, until, revoked_at, lifted_before)
 

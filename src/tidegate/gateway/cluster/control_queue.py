@@ -11,7 +11,7 @@ INBOX_PREFIX: Final = "node/"
 _MAX_BYTES: Final = 32 * 1024 * 1024
 
 
-class Inbox:
+class ControlQueue:
     """A bounded queue with one consumer."""
 
     def __init__(self) -> None:
@@ -20,7 +20,7 @@ class Inbox:
         self._ready = asyncio.Event()
 
     def put(self, message: bytes) -> None:
-        """Add a message, or drop it if the inbox is full."""
+        """Add a message, or drop it if the queue is full."""
         if self._size < _MAX_BYTES:
             self._messages.append(message)
             self._size += len(message) + 64

@@ -154,7 +154,9 @@ class NatsRevocations:
     async def load_revocations(self) -> list[Revocation]:
         """See `RevocationStore.load_revocations`."""
         subjects = await self._bucket.list_subjects(self._pattern)
-        rows = await map_concurrently(lambda one: self._bucket.get(last_by_subj=one), subjects)
+        rows = await map_concurrently(
+            lambda subject: self._bucket.get(last_by_subj=subject), subjects
+        )
         return [_decode_revocation(row.data) for row in rows if row]
 
     async def poll_revocations(self) -> list[Revocation] | None:

@@ -12,7 +12,7 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRequest
 from tidegate.gateway.brokers.postgres.tail import CHANNEL, NODE_JOINED
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, PresencePage, Revocation
-from tidegate.gateway.cluster.control_queue import INBOX_PREFIX, Inbox
+from tidegate.gateway.cluster.control_queue import INBOX_PREFIX, ControlQueue
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,7 +43,7 @@ class PostgresController:
         self._pool = pool
         self._publisher = publisher
         self._tail = tail
-        self._inboxes: dict[str, Inbox] = {}
+        self._inboxes: dict[str, ControlQueue] = {}
         self._registered_until = 0.0
 
     async def heartbeat(self, node: NodeInfo, ttl: float) -> list[NodeInfo]:
@@ -91,9 +91,9 @@ class PostgresController:
         """See `Controller.share_secret`."""
         return bytes((await self._pool.call("secret", proposal, check=True))[0][0])
 
-    def _open_inbox(self, node_id: str) -> Inbox:
+    def _open_inbox(self, node_id: str) -> ControlQueue:
         if node_id not in self._inboxes:
-            self._inboxes[node_id] = Inbox()
+            self._inboxes[node_id] = ControlQueue()
             self._tail.subscribe([INBOX_PREFIX + node_id], self._inboxes[node_id].put)
         return self._inboxes[node_id]
 

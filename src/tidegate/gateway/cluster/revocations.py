@@ -62,5 +62,9 @@ class RevocationSync:
     async def _apply(self, revocations: list[Revocation]) -> None:
         if self._local.merge(revocations):
             await self._streams.dismiss(
-                [one for one in self._streams if self._local.covers(one.token_id, one.user)]
+                [
+                    stream
+                    for stream in self._streams
+                    if self._local.covers(stream.token_id, stream.user)
+                ]
             )

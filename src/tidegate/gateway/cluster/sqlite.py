@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 import msgspec
 
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, PresencePage
-from tidegate.gateway.cluster.control_queue import INBOX_PREFIX, Inbox
+from tidegate.gateway.cluster.control_queue import INBOX_PREFIX, ControlQueue
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -43,7 +43,7 @@ class SqliteController:
     ) -> None:
         self._read, self._write, self._receivers = read, write, receivers
         # An inbox outlasts `leave`, because a sleeping node keeps waiting on it.
-        self._inboxes: dict[str, Inbox] = {}
+        self._inboxes: dict[str, ControlQueue] = {}
 
     async def heartbeat(self, node: NodeInfo, ttl: float) -> list[NodeInfo]:
         """See `Controller.heartbeat`."""
@@ -91,9 +91,9 @@ class SqliteController:
         stored = await self._read(lambda connection, _: _read_value(connection, "secret"))
         return stored or await self._write(propose)
 
-    def _open_inbox(self, node_id: str) -> Inbox:
+    def _open_inbox(self, node_id: str) -> ControlQueue:
         if node_id not in self._inboxes:
-            self._inboxes[node_id] = Inbox()
+            self._inboxes[node_id] = ControlQueue()
             self._receivers[INBOX_PREFIX + node_id] = self._inboxes[node_id].put
         return self._inboxes[node_id]
 
@@ -146,7 +146,7 @@ class SqlitePresence:
 
     async def sizes(self, groups: Sequence[str]) -> list[int]:
         """See `PresenceStore.sizes`."""
-        return await self._read(lambda file, _: [_count_members(file, one) for one in groups])
+        return await self._read(lambda file, _: [_count_members(file, group) for group in groups])
 
     async def page(self, group: str, after: str, limit: int) -> PresencePage:
         """See `PresenceStore.page`."""

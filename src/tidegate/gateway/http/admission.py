@@ -56,7 +56,7 @@ class StreamAdmission:
         self.policy = AccessPolicy(gateway.access, gateway.namespaces)
         self.max_channels = max_channels
         self.stream_options = stream_options
-        # Clients of one page send the same query, and parsing it takes 15 µs.
+        # Clients of one page send the same query, so it is parsed once.
         self._parse_cached = lru_cache(maxsize=1024)(self._parse_query)
 
     def admit(self, request: Request, requested: StreamRequest, grant: Grant) -> Response:

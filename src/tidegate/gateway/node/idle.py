@@ -53,7 +53,9 @@ class IdleChannels:
             self._add(self._rotation[-count:])
             del self._rotation[-count:]
             get = self._hub.get
-            channels = self._candidates = {one for one in self._candidates if get(one.name) is one}
+            channels = self._candidates = {
+                channel for channel in self._candidates if get(channel.name) is channel
+            }
         return [
             channel
             for channel in channels
@@ -89,5 +91,5 @@ def _find_change_log(broker: Broker) -> ChangeLog | None:
     """Ignore an inherited log if the subclass overrides `subscribe`, as it may rename channels."""
     if not isinstance(broker, ChangeLog):
         return None
-    owner = next(one for one in type(broker).__mro__ if "read_changes" in vars(one))
+    owner = next(base for base in type(broker).__mro__ if "read_changes" in vars(base))
     return None if overrides(broker, owner, "subscribe") else broker

@@ -210,7 +210,7 @@ class LossMonitor:
         names = [*islice(reversed(self._watched), _SAMPLE), *self._rotation[-_SAMPLE:], *unchecked]
         del self._rotation[-_SAMPLE:]
         if self._unlinked > _MAX_UNLINKED // 4:
-            names += [name for name, one in self._watched.items() if len(one.positions) > 1]
+            names += [name for name, watched in self._watched.items() if len(watched.positions) > 1]
         return list(dict.fromkeys(names))
 
     async def _check_batch(self, names: list[str]) -> None:
@@ -238,7 +238,9 @@ class LossMonitor:
                     lost.append(name)
                 elif self._watched.get(name) is watched:
                     proven, before = set(positions[:-1]), len(watched.positions)
-                    watched.positions = [one for one in watched.positions if one not in proven]
+                    watched.positions = [
+                        position for position in watched.positions if position not in proven
+                    ]
                     self._unlinked -= before - len(watched.positions)
                 self._unchecked.discard(name)
 

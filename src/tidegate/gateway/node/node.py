@@ -242,10 +242,10 @@ class Node:
         if reason is None or before is not None:
             return
         for stream in list(self._streams):
-            if any(is_channel_name(one.name) for one in stream.channels):
+            if any(is_channel_name(channel.name) for channel in stream.channels):
                 stream.fail_join(BrokerUnavailable(STANDING_BY))
         # Cursors that this node has issued would otherwise resume across the missed events.
-        names = [*list_channels(self.broker), *(one.name for one in self._hub)]
+        names = [*list_channels(self.broker), *(channel.name for channel in self._hub)]
         self.losses.mark(filter(is_channel_name, names))
         self._check_losses()
 
@@ -561,7 +561,7 @@ class Node:
 
     def _check_idle(self) -> None:
         now = self._monotonic()
-        self._caching = [one for one in self._caching if not one.expire_pages(now)]
+        self._caching = [ring for ring in self._caching if not ring.expire_pages(now)]
         if self._checking:
             return
         due = self._idle.select(now)
@@ -589,7 +589,7 @@ class Node:
         """
         for start in range(0, max(len(due), 1), BATCH):
             batch = due[start : start + BATCH]
-            sent = {one.name: (one.chain.epoch, one.chain.head) for one in batch}
+            sent = {channel.name: (channel.chain.epoch, channel.chain.head) for channel in batch}
             try:
                 async with asyncio.timeout(CALL_SECONDS):
                     heads = await self.broker.heads(sent)

@@ -275,7 +275,9 @@ class RequestParser(httptools.HttpRequestParser):
             # httptools cannot resume. Parse the body with a new parser, primed with a synthetic
             # head that has only the framing headers.
             reader.parser = RequestParser(reader, _SkipSyntheticHead(reader))
-            lines = [b": ".join(one) + b"\r\n" for one in reader.headers if one[0] in _FRAMING]
+            lines = [
+                b": ".join(header) + b"\r\n" for header in reader.headers if header[0] in _FRAMING
+            ]
             head = b"POST / HTTP/1.1\r\n%b\r\n" % b"".join(lines)
             reader.parser.feed_data(head + bytes(data)[offer.args[0] :])
 

@@ -623,7 +623,7 @@ class SocketGroup(Group["Connection"]):
     """A group of detached sockets, written with one system call each.
 
     Descriptors are kept in an array parallel to the member list. A pass therefore avoids touching
-    connections, which costs 0.1 µs per cache line after a system call. A departing member's slot
+    connections, which have left the CPU cache after a system call. A departing member's slot
     becomes -1 before its descriptor can be reused, and is never reassigned.
     """
 

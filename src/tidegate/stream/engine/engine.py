@@ -63,8 +63,8 @@ _SLICE: Final = 0.0015
 overhead, but fan-out was not measurably faster with 2 or 4 ms."""
 
 _EVENTS_PER_POLL: Final = 64
-"""Socket events handled per loop iteration, since a disconnect costs up to 35 µs. The kernel
-reports the rest again."""
+"""Socket events handled per loop iteration, so that mass disconnects do not block it.
+The kernel reports the rest again."""
 
 
 class EngineStatistics(msgspec.Struct, frozen=True, kw_only=True):

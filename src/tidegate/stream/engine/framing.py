@@ -26,7 +26,9 @@ def framed_each(frames: bytes, *, chunked: bool) -> bytes:
     """Apply `framed` to each of several concatenated SSE frames."""
     if not chunked:
         return frames
-    return b"".join([framed(one + b"\n\n", chunked=True) for one in frames.split(b"\n\n") if one])
+    return b"".join(
+        [framed(frame + b"\n\n", chunked=True) for frame in frames.split(b"\n\n") if frame]
+    )
 
 
 def unsent_from(sizes: Iterable[int], sent: int) -> tuple[int, int]:

@@ -372,8 +372,7 @@ class Group(Generic[M]):
     def _notify(self) -> None:
         """Report the pass's deliveries to the feed.
 
-        Reporting after every slice, with CPU caches cold from system calls, cost about 20 µs more
-        per slice, or 2% of the delivery cost.
+        Reporting after every slice would be slower, because system calls leave the CPU caches cold.
         """
         now = self.engine.now()
         for at, streams in self._given:

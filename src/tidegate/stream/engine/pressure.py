@@ -111,7 +111,7 @@ def largest(waiters: Iterable[W], max_bytes: int) -> list[W]:
     over = sum([size for size, _ in sizes]) - max_bytes
     if over <= 0:
         return []
-    sizes.sort(key=lambda one: one[0], reverse=True)
+    sizes.sort(key=lambda entry: entry[0], reverse=True)
     found: list[W] = []
     for size, waiter in sizes:
         if over <= 0:

@@ -234,33 +234,33 @@ def _assert_complete_epoch(page: HistoryPage) -> None:
 async def nodes_share_one_history(harness: BrokerHarness) -> None:
     """All nodes of a shared broker see the same chain and are notified of each other's changes."""
     harness.need_shared()
-    async with harness.broker() as (one, one_sink), harness.broker() as (two, two_sink):
+    async with harness.broker() as (node, sink), harness.broker() as (peer, peer_sink):
         channel = harness.channel()
-        start = (await one.subscribe([channel]))[channel]
-        assert (await two.subscribe([channel]))[channel] == start, "the nodes disagree on the head"
+        start = (await node.subscribe([channel]))[channel]
+        assert (await peer.subscribe([channel]))[channel] == start, "the nodes disagree on the head"
         done = asyncio.Event()
         publishers = [
             harness.spawn(_publish_until(harness, broker, channel, 1000, done))
-            for broker in (one, two, one)
+            for broker in (node, peer, node)
         ]
         await asyncio.sleep(0.05)
         done.set()
         for publisher in publishers:
             await publisher
         keyed = requests_for(channel, ["k"], idempotency_key="k")
-        (first,) = stored(await one.publish(keyed), 1)
-        (again,) = stored(await two.publish(keyed), 1)
+        (first,) = stored(await node.publish(keyed), 1)
+        (again,) = stored(await peer.publish(keyed), 1)
         assert again.duplicate, "a key is known to one node only"
         assert again.position == first.position, "a duplicate must return the original position"
-        await _arrived(harness, one, one_sink, channel, start)
-        await _arrived(harness, two, two_sink, channel, start)
-        head = await one.remove_history(channel)
-        await two_sink.until(
-            lambda: head in two_sink.resets.get(channel, []),
+        await _arrived(harness, node, sink, channel, start)
+        await _arrived(harness, peer, peer_sink, channel, start)
+        head = await node.remove_history(channel)
+        await peer_sink.until(
+            lambda: head in peer_sink.resets.get(channel, []),
             harness.patience,
             "the other node is notified of the new epoch",
         )
-        assert (await two.heads([channel]))[channel] == head, "the nodes disagree on the head"
+        assert (await peer.heads([channel]))[channel] == head, "the nodes disagree on the head"
 
 
 CHECKS: Final = (

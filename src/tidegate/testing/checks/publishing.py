@@ -20,11 +20,11 @@ async def each_request_has_its_result(harness: BrokerHarness) -> None:
     """publish returns one result for each request, in order, with a position and an epoch."""
     async with harness.broker() as (broker, _):
         assert await broker.publish([]) == [], "an empty batch must return no results"
-        one, other = harness.channels(2)
+        channel, other = harness.channels(2)
         batch = [
-            *requests_for(one, range(3)),
+            *requests_for(channel, range(3)),
             *requests_for(other, range(2)),
-            *requests_for(one, range(3, 5)),
+            *requests_for(channel, range(3, 5)),
         ]
         results = stored(await broker.publish(batch), len(batch))
         for request, result in zip(batch, results, strict=True):

@@ -43,11 +43,11 @@ async def an_event_arrives_as_it_was_published(harness: TransportHarness) -> Non
         await harness.publish(transport, *sent)
         await reader.got(3)
         came = {frame.envelope.id: frame for frame in reader.frames}
-        for one in sent:
-            other = came[one.envelope.id]
-            assert one.body == other.body, "a body has changed"
-            for field in one.envelope.__struct_fields__:
-                was, now = getattr(one.envelope, field), getattr(other.envelope, field)
+        for original in sent:
+            other = came[original.envelope.id]
+            assert original.body == other.body, "a body has changed"
+            for field in original.envelope.__struct_fields__:
+                was, now = getattr(original.envelope, field), getattr(other.envelope, field)
                 assert field == "payload" or was == now, f"{field} was {was!a} and is {now!a}"
 
 
@@ -58,7 +58,9 @@ async def every_group_gets_every_event(harness: TransportHarness) -> None:
         readers = [
             await harness.subscribe(transport, event_type, group=group) for group in ("a", "a", "b")
         ]
-        await harness.publish(transport, *(harness.frame(event_type, one) for one in range(20)))
+        await harness.publish(
+            transport, *(harness.frame(event_type, number) for number in range(20))
+        )
         everything = list(range(20))
         assert sorted(await readers[2].got(20)) == everything
         if harness.capabilities.supports_groups:
@@ -159,7 +161,9 @@ async def a_handler_may_unsubscribe(harness: TransportHarness) -> None:
             await reader.subscription.unsubscribe()
 
         reader.gate.wait = leave  # type: ignore[method-assign, assignment]
-        await harness.publish(transport, *(harness.frame(event_type, one) for one in range(3)))
+        await harness.publish(
+            transport, *(harness.frame(event_type, number) for number in range(3))
+        )
         await other.got(3)
         await reader.until(lambda: calls, "the call that unsubscribes")
         await harness.publish(transport, harness.frame(event_type, 3))
@@ -176,7 +180,9 @@ async def a_refused_event_refuses_the_rest_of_its_key(harness: TransportHarness)
         # Keep freeing queue space, so that a later event of a rejected key could be accepted.
         dripping = asyncio.create_task(reader.drip())
         try:
-            frames = [harness.frame(event_type, one, key=str(one % 3)) for one in range(5000)]
+            frames = [
+                harness.frame(event_type, number, key=str(number % 3)) for number in range(5000)
+            ]
             answers = await transport.publish(frames)
         finally:
             dripping.cancel()
@@ -204,7 +210,7 @@ async def a_stop_loses_nothing_silently(harness: TransportHarness) -> None:
     transport = harness.make()
     await transport.start()
     reader = await harness.subscribe(transport, event_type)
-    await harness.publish(transport, *(harness.frame(event_type, one) for one in range(100)))
+    await harness.publish(transport, *(harness.frame(event_type, number) for number in range(100)))
     await transport.stop(harness.patience)
     await transport.stop(harness.patience)
     seen = {*reader.data, *(frame.envelope.payload for _, frame in reader.gave_up)}
@@ -227,7 +233,9 @@ async def a_durable_transport_keeps_what_nobody_handled(harness: TransportHarnes
         await transport.start()
         reader = await harness.subscribe(transport, event_type)
         reader.gate.clear()
-        await harness.publish(transport, *(harness.frame(event_type, one) for one in range(100)))
+        await harness.publish(
+            transport, *(harness.frame(event_type, number) for number in range(100))
+        )
     finally:
         with contextlib.suppress(ShutdownTimeout):
             await transport.stop(0.05)
@@ -246,7 +254,7 @@ async def a_transactional_transport_answers_for_each_event(harness: TransportHar
         publish_tx = getattr(transport, "publish_tx", None)
         assert callable(publish_tx), "the transport has no publish_tx"
         tx, event_type = object(), harness.new_type()
-        frames = [harness.frame(event_type, one) for one in range(3)]
+        frames = [harness.frame(event_type, number) for number in range(3)]
         inspect.signature(publish_tx).bind(tx, frames)
         try:
             answers = await publish_tx(tx, frames)

@@ -138,7 +138,7 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         self, source: str, appends: Sequence[Append[PublishRequest]]
     ) -> list[list[PublishResult | PublishError]]:
         """Publish events, then advance the checkpoint; see `CheckpointStore.append`."""
-        return [await self._append(source, one) for one in appends]
+        return [await self._append(source, append) for append in appends]
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
         """Subscribe first and read the heads second, so that no event falls in between."""

@@ -66,7 +66,7 @@ async def _walk_forward(
         if use_replicas and not buffer:
             found = await store.stream.read_replica(subject, seq, _READ_RECORDS, _READ_BYTES)
             with suppress(msgspec.DecodeError):
-                buffer = [decode_record(one.seq, one.data) for one in reversed(found)]
+                buffer = [decode_record(message.seq, message.data) for message in reversed(found)]
             use_replicas = bool(buffer)
         # A replica's record must link to the last one read. Only the leader can confirm a gap.
         if buffer and buffer[-1].state.previous < seq:

@@ -107,13 +107,15 @@ class Retention:
         """Replace last records by empty ones. Without room for that, delete them first."""
         store = self._store
         deleted: list[_Expired] = []
-        for one in channels:
+        for expired in channels:
             try:
-                await self._write(one, one.successor.previous)
+                await self._write(expired, expired.successor.previous)
             except StoreFull:
-                subject = store.subject("log", one.channel)
-                await self._stream.purge(subject, one.successor.previous + 1, one.generation)
-                deleted.append(one)
+                subject = store.subject("log", expired.channel)
+                await self._stream.purge(
+                    subject, expired.successor.previous + 1, expired.generation
+                )
+                deleted.append(expired)
             with suppress(StoreFull):
                 while deleted:
                     await self._write(deleted[-1], 0)
@@ -121,7 +123,7 @@ class Retention:
         if deleted:
             _log.warning("NATS is full, so %d expired channels start a new epoch", len(deleted))
 
-    async def _write(self, one: _Expired, expected: int) -> None:
-        self._stream.check_generation(one.generation)
+    async def _write(self, expired: _Expired, expected: int) -> None:
+        self._stream.check_generation(expired.generation)
         with suppress(Conflict):  # a concurrent write has the same effect
-            await self._store.commit(one.channel, one.successor, expected=expected)
+            await self._store.commit(expired.channel, expired.successor, expected=expected)

@@ -97,7 +97,7 @@ def encode_policy(policy: HistoryPolicy) -> list[float]:
     """Return size, TTL, idempotency TTL, and a channel's lifetime without and with state."""
     keep = keep_seconds(policy)
     seconds = policy.ttl, policy.idempotency_ttl, keep, max(keep, policy.snapshot_ttl)
-    return [max(0, min(policy.size, 2**53)), *(min(one, _MAX_SECONDS) for one in seconds)]
+    return [max(0, min(policy.size, 2**53)), *(min(duration, _MAX_SECONDS) for duration in seconds)]
 
 
 def encode_batch(events: Sequence[Event], fence: Sequence[str]) -> tuple[Any, ...]:

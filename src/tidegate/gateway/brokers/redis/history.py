@@ -73,21 +73,21 @@ class HistoryReader:
         )
 
     def _send(self, partition: Partition, batch: list[_Read]) -> None:
-        keys = [key for one in batch for key in one.keys]
-        args = (os.urandom(16), b"%d" % PAGE_BYTES, *[arg for one in batch for arg in one.args])
+        keys = [key for read in batch for key in read.keys]
+        args = (os.urandom(16), b"%d" % PAGE_BYTES, *[arg for read in batch for arg in read.args])
         done = partial(self._finish, partition, batch)
         self._router.submit(partition.slot, load_script("history"), keys, args, done)
 
     def _finish(self, partition: Partition, batch: list[_Read], pages: Any) -> None:
         queue = self._queues.pop(partition)
         if isinstance(pages, BrokerUnavailable):
-            for one in queue:
-                if not one.reply.done():
-                    one.reply.set_result(pages)
+            for read in queue:
+                if not read.reply.done():
+                    read.reply.set_result(pages)
             return
-        for one, page in zip(batch, pages, strict=False):  # The rest are sent again.
-            if not one.reply.done():
-                one.reply.set_result(page)
+        for read, page in zip(batch, pages, strict=False):  # The rest are sent again.
+            if not read.reply.done():
+                read.reply.set_result(page)
         while queue and queue[0].reply.done():
             queue.popleft()
         if queue:

@@ -187,7 +187,10 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         self, source: str, appends: Sequence[Append[PublishRequest]]
     ) -> list[list[PublishResult | PublishError]]:
         """Commit events together with their checkpoint; see `CheckpointStore.append`."""
-        return [await self._publish(one.items, partial(_append, source, one)) for one in appends]
+        return [
+            await self._publish(append.items, partial(_append, source, append))
+            for append in appends
+        ]
 
     async def _publish(
         self, batch: Sequence[PublishRequest], work: Callable[[SqliteStore, float], list[Outcome]]
@@ -398,7 +401,7 @@ def _append(
     source: str, append: Append[PublishRequest], store: SqliteStore, now: float
 ) -> list[Outcome]:
     if append.expected is not None and store.read_checkpoint(source) != append.expected:
-        return [(build_error(one, "the checkpoint has changed"), None) for one in append.items]
+        return [(build_error(item, "the checkpoint has changed"), None) for item in append.items]
     outcomes: list[Outcome] = []
     failed: set[str] = set()
     for request in append.items:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _MIB: Final = 1024 * 1024
 _AMPLE_BYTES: Final = 256 * _MIB
-"""With this much to spare, writes rely on the last periodic measurement."""
+"""With this much available, writes rely on the last periodic measurement."""
 
 _ITEM_BYTES: Final = 16 * 1024
 """Log space for the table and index pages that one event can modify."""
@@ -41,18 +41,18 @@ class DiskSpace:
         self._path = path
         self._reserve = path.with_name(path.name + ".reserve")
         self._reserve_bytes = _MIB
-        self._spare = 0.0
+        self._available = 0.0
 
     def admit(self, store: SqliteStore, items: int, size: int) -> bool:
         """Check that `size` bytes fit in both the log and the database."""
         if self.full:
             return False
         needed = 2 * size + items * _ITEM_BYTES
-        if self._spare - needed < _AMPLE_BYTES:
+        if self._available - needed < _AMPLE_BYTES:
             self.refresh(store, needed)
-        if self._spare < needed:
+        if self._available < needed:
             return False
-        self._spare -= needed
+        self._available -= needed
         return True
 
     def refresh(self, store: SqliteStore, needed: int = 0) -> None:
@@ -60,15 +60,15 @@ class DiskSpace:
         self._measure(store)
         # The margin keeps readiness from flapping, and one huge write from failing it.
         margin = 3 * self._reserve_bytes
-        if self._spare < (margin if self.full else needed):
+        if self._available < (margin if self.full else needed):
             self.release_reserve_if_needed()
             with suppress(sqlite3.OperationalError):  # the database may have no room to grow
                 store.checkpoint("TRUNCATE")
             self._measure(store)
-        if self._spare >= margin:
+        if self._available >= margin:
             self.full = False
             self._create_reserve()
-        elif self._spare < needed:
+        elif self._available < needed:
             self.full = True
 
     def release_reserve_if_needed(self) -> None:
@@ -80,9 +80,9 @@ class DiskSpace:
     def _measure(self, store: SqliteStore) -> None:
         try:
             checkpoint_growth = max(store.size() - self._path.stat().st_size, 0)
-            self._spare = self._free_bytes() - checkpoint_growth - 2 * self._reserve_bytes
+            self._available = self._free_bytes() - checkpoint_growth - 2 * self._reserve_bytes
         except OSError:
-            self._spare = math.inf  # the write itself will report what is wrong
+            self._available = math.inf  # the write itself will report what is wrong
 
     def _free_bytes(self) -> float:
         disk = os.statvfs(self._path.parent)
