@@ -146,6 +146,30 @@ print(client.get("/meet", dict(sql="UPDATE note SET id = 1 WHERE id = 2")).statu
     assert execute(source) == expected.split()
 
 
+def test_a_view_that_retries_cannot_write_from_outdated_rows(execute):
+    source = """
+import logging
+from django.db import OperationalError
+logging.disable()
+
+def increment(request):
+    ((value,),) = run("SELECT value FROM counter")
+    with closing(sqlite3.connect("site.db", isolation_level=None)) as other:
+        other.execute("UPDATE counter SET value = 7")
+    with suppress(OperationalError), transaction.atomic():
+        run("UPDATE counter SET value = %s", value + 1)
+        return HttpResponse()
+    run("UPDATE counter SET value = %s", value + 1)
+    return HttpResponse()
+
+urlpatterns.append(path("increment", increment))
+run("PRAGMA journal_mode = WAL")
+print(Client(raise_request_exception=False).get("/increment").status_code)
+print(*run("SELECT value FROM counter")[0])
+"""
+    assert execute(source) == ["500", "7"]
+
+
 def test_no_database_is_written_in_the_background(execute):
     source = """
 from tidegate.django.service import ProjectService

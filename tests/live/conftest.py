@@ -1,5 +1,7 @@
 """A small application's models, on each database."""
 
+from contextlib import AsyncExitStack
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -8,6 +10,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from tests.live.helpers import sync_url
 from tidegate import Live
+from tidegate.live.service import LiveService
 
 
 @pytest.fixture
@@ -57,3 +60,36 @@ def live(engine, models):
     with engine.begin() as connection:
         connection.execute(sa.insert(models.User), [{"id": 1}, {"id": 2}])
     return live
+
+
+@pytest.fixture
+def database(live, engine):
+    """The path of the SQLite file, which has its tables."""
+    return Path(engine.url.database)
+
+
+@pytest.fixture
+async def start(database, database_url):
+    """Starts a service on the SQLite file, as a server process would."""
+    async with AsyncExitStack() as stack:
+
+        async def start(**options):
+            service = LiveService(database_url, **options)
+            stack.push_async_callback(service.stop)
+            await service.start()
+            return service
+
+        yield start
+
+
+@pytest.fixture
+def say(live, engine):
+    """Commits events with default settings, or with those that are given."""
+
+    def say(*texts, channel="user:1", **options):
+        writer = Live(engine, metadata=sa.MetaData(), **options) if options else live
+        with engine.begin() as connection:
+            for text in texts:
+                writer.publish(connection, channel, "said", text)
+
+    return say

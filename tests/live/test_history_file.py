@@ -7,11 +7,10 @@ import sqlite3
 import stat
 import subprocess
 import sys
-from contextlib import AsyncExitStack, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
-import sqlalchemy as sa
 
 from tests.live.helpers import on_sqlite
 from tests.live.test_sleep import count_rows, read, write_elsewhere
@@ -72,35 +71,8 @@ except ConfigError as error:
 
 
 @pytest.fixture
-def database(live, database_url):
-    return Path(sa.make_url(database_url).database)
-
-
-@pytest.fixture
 def history(database):
     return Path(f"{database}-tidegate-history")
-
-
-@pytest.fixture
-async def start(database, database_url):
-    async with AsyncExitStack() as stack:
-
-        async def start(**options):
-            service = LiveService(database_url, **options)
-            stack.push_async_callback(service.stop)
-            await service.start()
-            return service
-
-        yield start
-
-
-@pytest.fixture
-def say(live, engine):
-    def say(text):
-        with engine.begin() as connection:
-            live.publish(connection, "user:1", "said", text)
-
-    return say
 
 
 def run_script(source, url):

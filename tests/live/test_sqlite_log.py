@@ -6,7 +6,7 @@ import logging
 import os
 import shutil
 import sqlite3
-from contextlib import AsyncExitStack, closing
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -17,7 +17,7 @@ import sqlalchemy as sa
 from tests.live.helpers import count_waiting, on_sqlite
 from tests.live.test_sleep import count_rows, read
 from tests.support.servers import eventually
-from tidegate import EventBus, Live
+from tidegate import EventBus
 from tidegate.events import RawEvent, event
 from tidegate.events.outbox import OutboxTransport
 from tidegate.events.transports import LiveTransport
@@ -39,37 +39,6 @@ INSERT INTO tidegate_outbox_history
     (slot, event_id, event_type, frame, targets, channels, created_at, completed_at)
 SELECT slot, event_id, event_type, frame, targets, channels, created_at, created_at
 FROM tidegate_outbox"""
-
-
-@pytest.fixture
-def database(live, engine):
-    return Path(engine.url.database)
-
-
-@pytest.fixture
-async def start(database, database_url):
-    async with AsyncExitStack() as stack:
-
-        async def start(**options):
-            service = LiveService(database_url, **options)
-            stack.push_async_callback(service.stop)
-            await service.start()
-            return service
-
-        yield start
-
-
-@pytest.fixture
-def say(live, engine):
-    """Commits events with default settings, or with those that are given."""
-
-    def say(*texts, channel="user:1", **options):
-        writer = Live(engine, metadata=sa.MetaData(), **options) if options else live
-        with engine.begin() as connection:
-            for text in texts:
-                writer.publish(connection, channel, "said", text)
-
-    return say
 
 
 @pytest.fixture
@@ -473,3 +442,36 @@ async def test_wal_mode_is_read_outside_of_the_applications_process(
     monkeypatch.delattr("tidegate.backends.sql.sqlite_watcher.read_row")
     say("a")
     assert await read_next(service, cursor) == "a"
+
+
+@slow
+async def test_a_deleted_row_between_unread_rows_causes_a_resync(start, say, execute):
+    cursor = await stop_after_one_event(start, say)
+    say("a", "deleted", "c")
+    execute("DELETE FROM tidegate_outbox_history WHERE id = 3")
+    assert await read_next(await start(), cursor) == "resync"
+
+
+@slow
+async def test_another_broker_receives_a_backlog_of_several_chunks(start, say, engine):
+    say(*range(1000), channel="user:2")
+    say("last")
+    service = await start(broker="memory:")
+    await eventually(lambda: count_waiting(engine) == 0, 60)
+    assert await list_history(service, "user:1") == ["last"]
+
+
+@slow
+async def test_revocations_survive_a_restore_that_loses_relayed_rows(start, say, database, engine):
+    cursor = await stop_after_one_event(start, say, routes=ROUTES)
+    shutil.copy(database, backup := database.with_name("backup"))
+    service = await start(routes=ROUTES)
+    await service.gateway.revoke(user="ada")
+    say("lost", routes=ROUTES)
+    _, cursor = await read(service, cursor, 1)
+    await service.stop()
+    engine.dispose()
+    backup.replace(database)
+    service = await start(routes=ROUTES)
+    assert await read_next(service, cursor) == "resync"
+    assert service.gateway.revocations.is_revoked(Grant(user="ada"))

@@ -1,6 +1,8 @@
 """Streams of `Live` that have a user, and how a worker shares its streams."""
 
 import logging
+import time
+import weakref
 from contextlib import ExitStack, suppress
 
 import httpx
@@ -14,6 +16,7 @@ from tests.live.helpers import next_event, on_sqlite, read_stream
 from tests.live.test_routes import publish, serve
 from tests.support.servers import wait_until
 from tidegate import Live, Namespace
+from tidegate.errors import BrokerUnavailable
 from tidegate.gateway import Grant
 from tidegate.gateway.limits import StreamLimits
 from tidegate.live.grants import to_grant
@@ -171,3 +174,40 @@ async def test_missing_fastapi_scope_keys_are_logged_once(version, warnings, mon
         for _ in range(2):
             await release_dependencies({"route": APIRoute("/", lambda: None)})
     assert caplog.text.count("fastapi_inner_astack") == warnings
+
+
+def test_shares_forget_a_holder_without_streams():
+    shares, holder = StreamShares(), frozenset({"room:1"})
+    reference = weakref.ref(holder)
+    shares.take(holder)
+    shares.release(holder)
+    del holder
+    assert reference() is None
+
+
+@on_sqlite
+def test_a_poll_with_expired_credentials_is_refused(engine, models):
+    def choose(seconds_left: int):
+        return Grant(user="ada", subscribe=["news"], expires=time.time() + seconds_left)
+
+    build(engine, models, app := FastAPI(), choose)
+    with TestClient(app) as client:
+        assert client.get("/live?tidegate_poll=1&seconds_left=600").status_code == 200
+        response = client.get("/live?tidegate_poll=1&seconds_left=-1")
+    assert (response.status_code, response.json()["code"]) == (401, "token_expired")
+
+
+@on_sqlite
+def test_a_failed_poll_does_not_use_up_the_users_streams(engine, models, monkeypatch):
+    async def fail(channels):
+        raise BrokerUnavailable("the connection was lost")
+
+    def choose():
+        return Grant(user="ada", subscribe=["news"])
+
+    live = build(engine, models, app := FastAPI(), choose, limits=StreamLimits(per_user=1))
+    with TestClient(app, client=("203.0.113.9", 50000)) as client:  # loopback has no limits
+        with monkeypatch.context() as outage:
+            outage.setattr(live.gateway.node.broker, "heads", fail)
+            assert client.get("/live?tidegate_poll=1").status_code == 503
+        assert client.get("/live?tidegate_poll=1").status_code == 200

@@ -11,6 +11,7 @@ from tests.gateway.brokers.model import Collector, request
 from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway import Gateway, Grant, Namespace
+from tidegate.gateway.brokers.base import PAGE_BYTES
 from tidegate.gateway.brokers.sqlite import SharedSqliteBroker, SqliteBroker
 from tidegate.gateway.brokers.urls import broker_from_url
 from tidegate.testing import check_broker
@@ -129,3 +130,17 @@ async def test_deleted_file_is_created_again(path, start, pattern):
     await eventually(lambda: third.revocations.is_revoked(Grant(user="ada")))
     with pytest.raises(BrokerUnavailable, match="in use by another broker"):
         await SqliteBroker(path).start(Collector())
+
+
+async def test_a_batch_larger_than_a_page_reaches_another_process_whole(path):
+    writer, reader = (SharedSqliteBroker(path, synchronous="normal") for _ in range(2))
+    sink, large = Collector(), b'{"data":"%s"}' % (b"x" * (PAGE_BYTES // 2))
+    async with AsyncExitStack() as stack:
+        for broker, brokers_sink in (writer, Collector()), (reader, sink):
+            await broker.start(brokers_sink)
+            stack.push_async_callback(broker.stop)
+        await reader.subscribe(["a"])
+        results = await writer.publish([request("a", large), request("a", large), request("a")])
+        results += await writer.publish([request("a")])
+        await eventually(lambda: results[-1].position in sink.positions("a"))
+    assert sink.positions("a") == [result.position for result in results]
