@@ -10,7 +10,7 @@ The child runs this file as a script, so it imports only the standard library.
 from __future__ import annotations
 
 import marshal
-import select
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -25,35 +25,42 @@ if TYPE_CHECKING:
 _ATTEMPTS: Final = 50
 _RETRY_SECONDS: Final = 0.001
 _TIMEOUT: Final = 30.0
+_SEND_FLAGS: Final = getattr(socket, "MSG_NOSIGNAL", 0)
+"""If the child has died, SIGPIPE would end an application that does not ignore it."""
 
 
 class ReadingProcess:
-    """A child that exits with its parent. One thread uses it. Raises `OSError` without Python."""
+    """A child that exits with its parent. One thread uses it. Raises `OSError` without Python.
+
+    Keep other threads from forking while it is created. `subprocess.Popen` waits for a pipe to
+    close, and a forked process would hold a copy for as long as it runs.
+    """
 
     def __init__(self, path: str) -> None:
-        python = Path(sys.executable or "")
-        if not python.name.startswith("python"):  # uWSGI names itself
-            python = Path(sys.base_exec_prefix, "bin", f"python3.{sys.version_info.minor}")
-        self._process: Any = subprocess.Popen(  # noqa: S603 - this file, in this interpreter
-            [python, "-I", "-S", __file__, path],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            start_new_session=True,  # a terminal's signals are for the server
-        )
+        self._socket, childs_socket = socket.socketpair()
+        with childs_socket:
+            childs_socket.settimeout(None)  # the application may have set a default
+            try:
+                self._process = subprocess.Popen(  # noqa: S603 - this file, in this interpreter
+                    [_find_python(), "-I", "-S", __file__, path],
+                    stdin=childs_socket.fileno(),
+                    stdout=childs_socket.fileno(),
+                    stderr=subprocess.DEVNULL,
+                    start_new_session=True,  # a terminal's signals are for the server
+                )
+            except BaseException:
+                self._socket.close()
+                raise
+        self._socket.settimeout(_TIMEOUT)
+        self._responses = self._socket.makefile("rb")
 
     def read_row(self, query: str, values: Mapping[str, Any]) -> Any:
         """See `fetch_row`. Raises `OSError` if the child has failed."""
-        process, poller = self._process, select.poll()
-        process.stdin.write(marshal.dumps((query, dict(values))))
-        process.stdin.flush()
-        poller.register(process.stdout, select.POLLIN)
-        if not poller.poll(1000 * _TIMEOUT):
-            raise TimeoutError("the reading process does not respond")
+        self._socket.sendall(marshal.dumps((query, dict(values))), _SEND_FLAGS)
         try:
-            row, problem, code = marshal.load(process.stdout)  # noqa: S302 - from our own child
+            row, problem, code = marshal.load(self._responses)  # noqa: S302 - from our own child
         except (EOFError, ValueError) as error:
-            raise OSError("the reading process has exited") from error
+            raise OSError("the reading process has exited or does not respond") from error
         if problem is None:
             return row
         failure = sqlite3.OperationalError(problem)
@@ -61,10 +68,21 @@ class ReadingProcess:
         raise failure
 
     def close(self) -> None:
-        """End the child. A fork may have copied the pipe, so closing that is not enough."""
-        self._process.kill()
-        with suppress(OSError), self._process:
-            pass
+        """End the child. A fork may have copied the socket, so closing that is not enough."""
+        self._responses.close()
+        self._socket.close()
+        # A server that has dropped its privileges may not signal it.
+        with suppress(PermissionError, subprocess.TimeoutExpired):
+            self._process.kill()
+            self._process.wait(_TIMEOUT)
+
+
+def _find_python() -> Path:
+    """Return an interpreter. Under uWSGI or PyInstaller, `sys.executable` is not one."""
+    executable = Path(sys.executable or "")
+    if executable.name.startswith("python") and not getattr(sys, "frozen", False):
+        return executable
+    return Path(sys.base_exec_prefix, "bin", f"python3.{sys.version_info.minor}")
 
 
 def fetch_row(

@@ -61,7 +61,8 @@ class SqliteWatcher:
         polls_itself: bool,
         isolates: bool = False,
     ) -> None:
-        self._isolates, self._failures = isolates, 0  # the number of children that have failed
+        self._isolates = isolates  # cleared after `_MAX_FAILURES`
+        self._failures = 0  # children that have failed since the last response from any
         self._child: ReadingProcess | None = None  # from the first read that has found WAL mode
         self._interval, self._polls_itself = interval, polls_itself
         self._path, self._wal = path, f"{path}-wal"
@@ -131,19 +132,28 @@ class SqliteWatcher:
             return read_row(self._path, query, values)
         if (child := self._child) is not None:
             try:
-                return child.read_row(query, values)
+                response = child.read_row(query, values)
             except OSError:
-                self._child, self._failures = None, self._failures + 1
-                self._isolates = self._failures < _MAX_FAILURES
+                self._child = None
+                self._count_failure()
                 child.close()
+            else:
+                self._failures = 0
+                return response
         query = f"SELECT *, (SELECT * FROM pragma_journal_mode) FROM ({query})"  # noqa: S608
         *row, journal_mode = read_row(self._path, query, values)
         if journal_mode == "wal" and self._isolates:
             try:
-                self._child = ReadingProcess(self._path)
-            except OSError:
-                self._isolates = False
+                with _get_fork_guard(os.getpid()).lock:
+                    self._child = ReadingProcess(self._path)
+            except OSError:  # perhaps only a passing lack of memory or descriptors
+                self._count_failure()
         return row
+
+    def _count_failure(self) -> None:
+        self._failures += 1
+        if self._failures >= _MAX_FAILURES:
+            self._isolates = False
 
     def _compare(self, now: float) -> None:
         wal = _read_state(self._wal, is_wal=True)
