@@ -22,7 +22,7 @@ from tidegate.events.outbox.handlers.admin import (
 from tidegate.events.outbox.handlers.registry import addressees
 from tidegate.events.outbox.log import LOGGED_TARGETS, MIN_RETENTION, TARGET, Progress
 from tidegate.events.outbox.notifier import NOTIFY_CHANNEL
-from tidegate.events.outbox.relay.legacy import has_claims
+from tidegate.events.outbox.relay.slot_lease import has_claims
 from tidegate.events.outbox.relay.store import CHUNK
 from tidegate.events.outbox.replay import Replay
 from tidegate.events.outbox.replay_plan import Plan

@@ -6,7 +6,7 @@ its registration is deleted, and every write by a relay locks its registration f
 A lease is usable from a renewal until most of its time has passed. After that no send starts, and
 the next `rebalance` either finds the registration or creates a new one, with no claims.
 
-Relays use a subclass from ``legacy.py``, which adds what relays of the first schema need.
+Relays use the subclass in ``slot_lease.py``, which adds what relays of the first schema need.
 """
 
 from __future__ import annotations

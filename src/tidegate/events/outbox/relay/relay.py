@@ -20,9 +20,10 @@ from tidegate.events.outbox.relay.delayed import DelayedRows
 from tidegate.events.outbox.relay.journal import Journal
 from tidegate.events.outbox.relay.lane import BASE_ROWS, MAX_APPEND_ROWS, Lane
 from tidegate.events.outbox.relay.lease import LeaseLost
-from tidegate.events.outbox.relay.legacy import LegacyLease, SlotLease
+from tidegate.events.outbox.relay.legacy import LegacyLease
 from tidegate.events.outbox.relay.postgres import PostgresStore
 from tidegate.events.outbox.relay.sender import QueueSender, Sender
+from tidegate.events.outbox.relay.slot_lease import SlotLease
 from tidegate.events.outbox.relay.staging import StagingSender
 from tidegate.events.outbox.relay.store import Store
 from tidegate.events.outbox.relay.wakeups import Wakeups
