@@ -124,23 +124,29 @@ class EventBus:
         routes = resolve_routes(config, routes)
         self._transports = build_transports(config, transports, routes)
         self._relays = [
-            cast("RelayTransport", one)
-            for one in self._transports.values()
-            if one.capabilities.relays
+            cast("RelayTransport", transport)
+            for transport in self._transports.values()
+            if transport.capabilities.relays
         ]
         if relay is not None:
-            for one in self._relays:
-                one.runs_relay = relay
+            for relay_transport in self._relays:
+                relay_transport.runs_relay = relay
         self._router = Router(
             routes,
             config.default_transport,
-            {name: one.capabilities for name, one in self._transports.items()},
-            {one.name: one.sink for one in self._relays},
-            {name for name, one in self._transports.items() if isinstance(one, MemoryTransport)},
+            {name: transport.capabilities for name, transport in self._transports.items()},
+            {relay_transport.name: relay_transport.sink for relay_transport in self._relays},
+            {
+                name
+                for name, transport in self._transports.items()
+                if isinstance(transport, MemoryTransport)
+            },
         )
         for warning in self._router.warnings:
             _LOG.warning("%s", warning)
-        health = Health(*(partial(find_problems, one) for one in self._transports.values()))
+        health = Health(
+            *(partial(find_problems, transport) for transport in self._transports.values())
+        )
         self.inspector = Inspector(self._router, health)
         self.stream_inspector = StreamInspector(self._transports.values())
         self.dlq = DeadLetterQueue(self._transports)
@@ -267,8 +273,8 @@ class EventBus:
             raise
         self._state = "running"
         self._attachments.open()
-        for one in self._relays:
-            one.start_relay()
+        for relay in self._relays:
+            relay.start_relay()
 
     async def stop(self, timeout: float = 10.0) -> None:  # noqa: ASYNC109 - a grace period
         """Stop accepting events and finish handling the accepted ones.
@@ -429,9 +435,9 @@ class EventBus:
         )
         prepared = [self._prepare(event, options, tx, deliver_at) for event in events]
         if background:
-            for one in prepared:
-                if one is not None:
-                    await self._background.add(one[0])
+            for prepared_event in prepared:
+                if prepared_event is not None:
+                    await self._background.add(prepared_event[0])
             return [[] for _ in prepared]
         if self._attachments.pending:
             await asyncio.sleep(0)
@@ -564,9 +570,9 @@ class EventBus:
                 begun.append(transport)
                 await transport.start()
             await self._attachments.start()
-            for one in self._relays:
-                if isinstance(one, PreparesRelay):
-                    await one.prepare_relay()
+            for relay in self._relays:
+                if isinstance(relay, PreparesRelay):
+                    await relay.prepare_relay()
         if self._is_stopping():
             raise BusStopped
 

@@ -63,7 +63,9 @@ def read_config(source: Config | EventsConfig | Path | str | Mapping[str, Any] |
         if not isinstance(source, Mapping):
             return load_config(source)
         # The environment does not override a mapping, but still resolves "env:NAME" secrets.
-        variables = {name: one for name, one in os.environ.items() if not name.startswith(_SETTING)}
+        variables = {
+            name: value for name, value in os.environ.items() if not name.startswith(_SETTING)
+        }
         return load_config(environ=variables, overrides=source)
     except ConfigError as error:
         raise InvalidConfig(str(error)) from error
@@ -105,13 +107,13 @@ def resolve_routes(
         TypeError: a route has the wrong type, such as a tuple.
     """
     found: list[Route] = []
-    for one in config.routing if routes is None else routes:
-        if isinstance(one, Mapping):
-            found += read_events_config({"events": {"routing": [one]}}).routing
-        elif isinstance(one, Route):
-            found.append(one)
+    for route in config.routing if routes is None else routes:
+        if isinstance(route, Mapping):
+            found += read_events_config({"events": {"routing": [route]}}).routing
+        elif isinstance(route, Route):
+            found.append(route)
         else:
-            raise TypeError(f'a route must be a Route("order.*", ["memory"]), not {one!r:.80}')
+            raise TypeError(f'a route must be a Route("order.*", ["memory"]), not {route!r:.80}')
     return tuple(found)
 
 
@@ -124,10 +126,10 @@ def build_middlewares(
         TypeError: a custom middleware is a class or has invalid hooks.
     """
     own = tuple(own)
-    for one in (*own, recorder):
-        _check_object(one)
-    for one in own:
-        check_hooks(one)
+    for extension in (*own, recorder):
+        _check_object(extension)
+    for middleware in own:
+        check_hooks(middleware)
     switched = config.middleware
     found: list[Middleware] = []
     if switched.recover:
@@ -171,25 +173,27 @@ def build_transports(
     for name, create in _BUILT_IN.items():
         if getattr(config.transports, name).enabled and name not in found:
             found[name] = create(config)
-    named = [config.default_transport, *(name for one in routes for name in one.transports)]
+    named = [config.default_transport, *(name for route in routes for name in route.transports)]
     for name in dict.fromkeys(named):
         if name not in found:
             found |= _installed(name)
     return found
 
 
-def _check_object(one: object) -> None:
+def _check_object(extension: object) -> None:
     """Reject a class passed instead of an instance. The bus does not instantiate it."""
-    if isinstance(one, type):
-        raise TypeError(f"{one.__name__} is a class; pass an instance: {one.__name__}()")
+    if isinstance(extension, type):
+        raise TypeError(
+            f"{extension.__name__} is a class; pass an instance: {extension.__name__}()"
+        )
 
 
-def _check_transport(one: Any) -> None:
+def _check_transport(transport: Any) -> None:
     """Reject an incomplete transport now, rather than at the first publish."""
-    what = f"the transport {type(one).__name__}"
-    if not isinstance(getattr(one, "name", None), str):
+    what = f"the transport {type(transport).__name__}"
+    if not isinstance(getattr(transport, "name", None), str):
         raise InvalidConfig(f"{what} has no name; set it to the string that routes use")
-    has = getattr(one, "capabilities", None)
+    has = getattr(transport, "capabilities", None)
     if not isinstance(has, Capabilities):
         raise InvalidConfig(f"{what} has no capabilities, such as Capabilities(durable=True)")
     methods = [*_METHODS]
@@ -200,7 +204,7 @@ def _check_transport(one: Any) -> None:
     if has.relays:
         methods += ["bind", "start_relay", "stop_relay"]
     for method in methods:
-        if not callable(getattr(one, method, None)):
+        if not callable(getattr(transport, method, None)):
             raise InvalidConfig(f"{what} has no method {method}, which its capabilities require")
 
 

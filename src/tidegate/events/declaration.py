@@ -81,7 +81,7 @@ class Declaration:
         names = _fields(cls)
         braced = key if key is None or "{" in key else f"{{{key}}}"
         self.key_of = _no_key if braced is None else _Template(cls, names, braced).fill
-        self._channels = [_Template(cls, names, one) for one in self.channel]
+        self._channels = [_Template(cls, names, template) for template in self.channel]
         self._encode: _Encode | None = None
         self._decode: _Decode | None = None
         self._plain: _Plain = to_builtins
@@ -209,7 +209,7 @@ def named_by(hint: object) -> list[Declaration]:
     """Return the declarations named by a class or string annotation."""
     if isinstance(hint, str):
         words = set(_WORD.findall(hint))
-        return [one for cls, one in _BY_CLASS.items() if cls.__name__ in words]
+        return [declaration for cls, declaration in _BY_CLASS.items() if cls.__name__ in words]
     return [_BY_CLASS[hint]] if isinstance(hint, type) and hint in _BY_CLASS else []
 
 

@@ -392,12 +392,12 @@ class Dispatcher:
 async def settle(dispatchers: Sequence[Dispatcher], timeout: float) -> None:  # noqa: ASYNC109
     """Wait up to ``timeout`` seconds for dispatchers to drain, without stopping them."""
     deadline = asyncio.get_running_loop().time() + timeout
-    for one in dispatchers:
-        one.finish_by(deadline)
+    for dispatcher in dispatchers:
+        dispatcher.finish_by(deadline)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout_at(deadline):
             # A dead letter from one dispatcher may be work for another.
-            while busy := [one for one in dispatchers if one.size]:
+            while busy := [dispatcher for dispatcher in dispatchers if dispatcher.size]:
                 await busy[0].change()
 
 
@@ -411,7 +411,9 @@ async def finish(dispatchers: Sequence[Dispatcher], timeout: float) -> None:  # 
     try:
         await settle(dispatchers, timeout)
     finally:
-        late = await asyncio.gather(*(one.abort(timeout) for one in dispatchers))
-    names = [one.name for one, was_late in zip(dispatchers, late, strict=True) if was_late]
+        late = await asyncio.gather(*(dispatcher.abort(timeout) for dispatcher in dispatchers))
+    names = [
+        dispatcher.name for dispatcher, was_late in zip(dispatchers, late, strict=True) if was_late
+    ]
     if names:
         raise ShutdownTimeout(timeout, names)

@@ -141,7 +141,7 @@ class DeadLetterQueue:
     async def _select(
         self, ids: Sequence[str] | None, event_type: str | None, group: str | None
     ) -> AsyncIterator[tuple[DeadLetterStore, str]]:
-        named = (found[0] for one in ids or () if (found := await self._get(one)))
+        named = (found[0] for letter_id in ids or () if (found := await self._get(letter_id)))
         async for letter in self._scan(None) if ids is None else named:
             if _matches(letter, event_type, group):
                 name, _, local_id = letter.id.partition(":")

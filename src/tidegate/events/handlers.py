@@ -89,10 +89,12 @@ def find_event_classes(handler: Handler) -> dict[str, Declaration]:
     found: dict[str, Declaration] = {}
     several: set[str] = set()
     for name, hint in _hints(handler).items():
-        for one in _events_in(hint) if name != "return" else ():
-            if found.setdefault(one.type, one) is not one:
-                several.add(one.type)
-    return {event_type: one for event_type, one in found.items() if event_type not in several}
+        for declared in _events_in(hint) if name != "return" else ():
+            if found.setdefault(declared.type, declared) is not declared:
+                several.add(declared.type)
+    return {
+        event_type: declared for event_type, declared in found.items() if event_type not in several
+    }
 
 
 def _functions(function: Callable[..., Any]) -> tuple[Any, Any]:
@@ -129,8 +131,8 @@ def bind_arguments(handler: Handler, *, with_tx: bool = False) -> Callable[..., 
     """Adapt a handler to the signature ``(envelope)`` or ``(envelope, tx)``. See `build_caller`."""
     positional, keywords = _arguments(handler, with_tx=with_tx)
     if any(
-        inspect.isgeneratorfunction(one) or inspect.isasyncgenfunction(one)
-        for one in _functions(handler)
+        inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        for function in _functions(handler)
     ):
         raise _yields(handler)
     if keywords or with_tx:
@@ -250,7 +252,7 @@ def _is_event(hint: Any) -> bool:
 
 def _events_in(hint: Any) -> list[Declaration]:
     """Return the declarations in a type hint, including an `Envelope`'s payload type."""
-    return named_by(hint) + [one for part in get_args(hint) for one in _events_in(part)]
+    return named_by(hint) + [declared for part in get_args(hint) for declared in _events_in(part)]
 
 
 def _union(hint: Any) -> tuple[Any, ...]:

@@ -87,9 +87,9 @@ class StreamInspector:
 
     def __init__(self, transports: Iterable[Transport]) -> None:
         self._keepers: list[StreamTransport] = [
-            one  # type: ignore[misc]
-            for one in transports
-            if callable(getattr(one, "streams", None))
+            transport  # type: ignore[misc]
+            for transport in transports
+            if callable(getattr(transport, "streams", None))
         ]
 
     @property
@@ -104,4 +104,4 @@ class StreamInspector:
             Exception: a transport could not be queried. A failure that affects one stream is
                 returned in its ``error`` instead.
         """
-        return [info for one in self._keepers for info in await one.streams()]
+        return [info for keeper in self._keepers for info in await keeper.streams()]

@@ -33,20 +33,22 @@ def check_fields(cls: type) -> None:
     waiting: list[Any] = [cls]
     seen = set[type]()
     while waiting:
-        one = waiting.pop()
-        waiting += get_args(one)
-        if isinstance(one, type) and one not in seen:
-            seen.add(one)
-            for name, field in _fields(one).items():
+        annotation = waiting.pop()
+        waiting += get_args(annotation)
+        if isinstance(annotation, type) and annotation not in seen:
+            seen.add(annotation)
+            for name, field in _fields(annotation).items():
                 waiting.append(field.annotation)
                 written = field.serialization_alias or name
                 if field.exclude:
                     problem = "is left out of its JSON (exclude=True); make it a private attribute"
-                elif written not in _read_as(one, name, field):
+                elif written not in _read_as(annotation, name, field):
                     problem = f"is written as {written} and read by another name; give it one alias"
                 else:
                     continue
-                raise InvalidEventClass(cls.__name__, f"field {name} of {one.__name__} {problem}")
+                raise InvalidEventClass(
+                    cls.__name__, f"field {name} of {annotation.__name__} {problem}"
+                )
 
 
 def is_plain(cls: type) -> bool:

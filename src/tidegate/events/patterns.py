@@ -55,10 +55,10 @@ class Pattern:
         self._tokens = tokens
         self._form = re.compile(_expression(tokens))
         # The literal prefix of every match.
-        letters = takewhile(lambda one: one is not None and len(one) == 1, tokens)
-        self._beginning = "".join(letter for one in letters for letter in one or ())
+        letters = takewhile(lambda token: token is not None and len(token) == 1, tokens)
+        self._beginning = "".join(letter for token in letters for letter in token or ())
         # Sets of token positions are bitmasks, which makes comparing patterns fast.
-        self._stars = sum(1 << at for at, one in enumerate(tokens) if one is None)
+        self._stars = sum(1 << at for at, token in enumerate(tokens) if token is None)
         self._covering = _PositionMasks(tokens, frozenset.issuperset)
         self._meeting = _PositionMasks(tokens, frozenset.intersection)
 
@@ -127,8 +127,8 @@ class _PositionMasks(dict[frozenset[str], int]):
     def __missing__(self, others: frozenset[str]) -> int:
         fitting = (
             1 << at
-            for at, one in enumerate(self._tokens)
-            if one is not None and self._fit(one, others)
+            for at, token in enumerate(self._tokens)
+            if token is not None and self._fit(token, others)
         )
         places = self[others] = sum(fitting)
         return places

@@ -67,7 +67,9 @@ class Pipelines:
         self._config = config
         self._transports = transports
         self._relays = [
-            cast("RelayTransport", one) for one in transports.values() if one.capabilities.relays
+            cast("RelayTransport", transport)
+            for transport in transports.values()
+            if transport.capabilities.relays
         ]
         self._middlewares = middlewares
         self._threads = threads
@@ -121,7 +123,7 @@ class Pipelines:
         from tidegate.events.inbox import Inbox  # noqa: PLC0415 - needs an extra
 
         retry = subscription.retry or Retry()
-        needed = retry.longest() + max((one.retry_window for one in self._relays), default=0)
+        needed = retry.longest() + max((relay.retry_window for relay in self._relays), default=0)
         if isinstance(transport, ConsumerTransport):
             needed += (retry.attempts or 1) * transport.attempt_timeout
         if self._config.inbox.retention <= needed:

@@ -75,16 +75,18 @@ class Senders:
         self._transports = transports
         self._middlewares = middlewares
         self._timeout = timeout
-        self._sends = {name: self._way(name, one.publish) for name, one in transports.items()}
-        for name, one in transports.items():
-            if waiting is not None and type(one) is MemoryTransport:
-                self._sends[name] = self._way(name, partial(one.publish, waiting=waiting))
+        self._sends = {
+            name: self._way(name, transport.publish) for name, transport in transports.items()
+        }
+        for name, transport in transports.items():
+            if waiting is not None and type(transport) is MemoryTransport:
+                self._sends[name] = self._way(name, partial(transport.publish, waiting=waiting))
         # Without send middleware, a memory queue with space can accept a frame synchronously.
         plain = not overriding(middlewares, "around_send")
         self._puts: dict[tuple[str, ...], tuple[Callable[[Frame], bool], SendResult]] = {
-            (name,): (one.put, SendResult(name, accepted=True))
-            for name, one in transports.items()
-            if plain and type(one) is MemoryTransport
+            (name,): (transport.put, SendResult(name, accepted=True))
+            for name, transport in transports.items()
+            if plain and type(transport) is MemoryTransport
         }
 
     def send_now(self, frame: Frame, names: tuple[str, ...]) -> list[SendResult] | None:
@@ -143,12 +145,14 @@ class Senders:
         ``None`` item is a dropped event.
         """
         results: list[list[SendResult]] = [[] for _ in frames]
-        routed = [(index, *one) for index, one in enumerate(frames) if one is not None]
+        routed = [
+            (index, *prepared) for index, prepared in enumerate(frames) if prepared is not None
+        ]
         for name, part in _in_turn(routed):
             answers = await self._ask(name, [frame for _, frame, _ in part], tx)
             for (index, _, _), answer in zip(part, answers, strict=True):
                 results[index].append(answer)
-        _raise_first((one for several in results for one in several), results)
+        _raise_first((result for several in results for result in several), results)
         return results
 
     async def _ask(
@@ -213,24 +217,24 @@ def _in_turn(routed: Sequence[_Routed]) -> Iterator[tuple[str, Sequence[_Routed]
             order.add(name, *names[:index])
     try:
         for name in [*order.static_order()]:
-            yield name, [one for one in routed if name in one[2]]
+            yield name, [entry for entry in routed if name in entry[2]]
     except CycleError:  # the routes conflict, so send events one by one
-        for one in routed:
-            for name in one[2]:
-                yield name, [one]
+        for entry in routed:
+            for name in entry[2]:
+                yield name, [entry]
 
 
 def _raise_first(results: Iterable[SendResult], all_results: Sequence[Any]) -> None:
-    for one in results:
-        if one.error is not None:
-            if not isinstance(one.error, BaseException):
+    for result in results:
+        if result.error is not None:
+            if not isinstance(result.error, BaseException):
                 raise EventBusError(
-                    f"transport {one.transport} or its middleware returned {one.error!r:.80}; "
-                    "each result must be None (accepted) or an exception"
+                    f"transport {result.transport} or its middleware returned "
+                    f"{result.error!r:.80}; each result must be None (accepted) or an exception"
                 )
             with contextlib.suppress(AttributeError):  # it may have slots
-                one.error.results = all_results  # type: ignore[attr-defined]
-            raise one.error
+                result.error.results = all_results  # type: ignore[attr-defined]
+            raise result.error
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -261,8 +265,8 @@ class Preparer:
         self._uuid7 = uuid7
         self._source = source
         self._hooks = [
-            (one.prepare, f"{type(one).__qualname__}.prepare")
-            for one in overriding(middlewares, "prepare")
+            (middleware.prepare, f"{type(middleware).__qualname__}.prepare")
+            for middleware in overriding(middlewares, "prepare")
         ]
 
     def _create_id(self) -> str:

@@ -55,7 +55,7 @@ class Retry(Struct, frozen=True):
             random: a number from 0 to 1.
         """
         raised = error.__cause__ if isinstance(error, HandlerCrashed) else None
-        if any(isinstance(one, Permanent | UnknownPayload) for one in (error, raised)):
+        if any(isinstance(cause, Permanent | UnknownPayload) for cause in (error, raised)):
             return None
         if not (isinstance(error, self.on) or isinstance(raised, self.on)):
             return None

@@ -80,7 +80,7 @@ class Router:
         self._transports = transports
         self._relays = relays or {}
         self._default = self._way(_DEFAULT, (default,))
-        self._rules = [(Pattern(one.pattern), self._resolve_rule(one)) for one in routes]
+        self._rules = [(Pattern(route.pattern), self._resolve_rule(route)) for route in routes]
         self._found: dict[str, ResolvedRoute] = {}
         self.warnings = [*self._shadowed(), *self._ignored_sinks(), *self._lossy_sinks(stored)]
 
@@ -177,7 +177,9 @@ class Router:
             rule=rule,
             transports=names,
             publish=publish,
-            transactional=tuple(one for one in publish if self._transports[one].transactional),
+            transactional=tuple(
+                target for target in publish if self._transports[target].transactional
+            ),
             relay=relay,
             relayed=() if relay is None else others,
             subscribe=self._most_durable(others),

@@ -57,14 +57,16 @@ class Queues:
 
     async def stop(self, timeout: float) -> None:  # noqa: ASYNC109 - a grace period
         """Drain all queues, and abort them after ``timeout`` seconds."""
-        await finish([one for queue in self._queues for one in queue.dispatchers], timeout)
+        await finish(
+            [dispatcher for queue in self._queues for dispatcher in queue.dispatchers], timeout
+        )
 
 
 def check_caller(transports: Iterable[Transport]) -> None:
     """Raise `RuntimeError` if a handler is awaiting the shutdown, which would deadlock."""
-    for one in transports:
-        if isinstance(one, MemoryTransport | ConsumerTransport) and any(
-            queue.is_here for queue in one.dispatchers
+    for transport in transports:
+        if isinstance(transport, MemoryTransport | ConsumerTransport) and any(
+            queue.is_here for queue in transport.dispatchers
         ):
             raise RuntimeError(
                 "a handler cannot await bus.stop(), which waits for the handler; use "
@@ -84,20 +86,20 @@ async def stop_in_order(
     last: list[Transport] = []
     others: list[Stoppable] = []
     queues: list[Background | MemoryTransport] = [background]
-    for one in transports:
-        if one.capabilities.relays:
-            relays.append(_Step(one.name, cast("RelayTransport", one).stop_relay))
-            last.append(one)
-        elif one.capabilities.publish_only:
+    for transport in transports:
+        if transport.capabilities.relays:
+            relays.append(_Step(transport.name, cast("RelayTransport", transport).stop_relay))
+            last.append(transport)
+        elif transport.capabilities.publish_only:
             # Without bind() it may forward events by itself, so it stops before its targets.
-            (last if find_bind(one) else relays).append(one)
-        elif isinstance(one, MemoryTransport):
-            queues.append(one)
-        elif isinstance(one, ConsumerTransport):
-            others.append(_Step(one.name, one.stop_consuming))
-            last.append(one)
+            (last if find_bind(transport) else relays).append(transport)
+        elif isinstance(transport, MemoryTransport):
+            queues.append(transport)
+        elif isinstance(transport, ConsumerTransport):
+            others.append(_Step(transport.name, transport.stop_consuming))
+            last.append(transport)
         else:
-            others.append(one)
+            others.append(transport)
     phases: list[Sequence[Stoppable]] = [relays, [Queues(queues), *others], [*queues, *last]]
     time = asyncio.get_running_loop().time
     problems: list[Exception] = []
@@ -118,7 +120,7 @@ async def stop_all(some: Sequence[Stoppable], timeout: float) -> list[Exception]
     Those still stopping are cancelled after ``timeout`` seconds, or when this call is cancelled.
     """
     timeout = max(timeout, 0)
-    tasks = {asyncio.create_task(one.stop(timeout)): one for one in some}
+    tasks = {asyncio.create_task(stoppable.stop(timeout)): stoppable for stoppable in some}
     if not tasks:
         return []
     problems: list[Exception] = []
@@ -127,13 +129,13 @@ async def stop_all(some: Sequence[Stoppable], timeout: float) -> list[Exception]
         if rest:
             # A handler may have blocked the loop until now. Allow time to report which one.
             done |= (await asyncio.wait(rest, timeout=_GRACE / 2))[0]
-        for task, one in tasks.items():
+        for task, stoppable in tasks.items():
             if task not in done:
-                problems.append(ShutdownTimeout(timeout, [one.name]))
+                problems.append(ShutdownTimeout(timeout, [stoppable.name]))
             elif task.cancelled():
                 # The component awaited a task that it had cancelled itself.
                 problem = "raised CancelledError; catch it when awaiting cancelled tasks"
-                problems.append(EventBusError(f"the stop of {one.name} {problem}"))
+                problems.append(EventBusError(f"the stop of {stoppable.name} {problem}"))
             elif isinstance(error := task.exception(), Exception):
                 problems.append(error)
     finally:
@@ -147,10 +149,10 @@ async def stop_all(some: Sequence[Stoppable], timeout: float) -> list[Exception]
 
 def combine_errors(problems: Sequence[Exception], timeout: float) -> Exception | None:
     """Merge timeouts into one `ShutdownTimeout`, and several errors into an `ExceptionGroup`."""
-    late = [one for one in problems if isinstance(one, ShutdownTimeout)]
-    others = [one for one in problems if not isinstance(one, ShutdownTimeout)]
+    late = [problem for problem in problems if isinstance(problem, ShutdownTimeout)]
+    others = [problem for problem in problems if not isinstance(problem, ShutdownTimeout)]
     if late:
-        names = dict.fromkeys(name for one in late for name in one.handlers)
+        names = dict.fromkeys(name for overrun in late for name in overrun.handlers)
         others.insert(0, ShutdownTimeout(timeout, list(names)))
     if len(others) > 1:
         return ExceptionGroup("the bus did not stop gracefully", others)

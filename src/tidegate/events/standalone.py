@@ -29,7 +29,7 @@ def build_admin_bus(config: EventsConfig, *, outbox: bool = True) -> EventBus:
 
 def collect_readings(bus: EventBus) -> list[Callable[[], Any]]:
     """Return the metrics of the transports. An outbox has them only where its relay runs."""
-    return [found for one in bus.transports.values() if (found := find_readings(one))]
+    return [found for transport in bus.transports.values() if (found := find_readings(transport))]
 
 
 def mark_standalone(bus: EventBus) -> None:

@@ -102,7 +102,9 @@ class Attachments:
         done: list[HandlerSubscription] = []
         try:
             # Subscriptions may be added or removed during the awaits.
-            while todo := [one for one in self.subscriptions if one not in done]:
+            while todo := [
+                subscription for subscription in self.subscriptions if subscription not in done
+            ]:
                 done.append(todo[0])
                 await self._attach(todo[0])
         except BaseException:

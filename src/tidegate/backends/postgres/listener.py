@@ -150,9 +150,11 @@ class Listener:
         finally:
             _give_back(self._checks + self._reads)
             self._accepting, self._checks, self._reads = False, [], []
-            for one in [one for one, served in self._subscriptions.items() if served]:
-                self._subscriptions[one] = False
-                one.on_lost()
+            for subscription in [
+                subscription for subscription, served in self._subscriptions.items() if served
+            ]:
+                self._subscriptions[subscription] = False
+                subscription.on_lost()
             if session is not None:
                 await session.discard()
 
@@ -175,7 +177,7 @@ class Listener:
                 await self._wakeup.wait()
 
     async def _update_channels(self, session: Session, channels: set[str]) -> None:
-        wanted = {one.channel for one in self._subscriptions}
+        wanted = {subscription.channel for subscription in self._subscriptions}
         with session.watch:
             async with asyncio.timeout(TIMEOUT):
                 for name in channels - wanted:
@@ -184,29 +186,32 @@ class Listener:
                     await session.driver.add_listener(name, self._dispatch)
         channels.clear()
         channels.update(wanted)
-        for one, served in list(self._subscriptions.items()):
-            if not served and one.channel in channels:
-                self._subscriptions[one] = True
-                one.on_notify("")
+        for subscription, served in list(self._subscriptions.items()):
+            if not served and subscription.channel in channels:
+                self._subscriptions[subscription] = True
+                subscription.on_notify("")
 
     def _dispatch(self, _connection: object, _pid: int, channel: str, payload: str) -> None:
-        for one in list(self._subscriptions):
-            if one.channel == channel:
-                one.on_notify(payload)
+        for subscription in list(self._subscriptions):
+            if subscription.channel == channel:
+                subscription.on_notify(payload)
 
     async def _send(self, session: Session, statements: list[_Statement], *, combine: bool) -> None:
         # Sorted, so that the same checks reuse their prepared statement.
-        waiting = sorted((one for one in statements if not one.rows.done()), key=lambda s: s.sql)
+        waiting = sorted(
+            (statement for statement in statements if not statement.rows.done()),
+            key=lambda s: s.sql,
+        )
         if not waiting:
             return
         sql, arguments = _combine(waiting) if combine else waiting[0][:2]
         try:
             async with asyncio.timeout(TIMEOUT):
                 rows = await session.fetch(sql, arguments, reuse=True)
-            for index, one in enumerate(waiting):
-                if not one.rows.done():
+            for index, statement in enumerate(waiting):
+                if not statement.rows.done():
                     own = [row for number, row in rows if number == index] if combine else rows
-                    one.rows.set_result(own)
+                    statement.rows.set_result(own)
         except Exception as error:
             _LOG.debug("A statement on the listening connection failed: %r", error)
             if not session.survives(error):
@@ -216,9 +221,9 @@ class Listener:
 
 
 def _give_back(statements: list[_Statement]) -> None:
-    for one in statements:
-        if not one.rows.done():
-            one.rows.set_result(None)
+    for statement in statements:
+        if not statement.rows.done():
+            statement.rows.set_result(None)
 
 
 def _combine(checks: list[_Statement]) -> tuple[str, list[object]]:

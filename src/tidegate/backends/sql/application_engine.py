@@ -33,7 +33,7 @@ def find_engine(key: str | None) -> sa.Engine | None:
     """Return the engine that `register_engine` gave this key."""
     # `keyrefs` copies, so another thread may register meanwhile.
     engines = [reference() for reference in _keys.keyrefs()] if key else []
-    return next((one for one in engines if one is not None and _keys[one] == key), None)
+    return next((engine for engine in engines if engine is not None and _keys[engine] == key), None)
 
 
 def read_connect_args(engine: sa.Engine) -> dict[str, Any] | None:

@@ -43,7 +43,7 @@ async def guard_async_handler() -> AsyncIterator[None]:
     """Like `guard_handler`, for the thread in which Django runs an async handler's queries."""
     if suspects := [guard for guard in _async_guards if guard.needs_check()]:
         await sync_to_async(_replace_broken)()
-        _async_guards.difference_update([one for one in suspects if one.needs_check()])
+        _async_guards.difference_update([guard for guard in suspects if guard.needs_check()])
     with _track(_async_guards) as used:
         try:
             yield
@@ -127,7 +127,7 @@ def _listen() -> None:
 
 def _on_connect(connection: Any, **_: object) -> None:
     wrappers = connection.execute_wrappers
-    wrappers[:] = [one for one in wrappers if not isinstance(one, _Guard)]
+    wrappers[:] = [installed for installed in wrappers if not isinstance(installed, _Guard)]
     in_handler = _used.get() is not None and connection.alias in connections
     if in_handler and connection.vendor in ("postgresql", "mysql"):
         wrappers.insert(0, _Guard(connection))  # Django pops its own from the end
@@ -139,7 +139,10 @@ def _replace_broken() -> list[_Guard]:
     for wrapper in connections.all(initialized_only=True) if conf.settings.configured else ():
         if wrapper.connection is None or wrapper.in_atomic_block or wrapper.vendor == "sqlite":
             continue
-        guard = next((one for one in wrapper.execute_wrappers if isinstance(one, _Guard)), None)
+        guard = next(
+            (installed for installed in wrapper.execute_wrappers if isinstance(installed, _Guard)),
+            None,
+        )
         broken = wrapper.errors_occurred or (guard and (guard.failed or guard.watch.outdated))
         if guard and not broken and guard.watch.needs_ping():
             with guard.watch:

@@ -76,7 +76,9 @@ _MYSQL_MAY_NEED_TLS: Final = ((1045,), (2061,), (3159,))
 
 def read_query(url: sa.URL) -> dict[str, tuple[str, ...]]:
     """Return ``url.normalized_query``, which raises in early releases of SQLAlchemy 2.0."""
-    return {name: (one,) if isinstance(one, str) else one for name, one in url.query.items()}
+    return {
+        name: (value,) if isinstance(value, str) else value for name, value in url.query.items()
+    }
 
 
 def parse_url(text: str | sa.URL) -> sa.URL:

@@ -98,7 +98,8 @@ def _read_service(name: str, file: str | None) -> dict[str, str]:
     configured = os.environ.get("PGSYSCONFDIR")
     paths = [Path(file) if file else _find_in_home(".pg_service.conf")]
     paths += [
-        Path(one, "pg_service.conf") for one in ([configured] if configured else _SYSTEM_FOLDERS)
+        Path(folder, "pg_service.conf")
+        for folder in ([configured] if configured else _SYSTEM_FOLDERS)
     ]
     for path in paths:
         if (options := _parse_service(path, name)) is not None:

@@ -119,7 +119,7 @@ def _register_fork_hooks() -> None:
 def _wait_for_all() -> None:
     _fork_lock.acquire()
     deadline = monotonic() + _FORK_WAIT_SECONDS
-    for connection in [one for one in _connections if one.file.pid == os.getpid()]:
+    for connection in [opened for opened in _connections if opened.file.pid == os.getpid()]:
         if connection.thread not in (None, threading.get_ident()):
             while not connection.is_closed and monotonic() < deadline:
                 time.sleep(_RETRY_SECONDS)

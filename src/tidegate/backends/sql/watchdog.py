@@ -265,8 +265,8 @@ class Watchdog:
             waiting = self.waiting.copy()
             for watch in waiting:
                 watch.tick()
-            if self._orphans or any(one.ticks >= one.probe_at for one in waiting):
-                self._probe([one for one in waiting if one.ticks >= _PROBE_TICKS])
+            if self._orphans or any(watch.ticks >= watch.probe_at for watch in waiting):
+                self._probe([watch for watch in waiting if watch.ticks >= _PROBE_TICKS])
 
     def _probe(self, overdue: list[Watch]) -> None:
         orphans = set(self._orphans)

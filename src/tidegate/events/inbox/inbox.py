@@ -84,7 +84,10 @@ class Inbox:
             if self._writers:
                 await asyncio.wait(self._writers, timeout=_FLUSH_TIMEOUT)
         finally:
-            if tasks := [one for one in self._writers if one.cancel()] + self._jobs.cancel():
+            if (
+                tasks := [writer for writer in self._writers if writer.cancel()]
+                + self._jobs.cancel()
+            ):
                 await asyncio.wait(tasks, timeout=_FLUSH_TIMEOUT)
             await asyncio.gather(self.transactional.close(), self._database.close())
 

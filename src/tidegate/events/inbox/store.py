@@ -95,7 +95,10 @@ class Store:
         parameters = _parameters(group, lock, ids)
         rows: Any = parameters
         if self.database.dialect != "postgresql":
-            rows = [{"group": group, "lock": lock, "event_id": one} for one in parameters["ids"]]
+            rows = [
+                {"group": group, "lock": lock, "event_id": event_id}
+                for event_id in parameters["ids"]
+            ]
         if connection.execute(self._insert, rows).rowcount == len(ids):
             return dict.fromkeys(ids, "acquired")
         connection.execute(self._take_over, parameters)

@@ -108,16 +108,17 @@ def fitting(answers: object, frames: Sequence[Frame]) -> bool:
 
 def in_order(middlewares: Iterable[Middleware]) -> list[Middleware]:
     """Sort middleware, outermost first."""
-    return sorted(middlewares, key=lambda one: getattr(one, "order", 0))
+    return sorted(middlewares, key=lambda middleware: getattr(middleware, "order", 0))
 
 
 def overriding(middlewares: Iterable[Middleware], hook: str) -> list[Middleware]:
     """Return the middleware that overrides ``hook``. Skipping the rest saves time."""
     own = getattr(Middleware, hook)
     return [
-        one
-        for one in middlewares
-        if getattr(type(one), hook, own) is not own or hook in getattr(one, "__dict__", ())
+        middleware
+        for middleware in middlewares
+        if getattr(type(middleware), hook, own) is not own
+        or hook in getattr(middleware, "__dict__", ())
     ]
 
 
@@ -127,15 +128,15 @@ def send_through(
     publish: Callable[[Sequence[Frame]], Awaitable[Answers]],
 ) -> Callable[[Sequence[Frame]], Awaitable[Answers]]:
     """Put `Middleware.around_send` of middlewares, the outermost first, around a publish."""
-    for one in reversed(overriding(middlewares, "around_send")):
-        publish = _sending(one, transport, publish)
+    for middleware in reversed(overriding(middlewares, "around_send")):
+        publish = _sending(middleware, transport, publish)
     return publish
 
 
 def handle_through(middlewares: Sequence[Middleware], handle: Handle) -> Handle:
     """Put `Middleware.around_handle` of middlewares, the outermost first, around a handler."""
-    for one in reversed(overriding(middlewares, "around_handle")):
-        handle = _handling(one, handle)
+    for middleware in reversed(overriding(middlewares, "around_handle")):
+        handle = _handling(middleware, handle)
     return handle
 
 

@@ -142,16 +142,16 @@ class OutboxAdmin:
             if upgraded:
                 running = await self._registry.running(connection)
                 handlers = await list_handlers(connection, self._tables, running, jobs)
-            active = {one.id for one in handlers if one.state == "active"}
-            waiting = [one for one in groups if one[0] in _WAITING or one[0] in active]
-            queued = sum(jobs.get(one, 0) for one in active)
+            active = {handler.id for handler in handlers if handler.state == "active"}
+            waiting = [group for group in groups if group[0] in _WAITING or group[0] in active]
+            queued = sum(jobs.get(handler_id, 0) for handler_id in active)
             now = (await connection.execute(sa.select(self._database.now()))).scalar_one()
             return OutboxStatus(
                 **rows,
                 queued=queued,
                 unclaimed=sum(jobs.values()) - queued,
-                backlog=sum(one[1] for one in waiting),
-                oldest_seconds=max([0, *((now - one[2]).total_seconds() for one in waiting)]),
+                backlog=sum(group[1] for group in waiting),
+                oldest_seconds=max([0, *((now - group[2]).total_seconds() for group in waiting)]),
                 relays=_add_readers(await self._list_relays(connection), progress),
                 handlers=handlers,
             )
@@ -195,7 +195,7 @@ class OutboxAdmin:
             handlers: dict[Any, Any] = {}
             if any(owners):
                 found = await connection.execute(sa.select(self._tables.handler))
-                handlers = {one.id: one for one in found}
+                handlers = {handler.id: handler for handler in found}
         return [
             OutboxRecord(
                 id=row["id"],
@@ -369,8 +369,8 @@ class OutboxAdmin:
         held: dict[str, dict[str, int]] = {row.id: {} for row in rows if has_claims(row.id)}
         if held:
             active = claim.c.relay.in_(held), claim.c.role == "member", claim.c.slots != ""
-            for one in await connection.execute(sa.select(claim).where(*active)):
-                held[one.relay][one.name] = len(one.slots.split())
+            for stored in await connection.execute(sa.select(claim).where(*active)):
+                held[stored.relay][stored.name] = len(stored.slots.split())
         return [
             RelayInfo(row.host, row.pid, row.slots)
             if (own := held.get(row.id)) is None
@@ -424,7 +424,11 @@ class OutboxAdmin:
 def _add_readers(relays: list[RelayInfo], progress: Progress) -> list[RelayInfo]:
     """Add the processes that read the log, which have no registration."""
     found = {(relay.host, relay.pid) for relay in relays}
-    readers = {(one.host, one.pid) for one in progress.history.processes if one.relay and one.pid}
+    readers = {
+        (process.host, process.pid)
+        for process in progress.history.processes
+        if process.relay and process.pid
+    }
     return relays + [RelayInfo(*reader, SLOTS, [TARGET]) for reader in sorted(readers - found)]
 
 

@@ -80,7 +80,7 @@ class OutboxDatabase(BackgroundDatabase):
         """On SQLite, return how far the log has been delivered; see `log.find_progress`."""
         with self.translate_sqlite_errors():
             return await connection.run_sync(
-                lambda one: find_progress(bind_execute(one), self.name)
+                lambda sync_connection: find_progress(bind_execute(sync_connection), self.name)
             )
 
     def compile(self, statement: Any, values: dict[str, Any]) -> tuple[str, list[object]]:

@@ -52,43 +52,43 @@ class Replay:
         outbox, history, plan = self._tables.outbox, self._tables.history, self._plan
         start = since  # the earliest publish time of a selected event
 
-        def want(one: ReplayRow, targets: Sequence[str]) -> None:
+        def want(row: ReplayRow, targets: Sequence[str]) -> None:
             nonlocal start
             if chosen := [name for name in targets if transport in (None, name)]:
-                plan.add(one, chosen)
-                start = min(start, one.published_at)
+                plan.add(row, chosen)
+                start = min(start, row.published_at)
 
         loaded: set[str] = set()  # the targets whose journals the plan has
         # The outbox comes first, because rows move to the history meanwhile.
-        async for one in self._scan(outbox, event_type, outbox.c.delivered.is_not(None)):
-            if one.created_at >= since:
-                want(one, one.targets)
+        async for row in self._scan(outbox, event_type, outbox.c.delivered.is_not(None)):
+            if row.created_at >= since:
+                want(row, row.targets)
                 continue
-            for name in set(one.targets) - loaded:
+            for name in set(row.targets) - loaded:
                 await self._load_sent(name, since)
                 loaded.add(name)
-            want(one, [name for name in one.targets if plan.was_sent(name, one.id)])
-        async for one in self._scan(history, event_type, history.c.completed_at >= since):
-            want(one, one.targets)
+            want(row, [name for name in row.targets if plan.was_sent(name, row.id)])
+        async for row in self._scan(history, event_type, history.c.completed_at >= since):
+            want(row, row.targets)
         # A selected row may be a copy from an earlier replay, whose original has its real place.
         start = max(start, _EPOCH) - _CLOCK_SKEW
         earlier = history.c.completed_at >= start, history.c.completed_at < since
-        async for one in self._scan(history, event_type, *earlier):
-            if plan.is_wanted(one):
-                plan.add(one)
+        async for row in self._scan(history, event_type, *earlier):
+            if plan.is_wanted(row):
+                plan.add(row)
 
     async def read_rows(self) -> AsyncIterator[tuple[list[dict[str, Any]], int]]:
         """Yield pages of new outbox rows, each with the number of events that it finishes."""
         plan = self._plan
         ordered = plan.read()
         while page := list(islice(ordered, _PAGE)):
-            found = await self._load([one for one in page if plan.is_wanted(one)])
+            found = await self._load([planned for planned in page if plan.is_wanted(planned)])
             rows, finished = [], 0
-            for one in page:
+            for planned in page:
                 # A row that was moved or purged since `select` leaves the turn to the next one.
-                if one in found and (targets := plan.take_targets(one)):
-                    finished += not plan.is_wanted(one)
-                    columns = {name: getattr(found[one], name) for name in EVENT_COLUMNS}
+                if planned in found and (targets := plan.take_targets(planned)):
+                    finished += not plan.is_wanted(planned)
+                    columns = {name: getattr(found[planned], name) for name in EVENT_COLUMNS}
                     state = {"targets": " ".join(targets), "status": "pending", "due_at": None}
                     rows.append(columns | state)
             if rows:
@@ -98,16 +98,22 @@ class Replay:
         found: dict[ReplayRow, Any] = {}
         outbox, history = self._tables.outbox, self._tables.history
         for table in outbox, history:
-            if own := {one.id: one for one in page if one.completed == (table is history)}:
+            if own := {
+                planned.id: planned for planned in page if planned.completed == (table is history)
+            }:
                 rows = await self._fetch(sa.select(table).where(table.c.id.in_(own)))
                 found |= {own[row.id]: row for row in rows}
-        if moved := {one.event: one for one in page if not (one.completed or one in found)}:
-            ids = [one.event_id for one in moved.values()]
-            recent = history.c.completed_at >= min(one.created_at for one in moved.values())
+        if moved := {
+            planned.event: planned
+            for planned in page
+            if not (planned.completed or planned in found)
+        }:
+            ids = [planned.event_id for planned in moved.values()]
+            recent = history.c.completed_at >= min(planned.created_at for planned in moved.values())
             query = sa.select(history).where(recent, history.c.event_id.in_(ids))
             for row in await self._fetch(query):
-                if one := moved.get(_describe(row, completed=True).event):
-                    found[one] = row
+                if planned := moved.get(_describe(row, completed=True).event):
+                    found[planned] = row
         return found
 
     async def _scan(
@@ -133,7 +139,7 @@ class Replay:
             after = rows[-1].batch
             for row in rows:
                 batch = msgspec.msgpack.decode(row.entries, type=Batch)
-                ids = (one.row for entries in batch.entries.values() for one in entries)
+                ids = (entry.row for entries in batch.entries.values() for entry in entries)
                 self._plan.add_sent(target, ids)
 
     async def _fetch(self, query: sa.Select[*tuple[Any, ...]]) -> Sequence[Any]:

@@ -84,11 +84,15 @@ class Plan:
     def take_targets(self, row: ReplayRow) -> list[str]:
         """Return the targets of a row that still want its event, and mark them as served."""
         delete = "DELETE FROM wanted WHERE event = ? AND target = ?"
-        return [one for one in row.targets if self._db.execute(delete, (row.event, one)).rowcount]
+        return [
+            target
+            for target in row.targets
+            if self._db.execute(delete, (row.event, target)).rowcount
+        ]
 
     def add_sent(self, target: str, ids: Iterable[int]) -> None:
         """Remember row ids from a target's journal."""
-        pairs = ((target, one) for one in ids)
+        pairs = ((target, row_id) for row_id in ids)
         self._db.executemany("INSERT OR IGNORE INTO sent VALUES (?, ?)", pairs)
 
     def was_sent(self, target: str, row_id: int) -> bool:
@@ -103,7 +107,7 @@ class Plan:
             msgspec.msgpack.decode(body, type=ReplayRow, dec_hook=decode_frozen_time)
             for (body,) in bodies
         )
-        for _, statement in groupby(rows, lambda one: one.created_at):
+        for _, statement in groupby(rows, lambda row: row.created_at):
             yield from _sort_statement(list(statement))
 
 
@@ -114,17 +118,17 @@ def _sort_statement(rows: list[ReplayRow]) -> list[ReplayRow]:
     Ids give the order of delivery among the rows in the outbox, and in the history if all rows had
     the same single target. Otherwise they do only for rows that had to wait for each other.
     """
-    one_target = all(one.completed and not one.requeued for one in rows) and (
-        len({name for one in rows for name in one.targets}) == 1
+    one_target = all(row.completed and not row.requeued for row in rows) and (
+        len({name for row in rows for name in row.targets}) == 1
     )
     indexes: defaultdict[object, list[int]] = defaultdict(list)
-    for index, one in enumerate(rows):
-        if one_target or not one.completed:
+    for index, row in enumerate(rows):
+        if one_target or not row.completed:
             indexes[None].append(index)
-        elif not one.requeued and (one.key is not None or len(one.targets) == 1):
-            indexes[one.targets, one.key or one.channels].append(index)
+        elif not row.requeued and (row.key is not None or len(row.targets) == 1):
+            indexes[row.targets, row.key or row.channels].append(index)
     for own in indexes.values():
-        by_id = sorted((rows[index] for index in own), key=lambda one: one.id)
-        for index, one in zip(own, by_id, strict=True):
-            rows[index] = one
+        by_id = sorted((rows[index] for index in own), key=lambda row: row.id)
+        for index, row in zip(own, by_id, strict=True):
+            rows[index] = row
     return rows

@@ -70,7 +70,7 @@ class Row(msgspec.Struct, gc=False):
                 status = self.status if status == "pending" else status
                 states[name] = State(status, int(attempts), float(own_due))
         if due + 0.01 < _first_due(states):  # `outbox requeue` has moved the retry forward
-            return {name: one._replace(due=min(due, one.due)) for name, one in states.items()}
+            return {name: state._replace(due=min(due, state.due)) for name, state in states.items()}
         return states
 
     def accepted_channels(self, target: str) -> list[str]:
@@ -90,7 +90,7 @@ class Row(msgspec.Struct, gc=False):
             words += [f"{target}>{channel}" for channel in channels]
         if not states:
             return None
-        status = min((one.status for one in states.values()), key=_PRECEDENCE.index)
+        status = min((remaining.status for remaining in states.values()), key=_PRECEDENCE.index)
         blocked_key = self.event_key if status == "blocked" else None
         if status != "dead" and len(set(states.values())) > 1:
             words += [f"{name}={s.status}:{s.attempts}:{s.due:.3f}" for name, s in states.items()]
@@ -98,7 +98,7 @@ class Row(msgspec.Struct, gc=False):
         due = _first_due(states)
         return {
             "status": status,
-            "attempts": max(one.attempts for one in states.values()),
+            "attempts": max(remaining.attempts for remaining in states.values()),
             "delivered": " ".join(words) or None,
             "due_at": datetime.fromtimestamp(due, UTC) if due < math.inf else None,
             "failed_key": self.event_key if status == "failed" else None,
@@ -151,4 +151,6 @@ def _has(column: sa.ColumnElement[str], start: str) -> sa.ColumnElement[bool]:
 
 
 def _first_due(states: dict[str, State]) -> float:
-    return min((one.due for one in states.values() if one.status == "failed"), default=math.inf)
+    return min(
+        (state.due for state in states.values() if state.status == "failed"), default=math.inf
+    )

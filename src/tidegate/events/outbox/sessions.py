@@ -154,7 +154,7 @@ def write_delayed(connection: sa.Connection) -> None:
     try:
         queue.rows.sort(key=attrgetter("number"))
         for insert, group in groupby(list(queue.rows), attrgetter("insert")):
-            rows = [one.row for one in group]
+            rows = [delayed.row for delayed in group]
             insert(connection, rows)  # they stay queued if it fails, so no commit can omit them
             del queue.rows[: len(rows)]
     finally:

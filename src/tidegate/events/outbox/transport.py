@@ -429,7 +429,9 @@ class OutboxTransport(PreparesRelay, Monitored):
     async def _claim_cleanup(self) -> None:
         ttl = self._config.completed_ttl
         async with self._database.begin() as connection:
-            await connection.run_sync(lambda one: claim_cleanup(bind_execute(one), ttl))
+            await connection.run_sync(
+                lambda sync_connection: claim_cleanup(bind_execute(sync_connection), ttl)
+            )
 
     async def _refresh_status(self) -> None:
         """Count the rows for `readings`. An application that never calls it gets one count."""

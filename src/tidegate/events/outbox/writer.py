@@ -222,8 +222,8 @@ class Writer:
         rows = sa.func.unnest(*arrays).table_valued(*names).render_derived()
         base64: Any = sa.literal_column("'base64'")
         columns = [
-            sa.func.decode(one, base64).label(one.name) if one.name in _BINARY else one
-            for one in rows.c
+            sa.func.decode(column, base64).label(column.name) if column.name in _BINARY else column
+            for column in rows.c
         ]
         return self._insert_from(sa.select(*columns))
 
@@ -281,7 +281,7 @@ class Writer:
         # SQLAlchemy 2.0 has no public name for them.
         binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
         if binds and (bind is None or not self._is_own(bind.engine.url)):
-            own = {one for one in binds.values() if self._is_own(one.engine.url)}
+            own = {engine for engine in binds.values() if self._is_own(engine.engine.url)}
             bind = own.pop() if len(own) == 1 else bind
         if bind is None:
             raise TxRequired(

@@ -67,17 +67,19 @@ class GroupTransport(RelayTarget, Monitored, Generic[_SubscriptionT]):
     @property
     def dispatchers(self) -> list[Dispatcher]:
         """The dispatcher of each subscription."""
-        return [one.consumer.dispatcher for one in self._subscriptions.values()]
+        return [subscription.consumer.dispatcher for subscription in self._subscriptions.values()]
 
     async def stop_consuming(self, timeout: float) -> None:  # noqa: ASYNC109
         """Stop reading and wait for running handlers. Publishing keeps working until `stop`."""
         if not self._consuming:
             return
         self._consuming = False
-        stops = [one.consumer.stop(timeout) for one in self._subscriptions.values()]
+        stops = [
+            subscription.consumer.stop(timeout) for subscription in self._subscriptions.values()
+        ]
         results = await asyncio.gather(*stops, return_exceptions=True)
         if problem := combine_errors(
-            [one for one in results if isinstance(one, Exception)], timeout
+            [result for result in results if isinstance(result, Exception)], timeout
         ):
             raise problem
 
@@ -91,7 +93,8 @@ class GroupTransport(RelayTarget, Monitored, Generic[_SubscriptionT]):
     def find_problems(self) -> Problems:
         """Return the state of the server and of each handler."""
         handlers = (
-            one.consumer.health.find_problems for one in self._subscriptions.copy().values()
+            subscription.consumer.health.find_problems
+            for subscription in self._subscriptions.copy().values()
         )
         return {
             self.name: None if self.healthy else self._problem,

@@ -35,7 +35,7 @@ def find_channel_resolver(
     """Return the method that fills in a route's channel templates."""
     resolve = _get(transport, "resolve_channels")
     declared = isinstance(transport, RelayTarget) and transport.has_channels
-    names = [one.name for one in _match_parameters(resolve, 2)]
+    names = [parameter.name for parameter in _match_parameters(resolve, 2)]
     return resolve if declared or names == ["frame", "templates"] else None
 
 

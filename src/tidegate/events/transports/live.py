@@ -162,7 +162,7 @@ class LiveTransport(RelayTarget):
         for indexes in rounds_by_key(frames):
             for index in indexes:
                 errors[index] = failed.get(frames[index].envelope.key)
-            todo = [(i, one) for i in indexes if errors[i] is None for one in _items(frames[i])]
+            todo = [(i, item) for i in indexes if errors[i] is None for item in _items(frames[i])]
             results = await self._send([item for _, item in todo]) if todo else []
             for (index, _), error in zip(todo, results, strict=True):
                 # A channel that can still succeed takes precedence over one that cannot.
@@ -220,13 +220,13 @@ class LiveTransport(RelayTarget):
         """See `CheckpointStore.append`."""
         if not self._running:
             raise BusStopped
-        checked = any(one.expected is not None for one in appends)
+        checked = any(append.expected is not None for append in appends)
         if checked or not self._needs_rounds():
             results = await self._append_batch(source, appends)
             if checked or not self._needs_rounds():
                 return results
         send = partial(self._send_round, source)
-        return [await send_in_rounds(one.items, send) for one in appends]
+        return [await send_in_rounds(append.items, send) for append in appends]
 
     async def _connect(self, url: str) -> None:
         # Lazy, because these need the client extra.
@@ -285,21 +285,28 @@ class LiveTransport(RelayTarget):
         self, source: str, appends: Sequence[Append[Entry]]
     ) -> list[list[BaseException | None]]:
         converted = [
-            Append([*map(_convert_entry, one.items)], one.partition, one.expected, one.value)
-            for one in appends
+            Append(
+                [*map(_convert_entry, append.items)],
+                append.partition,
+                append.expected,
+                append.value,
+            )
+            for append in appends
         ]
         try:
             results = await self._appender.append(source, converted)
         except (BrokerUnavailable, RuntimeError) as error:
-            return [[_classify(error)] * len(one.items) for one in appends]
-        return [[_convert_error(one) if one else None for one in errors] for errors in results]
+            return [[_classify(error)] * len(append.items) for append in appends]
+        return [
+            [_convert_error(error) if error else None for error in errors] for errors in results
+        ]
 
     async def _send_round(self, source: str, entries: list[Entry]) -> list[BaseException | None]:
         """Send entries of distinct channels; events go through `publish`."""
         frames = [
-            msgspec.structs.replace(one.frame, channels=(one.channel,))
-            for one in entries
-            if one.frame is not None
+            msgspec.structs.replace(entry.frame, channels=(entry.channel,))
+            for entry in entries
+            if entry.frame is not None
         ]
         errors: dict[str, BaseException | None] = {}
         # One call would pass an event's error on to the other channels with its key.
@@ -309,7 +316,7 @@ class LiveTransport(RelayTarget):
         for entry in entries:
             if entry.frame is None and is_channel_name(entry.channel):
                 errors[entry.channel] = await self._send_gap(source, entry)
-        return [errors.get(one.channel) for one in entries]
+        return [errors.get(entry.channel) for entry in entries]
 
     async def _send_gap(self, source: str, entry: Entry) -> BaseException | None:
         ((error,),) = await self._append_batch(source, [Append([entry])])
@@ -333,7 +340,7 @@ class LiveTransport(RelayTarget):
         """Check that retries are deduplicated, and return whether this process sends anything."""
         routes = [route for route in context.router.ways if self.name in route.transports]
         relays = [cast("RelayTransport", context.transports[r.relay]) for r in routes if r.relay]
-        window = max((one.retry_window for one in relays if one.runs_relay), default=0)
+        window = max((relay.retry_window for relay in relays if relay.runs_relay), default=0)
         for namespace in self._namespaces:
             if (ttl := namespace.policy.idempotency_ttl) <= window:
                 raise InvalidConfig(
@@ -354,7 +361,10 @@ class LiveTransport(RelayTarget):
                 if len(items) == 1 or isinstance(classified, TransportUnavailable):
                     return [classified] * len(items)
             else:
-                return [_classify(one) if isinstance(one, Exception) else None for one in results]
+                return [
+                    _classify(result) if isinstance(result, Exception) else None
+                    for result in results
+                ]
         half = len(items) // 2
         return await self._send(items[:half]) + await self._send(items[half:])
 

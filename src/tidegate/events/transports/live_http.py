@@ -76,7 +76,7 @@ class HttpAppender:
         except PublishRefused as error:
             rejected = error.status == 413 or error.code == "invalid_json"
             code, problem = "invalid_event" if rejected else UNAVAILABLE, str(error)
-        count = sum(len(one.items) for one in chunk)
+        count = sum(len(append.items) for append in chunk)
         if code != UNAVAILABLE and len(chunk) > 1:
             half = len(chunk) // 2
             return await self._send(source, chunk[:half]) + await self._send(source, chunk[half:])
@@ -84,8 +84,8 @@ class HttpAppender:
             send = partial(self._send, source)
             return await append_in_chunks(chunk, send, _size_of, count // 2, _MAX_BYTES)
         return [
-            [PublishError(channel=item.channel, code=code, error=problem) for item in one.items]
-            for one in chunk
+            [PublishError(channel=item.channel, code=code, error=problem) for item in append.items]
+            for append in chunk
         ]
 
     async def _post(self, route: str, body: object, expected: type[_T]) -> _T:

@@ -124,12 +124,16 @@ class MemoryTransport:
     @property
     def pending(self) -> int:
         """The number of waiting or running deliveries."""
-        return sum(one.size for one in self.dispatchers)
+        return sum(dispatcher.size for dispatcher in self.dispatchers)
 
     @property
     def dispatchers(self) -> list[Dispatcher]:
         """All dispatchers, including those of ended subscriptions with running handlers."""
-        return [d for one in [*self._subscriptions, *self._leaving] for d in one.dispatchers]
+        return [
+            d
+            for subscription in [*self._subscriptions, *self._leaving]
+            for d in subscription.dispatchers
+        ]
 
     async def start(self) -> None:
         """Start accepting events. Also works after `stop`."""
@@ -190,11 +194,11 @@ class MemoryTransport:
             return False
         event_type = frame.envelope.type
         subscriptions = self._matching.get(event_type) or self._to(event_type)
-        for one in subscriptions:
-            if one.dispatcher.size >= one.yield_at:
+        for subscription in subscriptions:
+            if subscription.dispatcher.size >= subscription.yield_at:
                 return False
-        for one in subscriptions:
-            one.dispatcher.put(frame)
+        for subscription in subscriptions:
+            subscription.dispatcher.put(frame)
         return True
 
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> TransportSubscription:
@@ -230,14 +234,14 @@ class MemoryTransport:
         if self._stopping:
             return BusStopped()
         subscriptions = self._to(frame.envelope.type)
-        full = [one for one in subscriptions if one.full]
+        full = [subscription for subscription in subscriptions if subscription.full]
         if full and self._full_policy != "drop_oldest":
             return QueueFull(self._name, self._queue_size)
-        for one in full:
-            one.drop_oldest(QueueFull(self._name, self._queue_size))
-        for one in subscriptions:
-            one.dispatcher.put(frame)
-            one.yield_after_burst()
+        for subscription in full:
+            subscription.drop_oldest(QueueFull(self._name, self._queue_size))
+        for subscription in subscriptions:
+            subscription.dispatcher.put(frame)
+            subscription.yield_after_burst()
         return None
 
     def _deadline(self) -> float:
@@ -263,12 +267,16 @@ class MemoryTransport:
             async with asyncio.timeout_at(deadline):
                 await turn.come()
             still = self._to(frame.envelope.type)
-            self._put([one for one in subscriptions if one in still], frame)
+            self._put(
+                [subscription for subscription in subscriptions if subscription in still], frame
+            )
 
     async def _accept_later(self, frame: Frame, deadline: float) -> None:
         """Wait for space in one queue at a time, without blocking publishers to the others."""
         async with asyncio.timeout_at(deadline):
-            while full := [one for one in self._to(frame.envelope.type) if one.full]:
+            while full := [
+                subscription for subscription in self._to(frame.envelope.type) if subscription.full
+            ]:
                 with _Waiter(full[:1]) as turn:
                     await turn.come()
         self._put(self._to(frame.envelope.type), frame)
@@ -276,8 +284,8 @@ class MemoryTransport:
     def _put(self, subscriptions: Sequence[_Subscription], frame: Frame) -> None:
         if self._stopping:
             raise BusStopped
-        for one in subscriptions:
-            one.dispatcher.put(frame)
+        for subscription in subscriptions:
+            subscription.dispatcher.put(frame)
 
     def _to(self, event_type: str) -> tuple[_Subscription, ...]:
         """Return the subscriptions that match an event type."""
@@ -285,26 +293,34 @@ class MemoryTransport:
         if found is None:
             if len(self._matching) >= _MAX_CACHED:
                 self._matching.clear()  # bound the cache if types are generated dynamically
-            found = tuple(one for one in self._subscriptions if one.matches(event_type))
+            found = tuple(
+                subscription
+                for subscription in self._subscriptions
+                if subscription.matches(event_type)
+            )
             self._matching[event_type] = found
         return found
 
     def _deliver_dead_letter(self, letter: Frame) -> None:
         """Deliver a dead letter to its subscribers."""
-        for one in self._to(letter.envelope.type):
-            if one.dispatcher.closed:
+        for subscription in self._to(letter.envelope.type):
+            if subscription.dispatcher.closed:
                 continue
-            if one.full:
-                one.gave_up(QueueFull(self._name, self._queue_size), letter)
+            if subscription.full:
+                subscription.gave_up(QueueFull(self._name, self._queue_size), letter)
             else:
-                one.dispatcher.put(letter)
+                subscription.dispatcher.put(letter)
 
     def _leave(self, subscription: _Subscription) -> None:
         """Deliver nothing more to a subscription; `stop` still waits for the calls that run."""
         if subscription in self._subscriptions:
             self._subscriptions.remove(subscription)
             self._matching.clear()
-            self._leaving = [one for one in self._leaving if any(d.size for d in one.dispatchers)]
+            self._leaving = [
+                subscription
+                for subscription in self._leaving
+                if any(d.size for d in subscription.dispatchers)
+            ]
             self._leaving.append(subscription)
 
 
@@ -318,15 +334,19 @@ class _Waiter:
         self._first = asyncio.Event()
 
     def __enter__(self) -> _Waiter:
-        for one in self._subscriptions:
-            one.line.append(self._first)
-            one.yield_after_burst()  # disable the fast path to prevent overtaking
+        for subscription in self._subscriptions:
+            subscription.line.append(self._first)
+            subscription.yield_after_burst()  # disable the fast path to prevent overtaking
         return self
 
     async def come(self) -> None:
         """Wait until this entry is first in all lists and all queues have space."""
         first = self._first
-        while busy := [one for one in self._subscriptions if one.full or one.line[0] is not first]:
+        while busy := [
+            subscription
+            for subscription in self._subscriptions
+            if subscription.full or subscription.line[0] is not first
+        ]:
             if busy[0].line[0] is first:
                 await busy[0].dispatcher.change()
             else:
@@ -334,11 +354,11 @@ class _Waiter:
                 await first.wait()
 
     def __exit__(self, *_: object) -> None:
-        for one in self._subscriptions:
-            one.line.remove(self._first)
-            one.yield_after_burst()
-            if one.line:
-                one.line[0].set()
+        for subscription in self._subscriptions:
+            subscription.line.remove(self._first)
+            subscription.yield_after_burst()
+            if subscription.line:
+                subscription.line[0].set()
 
 
 class _Subscription:

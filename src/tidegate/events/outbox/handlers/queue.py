@@ -78,8 +78,8 @@ class HandlerQueue:
         """Add a subscription."""
         name = _stable_name(spec.name)
         names = (name if number == 1 else f"{name}#{number}" for number in count(1))
-        candidates = (Identity(target, one, spec.group, spec.pattern) for one in names)
-        identity = next(one for one in candidates if one not in self._workers)
+        candidates = (Identity(target, numbered, spec.group, spec.pattern) for numbered in names)
+        identity = next(candidate for candidate in candidates if candidate not in self._workers)
 
         def remove() -> None:
             del self._workers[identity]
@@ -115,16 +115,16 @@ class HandlerQueue:
         Call it in the bus's event loop.
         """
         types = {frame.envelope.type for frame in frames}
-        for one in list(self._unrouted):
-            if one.target == target and any(map(Pattern(one.pattern).matches, types)):
-                self._activate(one)
+        for identity in list(self._unrouted):
+            if identity.target == target and any(map(Pattern(identity.pattern).matches, types)):
+                self._activate(identity)
 
     async def enqueue(
         self, connection: AsyncConnection, target: str, events: Sequence[tuple[Row, Frame]]
     ) -> None:
         """Add the jobs of some rows in the relay's transaction, which may be in another thread."""
         types = await self._registry.enqueue(connection, target, events, self._unregistered.copy())
-        types = {one for one in types if not one.startswith(DLQ_PREFIX)}
+        types = {event_type for event_type in types if not event_type.startswith(DLQ_PREFIX)}
         if types and monotonic() >= self._warn_at:
             self._warn_at = monotonic() + _WARNING_INTERVAL
             _LOG.warning(
@@ -193,7 +193,7 @@ class HandlerQueue:
                 worker.leave()
 
     def _local(self) -> list[Identity]:
-        return [one for one in self._workers if one not in self._unrouted]
+        return [identity for identity in self._workers if identity not in self._unrouted]
 
     def _activate(self, identity: Identity) -> None:
         self._unrouted.remove(identity)
@@ -205,10 +205,10 @@ class HandlerQueue:
         local = self._local()
         new = self._unregistered.copy()
         await self._registry.register(local)
-        await self._registry.inherit({one.id for one in local})
+        await self._registry.inherit({identity.id for identity in local})
         if new:
             await self._registry.register(self._local())  # those added meanwhile adopt too
-            await self._registry.adopt({one.target for one in new})
+            await self._registry.adopt({identity.target for identity in new})
         self._unregistered -= new
         self._maintain_at = monotonic() + _MAINTENANCE_INTERVAL
 

@@ -90,16 +90,24 @@ class Registry:
         last, now = (await connection.execute(lock.where(self._handler.c.id == _LOCK.id))).one()
         for number, (row, frame) in enumerate(events, last + 1):
             envelope = frame.envelope
-            owners = [one for one in addressees(row.delivered) if one in handlers]
+            owners = [
+                handler_id for handler_id in addressees(row.delivered) if handler_id in handlers
+            ]
             for owner in owners:  # grows to include the successors of successors
                 successors = handlers[owner].successors.split()
-                owners += [one for one in successors if one in handlers and one not in owners]
+                owners += [
+                    successor
+                    for successor in successors
+                    if successor in handlers and successor not in owners
+                ]
             owners = owners or matching(handlers.values(), target, envelope.type)
             if not owners:
                 unclaimed.add(envelope.type)
             columns = build_row(frame, [target])  # middleware may have changed the event
             job = {name: columns[name] for name in EVENT_COLUMNS} | {"id": number}
-            jobs += [job | {"handler": one} for one in owners or [Identity(target).id]]
+            jobs += [
+                job | {"handler": handler_id} for handler_id in owners or [Identity(target).id]
+            ]
         await connection.execute(self._job.insert().values(created_at=now), jobs)
         await self._update(connection, [_LOCK.id], last_job=last + len(events))
         await self._update(connection, {job["handler"] for job in jobs}, revision=uuid4().hex)
@@ -132,7 +140,7 @@ class Registry:
             handler.c.state == "active", handler.c.seen_at > recently
         )
         async with self._database.connect() as connection:
-            if {one.id for one in local} <= set(await connection.scalars(fresh)):
+            if {identity.id for identity in local} <= set(await connection.scalars(fresh)):
                 return
         async with self._database.begin() as connection:
             await self._register(connection, await self._lock(connection), local)
@@ -157,9 +165,11 @@ class Registry:
         async with self._database.connect() as connection:
             handlers = {row.id: row for row in await connection.execute(self._all)}
             old = handlers[handler_id]
-            heirs = [handlers[one] for one in old.successors.split() if one in handlers]
+            heirs = [
+                handlers[successor] for successor in old.successors.split() if successor in handlers
+            ]
             stored = await connection.scalars(sa.select(job.c.event_type).where(own).distinct())
-            types = [one for one in stored if matching(heirs, old.target, one)]
+            types = [event_type for event_type in stored if matching(heirs, old.target, event_type)]
         await self.purge(own, job.c.event_type.in_(types))
 
     async def running(self, connection: AsyncConnection, except_lease: str = "") -> set[str]:
@@ -191,8 +201,8 @@ class Registry:
                     if not rows:
                         break
                     last, moved = rows[-1].id, set()
-                    for one in current:
-                        moved |= await self._copy(connection, rows, one)
+                    for handler in current:
+                        moved |= await self._copy(connection, rows, handler)
                     await connection.execute(job.delete().where(unclaimed, job.c.id.in_(moved)))
 
     @unit_of_work
@@ -216,11 +226,11 @@ class Registry:
             now = (await connection.execute(sa.select(self._database.now()))).scalar_one()
             limit = now - timedelta(seconds=self._ttl)
             absent = (await connection.execute(self._all.where(handler.c.seen_at < limit))).all()
-        for one in absent:
-            if one.state != "ended" and await self.end(one.id):
+        for subscription in absent:
+            if subscription.state != "ended" and await self.end(subscription.id):
                 _LOG.warning(
                     "No process has run handler %s for unclaimed_ttl, so it gets no more events.",
-                    one.name,
+                    subscription.name,
                 )
         gone = sa.and_(handler.c.state == "ended", handler.c.seen_at < limit)
         expired = job.c.handler.not_in(sa.select(handler.c.id).where(~gone))
@@ -252,23 +262,23 @@ class Registry:
                 total += (await connection.execute(delete.where(*conditions))).rowcount
 
     async def _inherit_chunk(self, old_id: str, heirs: Sequence[Any]) -> bool:
-        job, newest = self._job, max(one.created_at for one in heirs)
+        job, newest = self._job, max(heir.created_at for heir in heirs)
         async with self._database.begin() as connection:
             old = (await self._lock(connection)).get(old_id)
             if old is None or not _succeeds(heirs[0], old):
                 return False  # another process has done it
             earlier = job.c.id > old.last_job, job.c.created_at <= newest
             if rows := await self._chunk(connection, job.c.handler == old_id, *earlier):
-                for one in heirs:
-                    missed = [row for row in rows if row.created_at <= one.created_at]
-                    await self._copy(connection, missed, one)
+                for heir in heirs:
+                    missed = [row for row in rows if row.created_at <= heir.created_at]
+                    await self._copy(connection, missed, heir)
                 await self._update(connection, [old_id], last_job=rows[-1].id)
                 return True
             await self._update(
                 connection,
                 [old_id],
                 state="replaced" if old.state == "active" else old.state,
-                successors=" ".join(one.id for one in heirs),
+                successors=" ".join(heir.id for heir in heirs),
                 newest_peer_at=newest,
                 last_job=0,
             )
@@ -311,15 +321,15 @@ class Registry:
     async def _register(
         self, connection: AsyncConnection, known: Collection[str], local: Collection[Identity]
     ) -> dict[str, Any]:
-        handler, ids = self._handler, [one.id for one in local]
-        for one in local:
-            if one.id not in known:
-                await self._insert(connection, one)
+        handler, ids = self._handler, [identity.id for identity in local]
+        for identity in local:
+            if identity.id not in known:
+                await self._insert(connection, identity)
         await self._update(
             connection, ids, state="active", successors="", seen_at=self._database.now()
         )
         rows = {row.id: row for row in await connection.execute(self._all)}
-        newest = max(rows[one].created_at for one in ids)
+        newest = max(rows[handler_id].created_at for handler_id in ids)
         older = handler.update().where(handler.c.id.in_(ids), handler.c.newest_peer_at < newest)
         await connection.execute(older.values(newest_peer_at=newest))
         return rows
@@ -343,11 +353,11 @@ def addressees(delivered: str | None) -> list[str]:
 def matching(handlers: Collection[Any], target: str, event_type: str) -> list[str]:
     """Return the ids of the subscription rows that get a job for an event."""
     return [
-        one.id
-        for one in handlers
-        if one.target == target
-        and one.state != "ended"
-        and _compile(one.pattern).matches(event_type)
+        handler.id
+        for handler in handlers
+        if handler.target == target
+        and handler.state != "ended"
+        and _compile(handler.pattern).matches(event_type)
     ]
 
 

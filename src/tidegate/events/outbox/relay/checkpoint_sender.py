@@ -240,7 +240,7 @@ class CheckpointSender(Sender):
         return results
 
     async def _append_gaps(self, gaps: list[Sent], number: int | None) -> Results:
-        entries = [Entry(None, one.channel, f"gap-{one.fingerprint().hex()}") for one in gaps]
+        entries = [Entry(None, gap.channel, f"gap-{gap.fingerprint().hex()}") for gap in gaps]
         async with asyncio.timeout(self._timeout):
             return await self._partitions.append(entries, gaps, number)
 
@@ -308,7 +308,7 @@ class CheckpointSender(Sender):
         partitions.checkpoints = await partitions.read()
         found: dict[int, Checkpoint] = {i: c for i, c in enumerate(partitions.checkpoints) if c}
         positions = {i: CheckpointValue.parse(c.completed) for i, c in found.items() if c.completed}
-        newest = max((one.batch for one in positions.values()), default=0)
+        newest = max((value.batch for value in positions.values()), default=0)
         if restored := await self._is_rewound(journal, positions.values()):
             progress.batch = newest
         behind, new, emptied = {}, {}, []
@@ -329,7 +329,7 @@ class CheckpointSender(Sender):
             # Higher indexes are those of a broker with more partitions that was used meanwhile.
             covered = range(index, max(progress.partitions) + 1, len(partitions.checkpoints))
             wanted = filter(None, map(progress.partitions.get, covered))
-            if not all(position.includes(one.batch, one.digest) for one in wanted):
+            if not all(position.includes(expected.batch, expected.digest) for expected in wanted):
                 behind[index] = position
         if emptied:
             await self._report_empty(journal, min(emptied))
@@ -347,12 +347,12 @@ class CheckpointSender(Sender):
         One batch beyond the journal is normal after a crash or timeout. Its rows then still exist.
         """
         last = self._progress.batch
-        ahead = [one for one in positions if one.batch > last]
-        if any(one.batch > last + 1 or one.digest is None for one in ahead):
+        ahead = [position for position in positions if position.batch > last]
+        if any(position.batch > last + 1 or position.digest is None for position in ahead):
             return True
         if not ahead:
             return False
-        stored = set().union(*(one._replace(carried=b"").listed() for one in ahead))
+        stored = set().union(*(position._replace(carried=b"").listed() for position in ahead))
         absent, changed = await journal.trace(stored, last)
         self._doubtful = set() if absent else changed
         return bool(absent)
@@ -389,8 +389,13 @@ class CheckpointSender(Sender):
     async def _resend(self, journal: Journal, behind: dict[int, CheckpointValue]) -> None:
         """Bring partitions up to the journal's last batch, a few batches at a time."""
         _LOG.warning("%s has lost events that it had accepted. Sending them again.", self._target)
-        recorded, start = self._progress.partitions, min(one.batch for one in behind.values())
-        reached = {index: one.batch for index, one in behind.items()}  # the last batch found for it
+        recorded, start = (
+            self._progress.partitions,
+            min(position.batch for position in behind.values()),
+        )
+        reached = {
+            index: position.batch for index, position in behind.items()
+        }  # the last batch found for it
         oldest = 0  # the first batch that the journal returns
         expired = False  # the journal no longer has some of the lost batches
         page: list[tuple[int, datetime, bytes]] = []
@@ -406,7 +411,7 @@ class CheckpointSender(Sender):
                     stored, previous = self._partitions.stored[index], batch.previous[original]
                     # By digest too: after a crash, a number is sent again, perhaps with other rows.
                     if not behind[index].includes(number, CheckpointValue.of(number, own).digest):
-                        entries += [one for one in own if one.fingerprint() not in stored]
+                        entries += [entry for entry in own if entry.fingerprint() not in stored]
                         # True if the partition also lacks the previous batch, and that was pruned.
                         expired |= max(reached[index], recorded[index].base) < previous < oldest
                         reached[index] = number
@@ -437,18 +442,18 @@ class CheckpointSender(Sender):
         items, gaps, later = {}, {}, []
         used: set[str] = set()  # the channels with an event in this round
         waiting: set[str] = set()  # the channels whose further entries go to `later`
-        for one in entries[:count]:
-            gone = not one.size or one.row not in rows
-            if one.channel in waiting or (gone and self.has_channels and one.channel in used):
-                waiting.add(one.channel)  # gaps are sent first, so this one needs another round
-                later.append(one)
+        for entry in entries[:count]:
+            gone = not entry.size or entry.row not in rows
+            if entry.channel in waiting or (gone and self.has_channels and entry.channel in used):
+                waiting.add(entry.channel)  # gaps are sent first, so this one needs another round
+                later.append(entry)
             elif gone:
-                gaps[one.channel] = msgspec.structs.replace(one, size=0)
-                self._counts["outbox_unrecoverable", self._target] += bool(one.size)
+                gaps[entry.channel] = msgspec.structs.replace(entry, size=0)
+                self._counts["outbox_unrecoverable", self._target] += bool(entry.size)
             else:
-                key, channels, frame = rows[one.row]
-                items[Item(Row(one.row, 0, "pending", key, "", channels, frame=frame))] = one
-                used.add(one.channel)
+                key, channels, frame = rows[entry.row]
+                items[Item(Row(entry.row, 0, "pending", key, "", channels, frame=frame))] = entry
+                used.add(entry.channel)
         if gaps and not self.has_channels:
             _LOG.error(
                 "%s has lost events that the outbox no longer has. Raise completed_ttl.",
@@ -469,11 +474,11 @@ class CheckpointSender(Sender):
         results = await self._through_middleware(list(items), frames, deliver)
         self._counts["outbox_resent", self._target] += results.count(None)
         left, failed = [], set()
-        for one, error in zip(items.values(), results, strict=True):
+        for entry, error in zip(items.values(), results, strict=True):
             if error is None:
                 continue
-            if one.channel in failed or isinstance(error, NotSent):
-                left.append(one)
+            if entry.channel in failed or isinstance(error, NotSent):
+                left.append(entry)
             elif isinstance(error, UNAVAILABLE) or not (
                 self.has_channels or isinstance(error, Permanent)
             ):
@@ -481,8 +486,8 @@ class CheckpointSender(Sender):
                 raise error
             else:
                 self._counts["outbox_unrecoverable", self._target] += 1
-                left.append(msgspec.structs.replace(one, size=0))
-            failed.add(one.channel)
+                left.append(msgspec.structs.replace(entry, size=0))
+            failed.add(entry.channel)
         self._repair_limit = min(2 * self._repair_limit, _REPAIR_ENTRIES)
         return left
 

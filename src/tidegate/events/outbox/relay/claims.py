@@ -84,14 +84,14 @@ class Claim:
             return Holder(frozenset(), "spare", self.destination)
         if not held and self.is_foreign(self.reader):
             others = [*others, Holder(allowed, "member", self.reader)]
-        owners = [one for one in others if one.slots]
-        members = [one for one in others if one.role == "member"]
+        owners = [holder for holder in others if holder.slots]
+        members = [holder for holder in others if holder.role == "member"]
         # Between two owners, the broker stays the one that the remaining members use.
-        leaders = [] if held else [one.destination for one in owners or members]
+        leaders = [] if held else [holder.destination for holder in owners or members]
         self.rival = leaders[0] if leaders and all(map(self.is_foreign, leaders)) else ""
-        self.contested = any(self.is_foreign(one.destination) for one in others)
+        self.contested = any(self.is_foreign(holder.destination) for holder in others)
         if not self.exclusive:
-            free = allowed.difference(held, *(one.slots for one in owners))
+            free = allowed.difference(held, *(holder.slots for holder in owners))
             share = math.ceil(len(allowed) / (len(members) + 1))
             busy = set(self.busy())  # nobody could work in such a slot until it is idle
             kept = sorted(held & allowed, key=lambda slot: (slot not in busy, slot))
@@ -110,9 +110,11 @@ class Claim:
         Otherwise a rolling change from memory brokers to a shared one would pass the work through
         each old process, and clients would resync every time.
         """
-        rivals = [one for one in others if self.is_foreign(one.destination) and not one.slots]
-        return self.shared and {one.role for one in rivals} - {"spare"} == {"standby"}
+        rivals = [
+            holder for holder in others if self.is_foreign(holder.destination) and not holder.slots
+        ]
+        return self.shared and {holder.role for holder in rivals} - {"spare"} == {"standby"}
 
     def _defers_to(self, members: Sequence[Holder]) -> bool:
         willing = self.spare or monotonic() < self.resigned_until
-        return willing and any(not self.is_foreign(one.destination) for one in members)
+        return willing and any(not self.is_foreign(holder.destination) for holder in members)

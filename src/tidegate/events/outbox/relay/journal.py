@@ -179,7 +179,7 @@ class Journal:
     ) -> dict[int, tuple[bytes | None, str, bytes]]:
         """Return the key, channels and frame of those rows that still exist, by original id."""
         outbox, history = self._tables.outbox, self._tables.history
-        missing = {one.row: one for one in entries if one.size}
+        missing = {entry.row: entry for entry in entries if entry.size}
         found: dict[int, tuple[bytes | None, str, bytes]] = {}
 
         async def search(table: sa.Table, *where: Any, recent: bool = False) -> None:
@@ -191,16 +191,16 @@ class Journal:
             for row in await connection.execute(query):
                 checksum = zlib.crc32(row.frame)
                 rows[row.event_id, checksum] = rows["", checksum] = row
-            for one in list(missing.values()):
-                if match := rows.get((one.event_id, one.checksum)):
-                    found[missing.pop(one.row).row] = match.event_key, match.channels, match.frame
+            for entry in list(missing.values()):
+                if match := rows.get((entry.event_id, entry.checksum)):
+                    found[missing.pop(entry.row).row] = match.event_key, match.channels, match.frame
 
         async with self._database.connect() as connection:
             await search(outbox, outbox.c.id.in_(missing))
             # Event ids have no index, so look where the rows usually are before scanning.
             # A row that another target gave up on can also have been requeued under a new id.
             for table, recent in (history, True), (outbox, False), (history, False):
-                if ids := {one.event_id for one in missing.values()} - {""}:
+                if ids := {entry.event_id for entry in missing.values()} - {""}:
                     await search(table, table.c.event_id.in_(ids), recent=recent)
         return found
 
@@ -211,16 +211,19 @@ class Journal:
         Return the entries whose row does not exist, and those whose row id has other contents.
         """
         outbox, history = self._tables.outbox, self._tables.history
-        ids, journal = {one: int.from_bytes(one[:4]) for one in fingerprints}, self._tables.journal
+        ids, journal = (
+            {fingerprint: int.from_bytes(fingerprint[:4]) for fingerprint in fingerprints},
+            self._tables.journal,
+        )
         async with self._database.connect() as connection:
             # A fingerprint has the low 32 bits of the id.
             last = await connection.scalar(sa.select(sa.func.max(outbox.c.id))) or 0
-            wanted = {last - (last - one) % 2**32 for one in ids.values()}
+            wanted = {last - (last - low_id) % 2**32 for low_id in ids.values()}
             query = sa.select(*outbox.c["id", "channels", "frame"]).where(outbox.c.id.in_(wanted))
             rows = (await connection.execute(query)).all()
             present = {row.id % 2**32 for row in rows}
             unknown = fingerprints - _list_fingerprints(rows)
-            absent = {one for one in unknown if ids[one] not in present}
+            absent = {fingerprint for fingerprint in unknown if ids[fingerprint] not in present}
             if not absent:
                 return absent, unknown
             # A relay without checkpoints may have completed them. The history has other ids.
@@ -230,8 +233,10 @@ class Journal:
             if since := await connection.scalar(recorded):
                 query = query.where(history.c.completed_at > since)
             rows = (await connection.execute(query.order_by(history.c.completed_at))).all()
-        completed = {one[4:] for one in _list_fingerprints(rows)}
-        return {one for one in absent if one[4:] not in completed}, unknown - absent
+        completed = {fingerprint[4:] for fingerprint in _list_fingerprints(rows)}
+        return {
+            fingerprint for fingerprint in absent if fingerprint[4:] not in completed
+        }, unknown - absent
 
     async def list_channels(self, batch: int) -> AsyncIterator[set[str]]:
         """Yield, a page at a time, the channels of rows that may have been sent after a batch."""

@@ -441,12 +441,12 @@ class Lane:
         used = max(len(items), self._sizer.max_rows // self._sizer.base_rows)
         self._suspects = max(0, self._suspects - used)
         note = "The relay stopped while it was sending this event."
-        await self._record([replace(one, attempts=one.attempts + 1, note=note) for one in items])
+        await self._record([replace(item, attempts=item.attempts + 1, note=note) for item in items])
 
     def _observe(self, results: Results, seconds: float, *, retrying: bool) -> bool:
         """Adapt the batch size, and return whether the target is at least partly available."""
         first = results[0]
-        if first is None or not all(isinstance(one, UNAVAILABLE) for one in results):
+        if first is None or not all(isinstance(result, UNAVAILABLE) for result in results):
             self._sizer.recover(seconds, retrying=retrying)
             if not self._unrecorded:  # otherwise the database is failing, not the target
                 self._report_recovery()

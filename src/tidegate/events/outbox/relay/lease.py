@@ -253,7 +253,9 @@ class Lease:
         for name, claim in list(self._claims.items()):
             holders = view.holders.setdefault(name, {})
             stored = holders.get(self.id, _NOTHING)
-            others = [holders[one] for one in view.live if one in holders and one != self.id]
+            others = [
+                holders[relay] for relay in view.live if relay in holders and relay != self.id
+            ]
             plan = claim.plan(stored.slots, reserved if claim.outbox else ALL_SLOTS, others)
             claim.assign(plan.slots & stored.slots)
             wanted[claim] = plan.slots
@@ -280,15 +282,17 @@ class Lease:
             for name, own in changes.items():
                 if (holders := current.get(name, {})) != view.holders[name]:
                     continue
-                dead = {relay: one for relay, one in holders.items() if relay not in view.live}
-                granted[name] = any(one.slots & own.slots for one in dead.values())
+                dead = {
+                    relay: holder for relay, holder in holders.items() if relay not in view.live
+                }
+                granted[name] = any(holder.slots & own.slots for holder in dead.values())
                 if self.id in holders or dead:
                     replaced = table.c.relay.in_([self.id, *dead])
                     await connection.execute(table.delete().where(table.c.name == name, replaced))
                 # A dead relay's claim stays until its slots have new owners, to tell them.
-                for relay, one in dead.items():
-                    if left := one.slots - own.slots:
-                        rows.append(_claim_row(relay, name, one._replace(slots=left)))
+                for relay, holder in dead.items():
+                    if left := holder.slots - own.slots:
+                        rows.append(_claim_row(relay, name, holder._replace(slots=left)))
                 if own is not _NOTHING:
                     rows.append(_claim_row(self.id, name, own))
             if rows:

@@ -21,13 +21,12 @@ import logging
 import uuid
 from typing import TYPE_CHECKING, Any, Final
 
-import sqlalchemy as sa
-
 from tidegate.errors import InvalidConfig
 from tidegate.events.outbox.relay.lease import ALL_SLOTS
 from tidegate.events.outbox.relay.slot_lease import SlotLease, list_owned
 
 if TYPE_CHECKING:
+    import sqlalchemy as sa
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.outbox.relay.claims import Claim

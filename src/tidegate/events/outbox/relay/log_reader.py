@@ -526,10 +526,12 @@ class LogReader(Sleeper):
 
     def _find_overtaker(self, row: _LogRow, channel: str, page: _Page) -> _Relayed | None:
         """Return a newer row that a relay has already sent to the channel."""
-        candidates = [one for one in page.in_flight if channel in one.channels.split()]
+        candidates = [relayed for relayed in page.in_flight if channel in relayed.channels.split()]
         if (archived := self._archived.get(channel)) is not None and archived.id > row.id:
             candidates.append(archived)
-        return next((one for one in candidates if one.created_at > row.created_at), None)
+        return next(
+            (relayed for relayed in candidates if relayed.created_at > row.created_at), None
+        )
 
     def _decode(self, row: _LogRow, frame: str) -> Frame | None:
         try:

@@ -43,7 +43,7 @@ class CheckpointValue(NamedTuple):
         cls, batch: int, entries: Iterable[Sent], unrecorded: AbstractSet[bytes] = frozenset()
     ) -> CheckpointValue:
         """Return the position after some entries of a batch."""
-        own = [one.fingerprint() for one in entries]
+        own = [entry.fingerprint() for entry in entries]
         carried = sorted(unrecorded - set(own))[: max(0, MAX_FINGERPRINTS - len(own))]
         listed = b"".join(own[:MAX_FINGERPRINTS])
         return cls(batch, zlib.crc32(b"".join(own)), listed, b"".join(carried))
@@ -119,10 +119,10 @@ class Partitions:
         async with asyncio.timeout(self._timeout):
             await self._target.append(self._source, appends)
         found = dict(enumerate(await self.read()))
-        for one in appends:
-            current = found.get(one.partition)
-            same = one.expected and current == Checkpoint(one.expected.store, one.value)
-            self.checkpoints[one.partition] = current if same else None
+        for append in appends:
+            current = found.get(append.partition)
+            same = append.expected and current == Checkpoint(append.expected.store, append.value)
+            self.checkpoints[append.partition] = current if same else None
 
     async def append(
         self, entries: Sequence[Entry], records: Sequence[Sent], number: int | None
@@ -185,7 +185,9 @@ class Partitions:
         self.failed, rest = failed, {}
         for (index, new, accepted, position, after), answer in zip(plans, answers, strict=True):
             errors = {
-                offset: one for offset, one in zip(new, answer, strict=True) if one is not None
+                offset: error
+                for offset, error in zip(new, answer, strict=True)
+                if error is not None
             }
             for offset in errors or groups[index]:
                 results[offset] = errors.get(offset)

@@ -139,14 +139,18 @@ class PostgresStore(Store):
             self.rewind()  # ids may have restarted
             return
         self._seen = last
-        running = {int(one) for one in snapshot.split(":")[2].split(",") if one}
+        running = {
+            int(transaction) for transaction in snapshot.split(":")[2].split(",") if transaction
+        }
         for ended in self._open.keys() - running:
             self._floor = min(self._floor, self._open.pop(ended))
         if self._candidate is not None:
             # A writer takes its transaction id before its row id. So the writers of ids up to the
             # candidate are older than our own transaction, and listed because ours has ended.
             (candidate, own), self._candidate = self._candidate, None
-            self._open = {one: self._settled for one in running if one < own} | self._open
+            self._open = {
+                transaction: self._settled for transaction in running if transaction < own
+            } | self._open
             self._settled = candidate
         if last - self._settled > SAMPLE_ROWS:
             self._candidate = last, (await self._fetch(_NEW_TRANSACTION_ID))[0][0]

@@ -178,7 +178,7 @@ class Relay(activity.Sleeper):
         outbox = self._tables.outbox
         self._unsent = (
             sa.select(outbox.c.id)
-            .where(outbox.c.status.in_([sa.literal_column(f"'{one}'") for one in _UNSENT]))
+            .where(outbox.c.status.in_([sa.literal_column(f"'{status}'") for status in _UNSENT]))
             .where(sa.or_(sa.false(), *(needs(outbox, name) for name in self.lanes)))
             .limit(1)
         )
@@ -235,7 +235,7 @@ class Relay(activity.Sleeper):
                 transport.gateway_activity.relays.append(self)
                 self._activities.append(transport.gateway_activity)
                 wakeups.on_write = transport.gateway_activity.touch
-        wakeups.may_sleep = lambda: any(not one.is_used() for one in self._activities)
+        wakeups.may_sleep = lambda: any(not gateway.is_used() for gateway in self._activities)
         self._database.set_awake(awake=True)  # its predecessor may have stopped in its sleep
         if self._has_log:
             wakeups.watch_file()
@@ -265,8 +265,8 @@ class Relay(activity.Sleeper):
         targets = [
             name
             for name, lane in self.lanes.items()
-            if not (lane.spare and isinstance(one := transports[name], MemoryTransport))
-            or one.dispatchers
+            if not (lane.spare and isinstance(transport := transports[name], MemoryTransport))
+            or transport.dispatchers
         ]
         if (
             not self._may_sleep
@@ -274,7 +274,8 @@ class Relay(activity.Sleeper):
             or any(lane.busy_at > quiet_since for lane in lanes)
             or any(self.find_problems().values())
             or any(
-                claim.contested and one.has_shared_broker for claim, one in self._gateways.items()
+                claim.contested and gateway.has_shared_broker
+                for claim, gateway in self._gateways.items()
             )
             or self._upkeep.busy
             or not self._wakeups.would_wake()

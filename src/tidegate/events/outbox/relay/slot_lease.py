@@ -44,13 +44,13 @@ class SlotLease(Lease):
             if claim.outbox:  # a slot stays reserved while any current relay works in it
                 holders = view.holders.get(claim.name, {}).items()
                 surplus.difference_update(
-                    claim.busy(), *(one.slots for relay, one in holders if relay in view.live)
+                    claim.busy(), *(holder.slots for relay, holder in holders if relay in view.live)
                 )
         if surplus:
             await self._move_slots(sorted(surplus), self.id, None)
 
     async def _assign_reserved(self, view: View, share: int) -> None:
-        reserved = (list_owned(view, one)[:share] for one in view.live if has_claims(one))
+        reserved = (list_owned(view, relay)[:share] for relay in view.live if has_claims(relay))
         await self._update_claims(
             view, ALL_SLOTS if share == SLOTS else frozenset().union(*reserved)
         )
@@ -97,4 +97,5 @@ class SlotLease(Lease):
 
 
 def list_owned(view: View, relay: str) -> list[int]:
+    """Return the slots that a relay has reserved in the slot table."""
     return [slot for slot, owner in view.owners.items() if owner == relay]

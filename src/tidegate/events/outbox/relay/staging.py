@@ -51,7 +51,10 @@ class StagingSender(CheckpointSender):
     async def send(self, items: list[Item], frames: list[Frame]) -> Results:
         """Pass events through middleware and validation, and stage those that are accepted."""
         stage = self._stage
-        if stage and sum(len(one.body) * len(one.channels) for one in frames) > _MAX_STAGED_BYTES:
+        if (
+            stage
+            and sum(len(frame.body) * len(frame.channels) for frame in frames) > _MAX_STAGED_BYTES
+        ):
             stage = None
         with stage.collect() if stage else nullcontext():
             return await super().send(items, frames)

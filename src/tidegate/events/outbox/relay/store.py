@@ -393,9 +393,11 @@ class Store:
             outbox.c.blocked_key > sa.bindparam("key"),
             sa.or_(*(has_status(outbox, self.target, status) for status in statuses)),
         )
-        ranges = [uniform.where(outbox.c.status == one).order_by(outbox.c.id) for one in statuses]
+        ranges = [
+            uniform.where(outbox.c.status == status).order_by(outbox.c.id) for status in statuses
+        ]
         ranges.append(mixed.order_by(outbox.c.blocked_key))
-        merged = sa.union_all(*(sa.select(one.subquery()) for one in ranges)).subquery()
+        merged = sa.union_all(*(sa.select(branch.subquery()) for branch in ranges)).subquery()
         return sa.select(self._database.now(), merged).order_by(merged.c.id).limit(CHUNK)
 
     def _archive(self, source: sa.FromClause, *conditions: sa.ColumnElement[bool]) -> sa.Insert:

@@ -171,7 +171,7 @@ class Wakeups:
         found = await asyncio.gather(*(lane.probe() for lane in probing))
         # Spare lanes rarely have rows, so they have no statement of their own. A row of theirs
         # either stays the first pending one, or is passed by the floor of the other lanes.
-        first = min((one for one in found if one is not None), default=None)
+        first = min((row_id for row_id in found if row_id is not None), default=None)
         floor = min(lane.floor for lane in probing)
         floor_moved = floor != self._last_poll[1]
         self._repeats = self._repeats + 1 if (first, floor) == self._last_poll else 0

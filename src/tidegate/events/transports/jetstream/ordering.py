@@ -65,7 +65,9 @@ class Survey:
     @staticmethod
     def build_response(held: Iterable[HeldMessage]) -> dict[int, int]:
         """Map sequences to the hashes of their subjects."""
-        return {one.seq: zlib.crc32(one.subject.encode()) for one in held if one.seq}
+        return {
+            message.seq: zlib.crc32(message.subject.encode()) for message in held if message.seq
+        }
 
     def add(self, response: dict[int, int], subjects: Iterable[str]) -> dict[str, int]:
         """Return up to where each subject is acknowledged, if this response was the last one."""
@@ -73,7 +75,10 @@ class Survey:
         if len(self._held) != self._pending:
             return {}
         floors = {code: seq - 1 for seq, code in sorted(self._held.items(), reverse=True)}
-        return {one: floors.get(zlib.crc32(one.encode()), self._delivered) for one in subjects}
+        return {
+            subject: floors.get(zlib.crc32(subject.encode()), self._delivered)
+            for subject in subjects
+        }
 
 
 class KeyOrder:

@@ -81,7 +81,7 @@ async def _reject_oversized(
         elif not key or key not in rejected:
             continue
         results[index] = rejected[key]
-    return deque(one for one in queue if results[one[0]] is None)
+    return deque(queued for queued in queue if results[queued[0]] is None)
 
 
 def _peek_batch(queue: deque[tuple[int, Outgoing]], limit: int) -> list[Outgoing]:

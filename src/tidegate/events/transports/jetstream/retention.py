@@ -58,7 +58,11 @@ class Retention:
         if config.idle_group_retention and now >= self._sweep_at:
             self._sweep_at = now + config.idle_group_sweep_interval
             consumers = await store.list_consumers()
-            own = [one for one in consumers if "instance" in one["config"].get("metadata", {})]
+            own = [
+                consumer
+                for consumer in consumers
+                if "instance" in consumer["config"].get("metadata", {})
+            ]
             self._idle = dict(filter(None, await map_concurrently(self._remove_if_idle, own)))
 
     async def _find_unacknowledged(self, consumer: dict[str, Any], end: int) -> int:
@@ -82,7 +86,7 @@ class Retention:
                 end = min(end, young.seq)
         consumers = await store.list_consumers()
         ends = [(self._get_filter(c), await self._find_unacknowledged(c, end)) for c in consumers]
-        for subject in {one["config"].get("filter_subject", "") for one in consumers}:
+        for subject in {consumer["config"].get("filter_subject", "") for consumer in consumers}:
             if subject.startswith(f"{store.events.root}."):
                 before = min(seq for other, seq in ends if _overlap(subject, other))
                 if (old := await store.events.get(next_by_subj=subject)) and old.seq < before:
@@ -96,9 +100,9 @@ class Retention:
             self.over_limit = False
             return
         end, slowest = oldest.seq + excess, ""
-        for one in await store.list_consumers():
-            if (seq := await self._find_unacknowledged(one, end)) < end:
-                end, slowest = seq, one["name"]
+        for consumer in await store.list_consumers():
+            if (seq := await self._find_unacknowledged(consumer, end)) < end:
+                end, slowest = seq, consumer["name"]
         if end > oldest.seq:
             # A filter makes the server read the whole stream, so it is only the fallback.
             moved = await store.checkpoints.move_beyond(end)

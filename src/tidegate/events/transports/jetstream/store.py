@@ -137,7 +137,7 @@ class Store:
                 raise BrokerUnavailable(f"the consumer {page['missing'][0]} did not respond")
             found += page["consumers"] or ()
             if not page["consumers"] or len(found) >= page["total"]:
-                return [one for one in found if "durable_name" in one["config"]]
+                return [consumer for consumer in found if "durable_name" in consumer["config"]]
 
     async def read_consumer(self, name: str) -> Any:
         """Return a consumer's state, or ``None``."""
@@ -177,15 +177,17 @@ class Store:
             consumers = await self.list_consumers(complete=False)
             generation = self.events.generation
             last = (await self.events.api("STREAM.INFO"))["state"]["last_seq"]
-            for one in consumers:
-                config = one["config"]
-                if one["delivered"]["stream_seq"] > last and "instance" in config.get(
+            for consumer in consumers:
+                config = consumer["config"]
+                if consumer["delivered"]["stream_seq"] > last and "instance" in config.get(
                     "metadata", {}
                 ):
-                    _LOG.warning("Rewinding the consumer %s to its restored stream.", one["name"])
-                    config["opt_start_seq"] = min(read_floor(one), last) + 1
+                    _LOG.warning(
+                        "Rewinding the consumer %s to its restored stream.", consumer["name"]
+                    )
+                    config["opt_start_seq"] = min(read_floor(consumer), last) + 1
                     config["metadata"]["instance"] = secrets.token_hex(8)
-                    await self.delete_consumer(one["name"])
+                    await self.delete_consumer(consumer["name"])
                     await self.configure_consumer("create", config)
             self._checked, self._check_failure = generation, ""
         except BrokerUnavailable as error:

@@ -187,19 +187,19 @@ class Subscription(GroupSubscription):
         if generation == self._generation:
             return
         intact: set[int] = set()  # generations, from their newest surviving message down
-        for one in sorted(self._held.values(), key=attrgetter("seq"), reverse=True):
-            if not one.seq or one.generation in intact:
+        for message in sorted(self._held.values(), key=attrgetter("seq"), reverse=True):
+            if not message.seq or message.generation in intact:
                 continue
-            found, stamp = await events.get(seq=one.seq), int(one.id.partition(b"-")[2])
+            found, stamp = await events.get(seq=message.seq), int(message.id.partition(b"-")[2])
             stored_at = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=stamp // 1000)
             if found and datetime.fromisoformat(found.time) == stored_at:
-                intact.add(one.generation)
-            elif one.data is None:
-                del self._held[one.id], self._waiting[one.id]
+                intact.add(message.generation)
+            elif message.data is None:
+                del self._held[message.id], self._waiting[message.id]
             else:
-                one.seq = one.after = 0
-        for one in self._waiting.values():
-            one.blocker = 0
+                message.seq = message.after = 0
+        for message in self._waiting.values():
+            message.blocker = 0
         self._order, self._survey = KeyOrder(events, self._order.floor), None
         await self._refresh()
         self._generation, self._requested = generation, 0
@@ -217,7 +217,7 @@ class Subscription(GroupSubscription):
         await self._pull()
 
     async def _start_survey(self, info: Any) -> None:
-        blocked = any(0 < one.blocker < one.seq for one in self._waiting.values())
+        blocked = any(0 < message.blocker < message.seq for message in self._waiting.values())
         if blocked and monotonic() > self._surveyed_at + _SURVEY_SECONDS:
             self._survey = Survey(info["delivered"]["stream_seq"], info["num_ack_pending"])
             self._surveyed_at = monotonic()
@@ -235,7 +235,7 @@ class Subscription(GroupSubscription):
                     Outgoing(self._surveys, msgspec.msgpack.encode(response))
                 )
         elif self._survey and self._survey.id == survey_id:
-            subjects = {one.subject for one in self._waiting.values()}
+            subjects = {message.subject for message in self._waiting.values()}
             for subject, seq in self._survey.add(held, subjects).items():
                 self._order.mark_passed(subject, seq)
             self._wakeup.set()

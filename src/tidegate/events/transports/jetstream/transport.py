@@ -98,9 +98,9 @@ class JetStreamTransport(GroupTransport[Subscription]):
     ) -> list[list[BaseException | None]]:
         """Store events with a checkpoint; see `CheckpointStore.append`."""
         results = []
-        for one in appends:
-            frames = [entry.frame for entry in one.items if entry.frame is not None]
-            results.append(await self._append(source, frames, one.expected, one.value))
+        for append in appends:
+            frames = [entry.frame for entry in append.items if entry.frame is not None]
+            results.append(await self._append(source, frames, append.expected, append.value))
         return results
 
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> Subscription:
@@ -124,16 +124,18 @@ class JetStreamTransport(GroupTransport[Subscription]):
         with translate_errors():
             length = await store.count_events()
             consumers = await store.list_consumers()
-        consumers.sort(key=lambda one: (one["config"].get("filter_subject", ""), one["name"]))
+        consumers.sort(
+            key=lambda consumer: (consumer["config"].get("filter_subject", ""), consumer["name"])
+        )
         groups = [
             GroupInfo(
-                name=one["config"].get("metadata", {}).get("group", one["name"]),
-                consumers=one["num_waiting"],
-                pending=one["num_ack_pending"],
-                lag=one["num_pending"],
-                last_delivered_id=str(one["delivered"]["stream_seq"]),
+                name=consumer["config"].get("metadata", {}).get("group", consumer["name"]),
+                consumers=consumer["num_waiting"],
+                pending=consumer["num_ack_pending"],
+                lag=consumer["num_pending"],
+                last_delivered_id=str(consumer["delivered"]["stream_seq"]),
             )
-            for one in consumers
+            for consumer in consumers
         ]
         return [StreamInfo(stream=store.events.name, length=length, groups=groups)]
 

@@ -209,15 +209,18 @@ class Reader:
         if ready := ready[: self._consumer.free_messages]:
             messages = await self._run("fetch", b" ".join(ready), self._consumer.free_bytes)
             await self._submit(messages, attempts)
-        waiting, now = [one for one in attempts if one not in self._active], monotonic()
+        waiting, now = (
+            [entry_id for entry_id in attempts if entry_id not in self._active],
+            monotonic(),
+        )
         if waiting[:1] != self._waiting[:1]:
             self._waiting_since = now
         self._recheck_at = now + min(_MAX_RECHECK, _MIN_RECHECK + (now - self._waiting_since) / 2)
         self._waiting, self._in_sync = waiting, not waiting
 
     async def _load_keys(self, ids: list[bytes]) -> None:
-        self._keys = {one: self._keys[one] for one in ids if one in self._keys}
-        if unknown := [one for one in ids if one not in self._keys]:
+        self._keys = {entry_id: self._keys[entry_id] for entry_id in ids if entry_id in self._keys}
+        if unknown := [entry_id for entry_id in ids if entry_id not in self._keys]:
             keys = await self._store.run("keys", [self.stream], b" ".join(unknown))
             self._keys.update(zip(unknown, keys, strict=True))
 

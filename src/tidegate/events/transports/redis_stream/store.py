@@ -179,4 +179,6 @@ def _load_script(name: str) -> str:
     folder = files(__package__) / "lua"
     # Either header makes a replica refuse the script. Consumers must be able to drain a full Redis.
     header = "#!lua\n" if name == "append" else "#!lua flags=allow-oom\n"
-    return header + "".join((folder / f"{one}.lua").read_text("utf-8") for one in ("common", name))
+    return header + "".join(
+        (folder / f"{script}.lua").read_text("utf-8") for script in ("common", name)
+    )

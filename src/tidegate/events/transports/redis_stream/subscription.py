@@ -79,7 +79,7 @@ class Subscription(GroupSubscription):
                 # Queued events can turn out to be behind a busy key, which creates demand silently.
                 await asyncio.sleep(0)
                 longest = _SHORT_BLOCK if consumer.dispatcher.runnable else 1.0
-                due = min((one.due_at() for one in self.readers.values()), default=math.inf)
+                due = min((reader.due_at() for reader in self.readers.values()), default=math.inf)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(min(longest, due - monotonic())):
                         await self._wakeup.wait()
@@ -96,7 +96,7 @@ class Subscription(GroupSubscription):
             return
         for watcher in self._watchers:
             watcher.cancel()
-        if tails := {one: tail for one in assigned if (tail := self.readers[one].tail)}:
+        if tails := {stream: tail for stream in assigned if (tail := self.readers[stream].tail)}:
             # A stream with a backlog will soon need watching too.
             block = self._store.config.block_timeout if assigned == tails.keys() else _SHORT_BLOCK
             watcher = asyncio.create_task(self._watch(tails, block), name="tidegate stream watch")

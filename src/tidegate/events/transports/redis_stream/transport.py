@@ -109,9 +109,9 @@ class RedisStreamTransport(GroupTransport[Subscription]):
     ) -> list[list[BaseException | None]]:
         """Append events together with their checkpoint; see `CheckpointStore.append`."""
         results = []
-        for one in appends:
-            frames = cast("list[Frame]", [entry.frame for entry in one.items])
-            results.append(await self._send(frames, source, one.expected, one.value))
+        for append in appends:
+            frames = cast("list[Frame]", [entry.frame for entry in append.items])
+            results.append(await self._send(frames, source, append.expected, append.value))
         return results
 
     async def _send(
@@ -291,7 +291,9 @@ class RedisStreamTransport(GroupTransport[Subscription]):
                 if monotonic() >= trim_at:
                     trim_at = monotonic() + min(config.claim_interval, config.max_age or math.inf)
                     to_trim.update(streams if config.max_age else ())
-                    to_trim.update(*(one.readers for one in self._subscriptions.values()))
+                    to_trim.update(
+                        *(subscription.readers for subscription in self._subscriptions.values())
+                    )
                 await self._trim(to_trim, pressure=pressure)
                 if config.idle_group_retention and monotonic() >= sweep_at:
                     sweep_at = monotonic() + config.idle_group_sweep_interval
@@ -307,7 +309,11 @@ class RedisStreamTransport(GroupTransport[Subscription]):
     async def _sweep(self, streams: list[str]) -> None:
         retention = round(self._config.idle_group_retention * 1000)
         for stream in streams:
-            own = [one.group for one in self._subscriptions.values() if stream in one.readers]
+            own = [
+                subscription.group
+                for subscription in self._subscriptions.values()
+                if stream in subscription.readers
+            ]
             keys = [stream, self._store.stopped]
             for group, unread in await self._store.run("sweep", keys, retention, *own):
                 name = group.decode(errors="replace")
