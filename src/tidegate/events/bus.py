@@ -153,15 +153,18 @@ class EventBus:
         self._report = Reporter(log_error if error_sink is None else error_sink)
         self._middlewares = build_middlewares(config, middlewares, recorder)
         self._preparer = Preparer(config.source, self._middlewares)
-        ways = self._transports, self._middlewares, config.publish_timeout
-        self._senders = Senders(*ways)
+        sender_arguments = self._transports, self._middlewares, config.publish_timeout
+        self._senders = Senders(*sender_arguments)
         self._background = self._create_background()
-        self._waiting_senders = Senders(*ways, waiting=lambda: self._background.waiting())  # noqa: PLW0108 - replaced on restart
+        self._waiting_senders = Senders(
+            *sender_arguments,
+            waiting=lambda: self._background.waiting(),  # noqa: PLW0108 - replaced on restart
+        )
         self._context = BusContext(
             config=Config(events=config),
             router=self._router,
             transports=self._transports,
-            send=Senders(*ways, waiting=contextlib.nullcontext).send_to,
+            send=Senders(*sender_arguments, waiting=contextlib.nullcontext).send_to,
             report=self._report,
         )
         self._channel_resolvers = {}
@@ -362,7 +365,7 @@ class EventBus:
         if (
             self._state != "running"
             or background
-            # Comparing threads is several times faster than looking up the running loop.
+            # Comparing threads is faster than looking up the running loop.
             or self._thread != get_ident()
             or loop is None
             or not loop.is_running()
@@ -621,7 +624,7 @@ class EventBus:
         names = self._router.for_publish(envelope.type, transactional=tx is not NO_TX)
         if deliver_at is None and not self._channel_resolvers:
             return encode_frame(envelope), names
-        route = self._router.way(envelope.type)
+        route = self._router.resolve(envelope.type)
         if deliver_at is not None:
             if route.relay is None:
                 raise DelayUnsupported(envelope.type)

@@ -104,7 +104,7 @@ class Message(Receipt):
 
     __slots__ = (
         *("attempts", "due", "failure", "id", "leased_since", "reclaimed", "size", "source"),
-        "suspect",
+        "may_have_crashed",
     )
 
     def __init__(
@@ -125,7 +125,7 @@ class Message(Receipt):
         self.leased_since = float("inf")  # when the inbox first found another consumer's lease
         self.due = monotonic() + retry_in if retry_in else 0.0
         # True until an attempt ends without a crash.
-        self.suspect = reclaimed and attempts > 0 and retry_in is None
+        self.may_have_crashed = reclaimed and attempts > 0 and retry_in is None
         self.failure: BaseException | None = None
         self.recorded = None
 
@@ -230,7 +230,7 @@ class Consumer:
             raise _RetryLater(delay)
         self.health.calls[message] = monotonic()
         try:
-            if message.suspect:
+            if message.may_have_crashed:
                 await self._attempt_after_crash(frame, message)
             elif message.failure is None:
                 await self._attempt(frame, message)
@@ -251,7 +251,7 @@ class Consumer:
         if message.attempts >= max(self._retry.attempts or math.inf, _MIN_CRASHES):
             message.failure = Permanent("The consumer process died during the last attempt.")
             return
-        # One suspect at a time, so that the next crash counts only against its cause.
+        # One such message at a time, so that the next crash counts only against its cause.
         async with self._isolation:
             await self._attempt(frame, message)
             if message.recorded is not None:  # until then it is not acknowledged
@@ -281,7 +281,7 @@ class Consumer:
                 if counted:
                     await message.source.record_attempt(message.id, message.attempts)
                 raise verdict.error from None
-            message.attempts, message.suspect = attempt, False
+            message.attempts, message.may_have_crashed = attempt, False
             self.outcomes["failed"] += 1
             if (delay := verdict.delay) is not None:
                 message.due = monotonic() + delay

@@ -31,7 +31,7 @@ class Inspector:
     @property
     def routes(self) -> list[ResolvedRoute]:
         """The resolved routes in match order, with the default last."""
-        return self._router.ways
+        return self._router.routes
 
     def way(self, event_type: str | type) -> ResolvedRoute:
         """Return the resolved route of an event type.
@@ -40,7 +40,7 @@ class Inspector:
             InvalidEventClass: the class was not declared.
             InvalidEventType: the event type is invalid.
         """
-        return self._router.way(_type_of(event_type))
+        return self._router.resolve(_type_of(event_type))
 
     def has_transactional_route(self, event_type: str | type) -> bool:
         """Whether events of a type can be published in a transaction."""
@@ -53,21 +53,23 @@ class Inspector:
     def explain(self, event_type: str | type) -> str:
         """Describe the routing of an event type in a few lines. Raises the errors of `way`."""
         event_type = _type_of(event_type)
-        way = self._router.way(event_type)
-        named = ", ".join(way.transports)
-        lines = [f"{event_type}: the route of {way.rule!a} matches first, and names {named}"]
-        if way.rule == "default_transport":
+        route = self._router.resolve(event_type)
+        named = ", ".join(route.transports)
+        lines = [f"{event_type}: the route of {route.rule!a} matches first, and names {named}"]
+        if route.rule == "default_transport":
             lines = [f"{event_type}: no route matches, and default_transport is {named}"]
-        if way.relay is not None:
-            lines.append(f"a publish goes to {way.relay}, which relays to {', '.join(way.relayed)}")
+        if route.relay is not None:
+            lines.append(
+                f"a publish goes to {route.relay}, which relays to {', '.join(route.relayed)}"
+            )
         else:
-            lines.append(f"a publish goes to {', '.join(way.publish)}")
-        if way.transactional:
-            lines.append(f"in a transaction it goes to {', '.join(way.transactional)}")
+            lines.append(f"a publish goes to {', '.join(route.publish)}")
+        if route.transactional:
+            lines.append(f"in a transaction it goes to {', '.join(route.transactional)}")
         else:
             lines.append("it cannot be published in a transaction")
-        if way.subscribe is not None:
-            lines.append(f"subscribers are attached to {way.subscribe}")
+        if route.subscribe is not None:
+            lines.append(f"subscribers are attached to {route.subscribe}")
         else:
             lines.append("it cannot be subscribed to")
         return "\n".join(lines)

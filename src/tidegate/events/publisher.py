@@ -76,11 +76,14 @@ class Senders:
         self._middlewares = middlewares
         self._timeout = timeout
         self._sends = {
-            name: self._way(name, transport.publish) for name, transport in transports.items()
+            name: self._build_send(name, transport.publish)
+            for name, transport in transports.items()
         }
         for name, transport in transports.items():
             if waiting is not None and type(transport) is MemoryTransport:
-                self._sends[name] = self._way(name, partial(transport.publish, waiting=waiting))
+                self._sends[name] = self._build_send(
+                    name, partial(transport.publish, waiting=waiting)
+                )
         # Without send middleware, a memory queue with space can accept a frame synchronously.
         plain = not overriding(middlewares, "around_send")
         self._puts: dict[tuple[str, ...], tuple[Callable[[Frame], bool], SendResult]] = {
@@ -116,7 +119,7 @@ class Senders:
         via: Callable[[Sequence[Frame]], Awaitable[Answers]] | None = None,
     ) -> Awaitable[Answers]:
         """Publish frames to one transport, or to ``via`` in its name, regardless of routes."""
-        return (self._sends[name] if via is None else self._way(name, via))(frames)
+        return (self._sends[name] if via is None else self._build_send(name, via))(frames)
 
     def send_here(self, frame: Frame, names: Sequence[str], tx: Any) -> list[SendResult]:
         """Run `send` without an event loop, in a synchronous transaction.
@@ -161,14 +164,14 @@ class Senders:
         if tx is NO_TX:
             send = self._sends[name]
         else:
-            send = self._way(name, self._within(name, tx), timed=timed)
+            send = self._build_send(name, self._within(name, tx), timed=timed)
         try:
             answers = await send(frames)
         except Exception as error:  # noqa: BLE001 - still try the other transports
             return [SendResult(name, accepted=False, error=error)] * len(frames)
         return [SendResult(name, answer is None, answer) for answer in answers]
 
-    def _way(
+    def _build_send(
         self,
         name: str,
         publish: Callable[[Sequence[Frame]], Awaitable[Answers]],

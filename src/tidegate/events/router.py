@@ -79,27 +79,31 @@ class Router:
     ) -> None:
         self._transports = transports
         self._relays = relays or {}
-        self._default = self._way(_DEFAULT, (default,))
+        self._default = self._build_route(_DEFAULT, (default,))
         self._rules = [(Pattern(route.pattern), self._resolve_rule(route)) for route in routes]
         self._found: dict[str, ResolvedRoute] = {}
         self.warnings = [*self._shadowed(), *self._ignored_sinks(), *self._lossy_sinks(stored)]
 
     @property
-    def ways(self) -> list[ResolvedRoute]:
+    def routes(self) -> list[ResolvedRoute]:
         """The resolved routes in match order, with the default last."""
-        return [*(way for _, way in self._rules), self._default]
+        return [*(route for _, route in self._rules), self._default]
 
-    def way(self, event_type: str) -> ResolvedRoute:
+    def resolve(self, event_type: str) -> ResolvedRoute:
         """Resolve the route of an event type."""
-        way = self._found.get(event_type)
-        if way is None:
+        route = self._found.get(event_type)
+        if route is None:
             plain = event_type.removeprefix(DLQ_PREFIX)
-            rules = (way for pattern, way in self._rules if pattern.matches(plain))
-            way = next(rules, self._default)
+            rules = (route for pattern, route in self._rules if pattern.matches(plain))
+            route = next(rules, self._default)
             if len(self._found) >= _MAX_CACHED:
                 self._found.clear()  # bound the cache if types are generated dynamically
-            self._found[event_type] = way
-        return way
+            self._found[event_type] = route
+        return route
+
+    # Earlier names, which a transport may use through `BusContext.router`.
+    ways = routes
+    way = resolve
 
     def for_publish(self, event_type: str, *, transactional: bool = False) -> tuple[str, ...]:
         """Return the transports to publish to, in order.
@@ -107,13 +111,13 @@ class Router:
         Raises:
             TxRequired: ``transactional`` is set, but no transport of the route supports it.
         """
-        way = self._found.get(event_type) or self.way(event_type)
+        route = self._found.get(event_type) or self.resolve(event_type)
         if not transactional:
-            return way.publish
-        if not way.transactional:
-            named = ", ".join(way.transports)
+            return route.publish
+        if not route.transactional:
+            named = ", ".join(route.transports)
             raise TxRequired(event_type, f"its route has no transactional transport, only {named}")
-        return way.transactional
+        return route.transactional
 
     def for_subscribe(self, wanted: str) -> tuple[str, ...]:
         """Return the transport that delivers an event type, or all that a pattern needs.
@@ -124,10 +128,10 @@ class Router:
             NoRouteMatched: all the transports are publish-only.
             InvalidConfig: the pattern is malformed.
         """
-        ways = self.find_routes(wanted)
-        found = dict.fromkeys(way.subscribe for way in ways if way.subscribe is not None)
+        routes = self.find_routes(wanted)
+        found = dict.fromkeys(route.subscribe for route in routes if route.subscribe is not None)
         if not found:
-            named = ", ".join(dict.fromkeys(name for way in ways for name in way.transports))
+            named = ", ".join(dict.fromkeys(name for route in routes for name in route.transports))
             problem = (
                 f"its transports ({named}) are publish-only; add one that supports subscriptions"
             )
@@ -136,17 +140,19 @@ class Router:
 
     def find_routes(self, wanted: str) -> list[ResolvedRoute]:
         """Return the route of an event type, or all that a pattern's types can take."""
-        return self._matching_routes(Pattern(wanted)) if is_pattern(wanted) else [self.way(wanted)]
+        if is_pattern(wanted):
+            return self._matching_routes(Pattern(wanted))
+        return [self.resolve(wanted)]
 
     def _matching_routes(self, wanted: Pattern) -> list[ResolvedRoute]:
-        ways: list[ResolvedRoute] = []
+        routes: list[ResolvedRoute] = []
         plain = wanted.without_dlq()
-        for pattern, way in self._rules:
+        for pattern, route in self._rules:
             if pattern.overlaps(plain):
-                ways.append(way)
+                routes.append(route)
             if pattern.covers(plain):
-                return ways
-        return [*ways, self._default]
+                return routes
+        return [*routes, self._default]
 
     def _resolve_rule(self, route: Route) -> ResolvedRoute:
         names = route.transports
@@ -158,9 +164,11 @@ class Router:
         if len(set(names)) < len(names):
             raise InvalidConfig(f"{where} names a transport twice: {', '.join(names)}")
         channel = (route.channel,) if isinstance(route.channel, str) else tuple(route.channel)
-        return replace(self._way(route.pattern, tuple(names), where), channel=channel)
+        return replace(self._build_route(route.pattern, tuple(names), where), channel=channel)
 
-    def _way(self, rule: str, names: tuple[str, ...], where: str = _DEFAULT) -> ResolvedRoute:
+    def _build_route(
+        self, rule: str, names: tuple[str, ...], where: str = _DEFAULT
+    ) -> ResolvedRoute:
         for name in names:
             self._known(name, where)
         relays = [name for name in names if name in self._relays]
@@ -211,15 +219,15 @@ class Router:
         return max(able, key=rank, default=None)
 
     def _ignored_sinks(self) -> list[str]:
-        used = {way.relay for way in self.ways if way.transports == (way.relay,)}
+        used = {route.relay for route in self.routes if route.transports == (route.relay,)}
         return [
-            f"the sink of {relay} is {sink}, but the route of {way.rule!a} relays only to "
-            f"{', '.join(way.relayed)}, so the sink is ignored. Add {sink} to the route, or "
+            f"the sink of {relay} is {sink}, but the route of {route.rule!a} relays only to "
+            f"{', '.join(route.relayed)}, so the sink is ignored. Add {sink} to the route, or "
             "remove the sink setting."
             for relay, sink in self._relays.items()
             if sink != "memory" and relay not in used
-            for way in self.ways
-            if way.relay == relay and sink not in way.relayed
+            for route in self.routes
+            if route.relay == relay and sink not in route.relayed
         ]
 
     def _shadowed(self) -> list[str]:
@@ -241,10 +249,10 @@ class Router:
 
     def _lossy_sinks(self, stored: Container[str]) -> list[str]:
         lossy = {
-            (way.relay, name)
-            for way in self.ways
-            if way.relay is not None and way.transports == (way.relay,)
-            for name in way.relayed
+            (route.relay, name)
+            for route in self.routes
+            if route.relay is not None and route.transports == (route.relay,)
+            for name in route.relayed
             if not self._transports[name].durable and name not in stored
         }
         return [

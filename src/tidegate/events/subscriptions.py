@@ -190,8 +190,8 @@ class Attachments:
         if self._transports[asked].capabilities.publish_only:
             raise SubscribeUnsupported(asked)
         if not is_pattern(pattern):
-            way = self._router.way(pattern)
-            if asked not in (way.relayed or way.publish):
+            route = self._router.resolve(pattern)
+            if asked not in (route.relayed or route.publish):
                 raise NoRouteMatched(pattern, f"its events do not go through {asked}")
         return (asked,)
 
@@ -208,8 +208,8 @@ class Attachments:
             await self._started.wait()
             if several:
                 # A publisher with other routes may have used a transport that this route lacks.
-                way = self._router.way(frame.envelope.type)
-                if way.subscribe != transport and transport in (way.relayed or way.publish):
+                route = self._router.resolve(frame.envelope.type)
+                if route.subscribe != transport and transport in (route.relayed or route.publish):
                     return  # a copy: the route's most durable transport delivers this event
             await deliver(frame, attempt)
 

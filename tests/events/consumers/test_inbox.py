@@ -29,7 +29,7 @@ from tidegate.events import (
     Retry,
     SchemaMismatch,
 )
-from tidegate.events.inbox.store import Store
+from tidegate.events.inbox.store import InboxStore
 from tidegate.events.sql import upgrade
 from tidegate.events.transports import Capabilities, MemoryTransport
 
@@ -177,7 +177,7 @@ async def test_a_resent_event_does_not_wait_out_a_dead_workers_lease(
     redis, sqlite_url, monkeypatch
 ):
     monkeypatch.setattr("tidegate.events.inbox.lease.ABANDONED_AFTER", 0.2)
-    owner = Store(Database(sqlite_url), 600).create_lock()
+    owner = InboxStore(Database(sqlite_url), 600).create_lock()
     lease = f"'e', 'g', 'processing', '{owner}', datetime('now', '570 seconds')"
     await sql(sqlite_url, f"INSERT INTO tidegate_inbox VALUES ({lease})")
     async with make_bus(redis, inbox(sqlite_url)) as bus:

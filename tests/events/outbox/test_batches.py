@@ -22,7 +22,7 @@ from tests.events.outbox.test_lanes import Calls
 from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.errors import DatabaseUnavailable
-from tidegate.events.outbox.relay.store import Store
+from tidegate.events.outbox.relay.store import OutboxStore
 from tidegate.events.transports import LiveTransport
 
 GROWN_SECONDS = "tidegate.events.outbox.relay.sizing._GROWN_SECONDS"
@@ -162,7 +162,7 @@ async def test_read_ahead_finds_a_lower_id_that_commits_late(url):
 
 @postgres_only
 async def test_failed_read_ahead_repeats_no_event(url, monkeypatch):
-    read, failures = Store.read_pending, []
+    read, failures = OutboxStore.read_pending, []
 
     async def fail_ahead(store, limit, sending=()):
         if sending:
@@ -170,7 +170,7 @@ async def test_failed_read_ahead_repeats_no_event(url, monkeypatch):
             raise DatabaseUnavailable("no")
         return await read(store, limit)
 
-    monkeypatch.setattr(Store, "read_pending", fail_ahead)
+    monkeypatch.setattr(OutboxStore, "read_pending", fail_ahead)
     await store(url, 5)
     assert await drain(url, batch_size=2) == [2, 2, 1]
     assert len(failures) == 2

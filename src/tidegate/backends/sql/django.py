@@ -19,7 +19,7 @@ from django import conf
 from django.db import Error, IntegrityError, connections
 from django.db.backends.signals import connection_created
 
-from tidegate.backends.sql.watchdog import PROBE_TIMEOUT, Watch, Watchdog
+from tidegate.backends.sql.watchdog import PROBE_TIMEOUT, ConnectionWatch, Watchdog
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
@@ -41,9 +41,9 @@ def guard_handler() -> Iterator[None]:
 @asynccontextmanager
 async def guard_async_handler() -> AsyncIterator[None]:
     """Like `guard_handler`, for the thread in which Django runs an async handler's queries."""
-    if suspects := [guard for guard in _async_guards if guard.needs_check()]:
+    if unchecked := [guard for guard in _async_guards if guard.needs_check()]:
         await sync_to_async(_replace_broken)()
-        _async_guards.difference_update([guard for guard in suspects if guard.needs_check()])
+        _async_guards.difference_update([guard for guard in unchecked if guard.needs_check()])
     with _track(_async_guards) as used:
         try:
             yield
@@ -61,7 +61,7 @@ class _Guard:
         driver = wrapper.connection
         self._wrapper_id, self._thread = id(wrapper), threading.get_ident()
         self._handlers: set[int] = set()  # async ones share a connection
-        self.watch = Watch(_get_watchdog(wrapper.alias), driver)
+        self.watch = ConnectionWatch(_get_watchdog(wrapper.alias), driver)
         self.failed = self._busy = False
         with suppress(wrapper.Database.Error):
             self.watch.identify(driver, driver)

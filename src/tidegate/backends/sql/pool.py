@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import sqlalchemy as sa
 
 from tidegate.backends.sql.drivers import CONNECT_TIMEOUT
-from tidegate.backends.sql.watchdog import Watch
+from tidegate.backends.sql.watchdog import ConnectionWatch
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
@@ -89,7 +89,7 @@ def watch_connection(connection: sa.Connection, watchdog: Watchdog) -> None:
     info[_ACTIVE] = info[_KNOWN]
 
 
-def get_watch(connection: Any) -> Watch | None:
+def get_watch(connection: Any) -> ConnectionWatch | None:
     """Return the watch of a borrowed `Connection` or `AsyncConnection`; SQLite has none."""
     try:
         return None if connection.invalidated or connection.closed else connection.info.get(_ACTIVE)
@@ -97,9 +97,9 @@ def get_watch(connection: Any) -> Watch | None:
         return None
 
 
-def get_pooled_watch(pooled: PoolProxiedConnection) -> Watch:
+def get_pooled_watch(pooled: PoolProxiedConnection) -> ConnectionWatch:
     """Return the watch of a raw connection from one of Tidegate's own engines."""
-    watch: Watch = pooled.info[_ACTIVE]
+    watch: ConnectionWatch = pooled.info[_ACTIVE]
     return watch
 
 
@@ -121,8 +121,10 @@ def _connect_in_time(dialect: Any, _record: object, args: Any, options: dict[str
     return driver
 
 
-def _create_watch(watchdog: Watchdog, dialect: sa.Dialect, driver: Any) -> Watch:
-    return Watch(watchdog, driver, asyncio.get_running_loop() if dialect.is_async else None)
+def _create_watch(watchdog: Watchdog, dialect: sa.Dialect, driver: Any) -> ConnectionWatch:
+    return ConnectionWatch(
+        watchdog, driver, asyncio.get_running_loop() if dialect.is_async else None
+    )
 
 
 def _listen(engine: sa.Engine) -> None:

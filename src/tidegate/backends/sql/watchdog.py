@@ -56,7 +56,7 @@ _END_SESSION: Final = {
 }
 
 
-class Watch:
+class ConnectionWatch:
     """One connection. Call `begin` and `end` around each request, or use it as a context manager.
 
     Attributes:
@@ -216,7 +216,7 @@ class Watchdog:
         self, name: str, dialect: str, query: Callable[[str], Sequence[Any]], max_misses: int = 2
     ) -> None:
         self.dialect = dialect
-        self.waiting: set[Watch] = set()
+        self.waiting: set[ConnectionWatch] = set()
         self.failed_at = float("-inf")
         self._name = name
         self._query = query
@@ -228,19 +228,19 @@ class Watchdog:
         if dialect == "mysql":
             logging.getLogger("asyncmy").addFilter(_is_not_about_probe)
 
-    def add(self, watch: Watch) -> None:
-        """Watch a request until `Watch.end`."""
+    def add(self, watch: ConnectionWatch) -> None:
+        """Watch a request until `ConnectionWatch.end`."""
         self.waiting.add(watch)
         self._start()
 
-    def abandon(self, watch: Watch) -> None:
+    def abandon(self, watch: ConnectionWatch) -> None:
         """End a discarded connection's session, whose server may not notice the disconnect."""
         if watch.key is not None:
             self._orphans.append(watch.key)
             self._start()
 
     def replace_all(self) -> None:
-        """Mark every open connection as `Watch.outdated`."""
+        """Mark every open connection as `ConnectionWatch.outdated`."""
         self.failed_at = monotonic()
 
     def close(self) -> None:
@@ -268,7 +268,7 @@ class Watchdog:
             if self._orphans or any(watch.ticks >= watch.probe_at for watch in waiting):
                 self._probe([watch for watch in waiting if watch.ticks >= _PROBE_TICKS])
 
-    def _probe(self, overdue: list[Watch]) -> None:
+    def _probe(self, overdue: list[ConnectionWatch]) -> None:
         orphans = set(self._orphans)
         for watch in overdue:
             watch.probe_at = watch.ticks + _PROBE_TICKS
@@ -290,7 +290,7 @@ class Watchdog:
                 orphans.add(watch.key)
         self._end_sessions(orphans, sessions)
 
-    def _is_silent(self, watch: Watch, sessions: dict[str, tuple[bool, bool]]) -> bool:
+    def _is_silent(self, watch: ConnectionWatch, sessions: dict[str, tuple[bool, bool]]) -> bool:
         if watch.key is None:
             any_slow = any(working and not changed for working, changed in sessions.values())
             return watch.ticks >= _UNSURE_TICKS and not any_slow
@@ -314,7 +314,7 @@ class Watchdog:
             with suppress(ValueError):
                 self._orphans.remove(key)
 
-    def _abort(self, watch: Watch) -> bool:
+    def _abort(self, watch: ConnectionWatch) -> bool:
         if not watch.check_traffic() or watch.ticks < _PROBE_TICKS:
             return False  # the response arrived during the probe
         _LOG.warning("A connection to the database %s stopped responding; replacing it", self._name)

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from tidegate._internal.tasks import Jobs
 from tidegate.backends.sql.database import Database
 from tidegate.events.inbox.lease import LeaseInbox
-from tidegate.events.inbox.store import Store
+from tidegate.events.inbox.store import InboxStore
 from tidegate.events.inbox.transactional import TransactionalInbox
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.sql.migrations import check_schema
@@ -45,7 +45,7 @@ class Inbox:
             url, config.database.schema, pool_size=16, max_overflow=-1, isolation_level=None
         )
         self._renewal_database = Database(url, config.database.schema, poolclass=sa.NullPool)
-        self._store = Store(self._database, config.inbox.processing_lease)
+        self._store = InboxStore(self._database, config.inbox.processing_lease)
         self.transactional = TransactionalInbox(
             self._handler_database, session_factory, config.inbox.lock_timeout, threads
         )

@@ -17,7 +17,7 @@ from tidegate.events.middleware.base import Middleware
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from tidegate.events.inbox.store import Claim, Store
+    from tidegate.events.inbox.store import Claim, InboxStore
     from tidegate.events.middleware.base import Delivery, Handle
     from tidegate.events.sql.database import BackgroundDatabase
     from tidegate.events.transports.base import Frame, Receipt
@@ -42,7 +42,7 @@ class LeaseInbox(Middleware):
 
     order = 100
 
-    def __init__(self, database: BackgroundDatabase, store: Store, group: str) -> None:
+    def __init__(self, database: BackgroundDatabase, store: InboxStore, group: str) -> None:
         self.group = storable(group)
         self.lock = store.create_lock()
         self._database = database

@@ -33,7 +33,7 @@ def storable(name: str) -> str:
     return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
 
 
-class Store:
+class InboxStore:
     """The inbox rows, leased for ``lease`` seconds at a time by the database's clock."""
 
     def __init__(self, database: Database, lease: float) -> None:

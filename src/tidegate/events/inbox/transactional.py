@@ -23,7 +23,7 @@ from tidegate.errors import EventBusError, InboxInProgress, InvalidConfig
 from tidegate.events.consumer import InboxUnavailable
 from tidegate.events.dlq import deduplication_id
 from tidegate.events.handlers import bind_arguments, is_async
-from tidegate.events.inbox.store import Store, storable
+from tidegate.events.inbox.store import InboxStore, storable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -71,7 +71,7 @@ class TransactionalInbox:
         threads: DaemonThreads,
     ) -> None:
         self._database = database
-        self._store = Store(database, lease=0)  # the row lock takes the place of a lease
+        self._store = InboxStore(database, lease=0)  # the row lock takes the place of a lease
         self._session_factory = session_factory
         self._lock_timeout = lock_timeout
         self._threads = threads

@@ -280,7 +280,7 @@ class OutboxAdmin:
             time = table.c.completed_at if status == "completed" else table.c.created_at
             conditions.append(time < self._database.now(-older_than))
         if status == "completed":
-            conditions += self._spare_unread(await self._find_progress())
+            conditions += self._protect_unread(await self._find_progress())
         if status == "unclaimed":
             return await self._registry.purge(*conditions) if await self.is_upgraded() else 0
         return await self._in_chunks(
@@ -334,7 +334,7 @@ class OutboxAdmin:
         query = sa.select(sa.literal("pending"), group.c.size, history.c.created_at)
         return query.join_from(group, history, history.c.id == group.c.first)
 
-    def _spare_unread(self, progress: Progress) -> list[sa.ColumnElement[bool]]:
+    def _protect_unread(self, progress: Progress) -> list[sa.ColumnElement[bool]]:
         """Return the conditions under which a row of the history table may be deleted."""
         history = self._tables.history
         if progress.read is None:

@@ -324,7 +324,7 @@ class OutboxTransport(PreparesRelay, Monitored):
     def _rows(self, frames: Sequence[Frame]) -> list[dict[str, Any]]:
         rows = []
         for frame in frames:
-            route = self._context and self._context.router.way(frame.envelope.type)
+            route = self._context and self._context.router.resolve(frame.envelope.type)
             rows.append(build_row(frame, (route and route.relayed) or [self.sink]))
         return rows
 

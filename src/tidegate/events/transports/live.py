@@ -338,7 +338,7 @@ class LiveTransport(RelayTarget):
 
     def _check_routes(self, context: BusContext) -> bool:
         """Check that retries are deduplicated, and return whether this process sends anything."""
-        routes = [route for route in context.router.ways if self.name in route.transports]
+        routes = [route for route in context.router.routes if self.name in route.transports]
         relays = [cast("RelayTransport", context.transports[r.relay]) for r in routes if r.relay]
         window = max((relay.retry_window for relay in relays if relay.runs_relay), default=0)
         for namespace in self._namespaces:

@@ -83,7 +83,7 @@ class Worker:
         self._dispatched: dict[int, Job] = {}  # by id() of the frame
         self._finished: list[Job] = []
         self._counted: set[int] = set()  # jobs whose call is stored as a crash in advance
-        self._suspects = 0
+        self._crash_candidates = 0
         self._revision: str | None = None
         self._owned: tuple[str, frozenset[int]] = "", frozenset()
         # The table has nothing runnable outside these keys; None if that is unknown.
@@ -179,7 +179,7 @@ class Worker:
         slots = claim.slots if lease.usable else frozenset()
         if claim.after_crash:
             claim.after_crash = False
-            self._suspects = 2 * (_WINDOW + self._spec.concurrency)
+            self._crash_candidates = 2 * (_WINDOW + self._spec.concurrency)
         if (lease.id, slots) != self._owned:
             self._owned = lease.id, slots
             for job in self._held.values():
@@ -238,7 +238,7 @@ class Worker:
                 self._submit(job, events[job.id])
         if len(chosen) == len(found) < _WINDOW and changes == self._changes:
             self._unread = skipped
-            self._suspects = min(self._suspects, len(held))
+            self._crash_candidates = min(self._crash_candidates, len(held))
         return True
 
     def _submit(self, job: Job, event: bytes) -> None:
@@ -288,8 +288,8 @@ class Worker:
         elif job.crashes >= _MAX_CRASHES:
             job.attempts += job.crashes
             self._give_up(job, frame, Permanent("The process died during the last attempts."))
-        elif job.crashes or self._suspects:
-            self._suspects = max(0, self._suspects - 1)
+        elif job.crashes or self._crash_candidates:
+            self._crash_candidates = max(0, self._crash_candidates - 1)
             await self._attempt_after_crash(job, frame)
         else:
             await self._attempt(job, frame)

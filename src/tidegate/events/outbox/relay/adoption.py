@@ -49,7 +49,7 @@ class Adoption:
         self._lease = lease
 
     @unit_of_work
-    async def find_rival(self) -> None:
+    async def find_log_readers(self) -> None:
         """Tell the claim whether processes without one are serving clients from the log."""
         if not self.claim.slots:
             with self._database.translate_sqlite_errors():

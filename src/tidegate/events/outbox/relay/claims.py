@@ -26,7 +26,7 @@ class Claim:
     Args:
         name: the same in all processes that can do this work.
         exclusive: one relay gets all slots; otherwise they get equal shares.
-        spare: take the work only while no other relay offers to do it.
+        is_fallback: take the work only while no other relay offers to do it.
         outbox: the work is on outbox rows, whose slots relays of the first release also lease.
 
     Attributes:
@@ -35,7 +35,7 @@ class Claim:
         changed: called after ``slots`` has changed.
         after_crash: set when slots of a relay that crashed are taken over. The user clears it.
         destinations: the recent ids of this process's broker, the current one last.
-        rival: the id of another broker that gets the events instead; empty if there is none.
+        other_broker: the id of another broker that gets the events instead; empty if there is none.
         reader: on SQLite, the id of a history file whose processes read the log without a claim.
         contested: a relay with another broker waits for this work, and would take it if released.
         shared: other processes can use this process's broker.
@@ -44,18 +44,18 @@ class Claim:
     """
 
     def __init__(
-        self, name: str, *, exclusive: bool = False, spare: bool = False, outbox: bool = False
+        self, name: str, *, exclusive: bool = False, is_fallback: bool = False, outbox: bool = False
     ) -> None:
         self.name = name
-        self.exclusive = exclusive or spare
-        self.spare = spare
+        self.exclusive = exclusive or is_fallback
+        self.is_fallback = is_fallback
         self.outbox = outbox
         self.slots: frozenset[int] = frozenset()
         self.busy: Callable[[], Iterable[int]] = tuple
         self.changed: Callable[[], None] = lambda: None
         self.after_crash = False
         self.destinations: deque[str] = deque(maxlen=16)
-        self.rival = self.reader = ""
+        self.other_broker = self.reader = ""
         self.contested = False
         self.shared = False
         self.resigned_until = 0.0
@@ -79,7 +79,7 @@ class Claim:
     def plan(
         self, held: frozenset[int], allowed: frozenset[int], others: Sequence[Holder]
     ) -> Holder:
-        """Return what to hold, given the other running relays, and update `rival`."""
+        """Return what to hold, given the other running relays, and update `other_broker`."""
         if self.leaving:
             return Holder(frozenset(), "spare", self.destination)
         if not held and self.is_foreign(self.reader):
@@ -88,7 +88,7 @@ class Claim:
         members = [holder for holder in others if holder.role == "member"]
         # Between two owners, the broker stays the one that the remaining members use.
         leaders = [] if held else [holder.destination for holder in owners or members]
-        self.rival = leaders[0] if leaders and all(map(self.is_foreign, leaders)) else ""
+        self.other_broker = leaders[0] if leaders and all(map(self.is_foreign, leaders)) else ""
         self.contested = any(self.is_foreign(holder.destination) for holder in others)
         if not self.exclusive:
             free = allowed.difference(held, *(holder.slots for holder in owners))
@@ -96,12 +96,12 @@ class Claim:
             busy = set(self.busy())  # nobody could work in such a slot until it is idle
             kept = sorted(held & allowed, key=lambda slot: (slot not in busy, slot))
             slots = frozenset((kept + sorted(free))[:share])
-        elif owners or self.rival or self._defers_to(members):
+        elif owners or self.other_broker or self._defers_to(members):
             slots = frozenset()
         else:
             slots = allowed
-        stands_by = self.rival and not self._is_successor(others)
-        role = "spare" if self.spare else "standby" if stands_by else "member"
+        stands_by = self.other_broker and not self._is_successor(others)
+        role = "spare" if self.is_fallback else "standby" if stands_by else "member"
         return Holder(slots, role, self.destination)
 
     def _is_successor(self, others: Sequence[Holder]) -> bool:
@@ -116,5 +116,5 @@ class Claim:
         return self.shared and {holder.role for holder in rivals} - {"spare"} == {"standby"}
 
     def _defers_to(self, members: Sequence[Holder]) -> bool:
-        willing = self.spare or monotonic() < self.resigned_until
+        willing = self.is_fallback or monotonic() < self.resigned_until
         return willing and any(not self.is_foreign(holder.destination) for holder in members)

@@ -10,7 +10,7 @@ from tidegate.events.outbox.relay.sender import Item, order_keys
 from tidegate.events.outbox.relay.store import CHUNK
 
 if TYPE_CHECKING:
-    from tidegate.events.outbox.relay.store import Store
+    from tidegate.events.outbox.relay.store import OutboxStore
     from tidegate.events.outbox.row import Row
 
 
@@ -22,7 +22,7 @@ _SCAN_INTERVAL: Final = 0.25
 class Holds:
     """A cache of what a lane's failed and blocked rows hold back. The table is authoritative."""
 
-    def __init__(self, store: Store, *, by_channel: bool) -> None:
+    def __init__(self, store: OutboxStore, *, by_channel: bool) -> None:
         self._store = store
         self._by_channel = by_channel
         self._first: dict[int, int] = {}  # the first row set aside, by the hash of an order key

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from tidegate.events.outbox.relay.claims import Claim
     from tidegate.events.outbox.relay.lease import Lease
     from tidegate.events.outbox.relay.sender import Results, Sender
-    from tidegate.events.outbox.relay.store import Store
+    from tidegate.events.outbox.relay.store import OutboxStore
     from tidegate.events.outbox.row import Row
     from tidegate.events.transports.base import BusContext
 
@@ -103,14 +103,14 @@ class Lane:
 
     Attributes:
         problem: why the lane makes no progress; ``None`` while it does.
-        spare: no route of this process leads to the target.
+        is_fallback: no route of this process leads to the target, so other relays take precedence.
         busy_at: the monotonic time of the last step that had rows.
         caught_up: set once the lane has run out of rows, or failed, since its slots last changed.
     """
 
     def __init__(
         self,
-        store: Store,
+        store: OutboxStore,
         sender: Sender,
         *,
         lease: Lease,
@@ -121,7 +121,7 @@ class Lane:
         is_notified: Callable[[], bool],
     ) -> None:
         self.problem: str | None = None
-        self.spare = claim.spare
+        self.is_fallback = claim.is_fallback
         self.busy_at = -math.inf
         self.caught_up = asyncio.Event()
         self._is_notified = is_notified
@@ -143,7 +143,9 @@ class Lane:
         self._left_rows = False  # the last batch has rows that must be read again
         self._sizer = BatchSizer(config.batch_size, max_rows, context.config.events.publish_timeout)
         self._next: _Read | None = None  # rows that were read ahead, for the next step only
-        self._suspects = 0  # after a crash, how many more rows may be the one that caused it
+        self._crash_candidates = (
+            0  # after a crash, how many more rows may be the one that caused it
+        )
         self._failing_since = 0.0  # when `problem` was last set after being `None`
         self._assigned_at = 0.0  # when the slots last changed
         self._step_started = math.inf  # infinite between steps
@@ -169,12 +171,12 @@ class Lane:
 
     @property
     def floor(self) -> int:
-        """See `Store.floor`."""
+        """See `OutboxStore.floor`."""
         return self._store.floor
 
     def wake(self, *, again: bool = False) -> None:
         """Read the rows of a commit; with ``again``, also those that follow it unannounced."""
-        if self.has_slots and not self.spare:
+        if self.has_slots and not self.is_fallback:
             now = monotonic()
             if now < self._quick_until - _ACTIVE_SECONDS + _NOTIFICATION_LAG:
                 self._quick_until = self._quick_before  # that poll was only faster
@@ -185,7 +187,7 @@ class Lane:
 
     def expect_rows(self) -> None:
         """Poll quickly for a while, because a commit without a notification is on its way."""
-        if not self.spare:
+        if not self.is_fallback:
             self._poll_quickly()
             self._wakeup.set()
 
@@ -194,17 +196,17 @@ class Lane:
         self._wakeup.set()
 
     async def probe(self) -> int | None:
-        """Make the lane read if it may have rows. Return `Store.find_first`."""
+        """Make the lane read if it may have rows. Return `OutboxStore.find_first`."""
         first = None
         with self._poll_after_error():
-            if (first := await self._store.find_first()) is not None and not self.spare:
+            if (first := await self._store.find_first()) is not None and not self.is_fallback:
                 self.poll()
         return first
 
     async def check_target(self) -> None:
         """Make the lane repair its target if that has lost events."""
         with self._poll_after_error():
-            if self.has_slots and not self.spare and not await self._sender.is_intact():
+            if self.has_slots and not self.is_fallback and not await self._sender.is_intact():
                 self.poll()
 
     @contextlib.contextmanager
@@ -266,14 +268,14 @@ class Lane:
         """Return how long to wait if nothing wakes the lane."""
         if not self.has_slots:
             return _NEVER
-        if now < self._quick_until and not self.spare:
+        if now < self._quick_until and not self.is_fallback:
             delay, self._poll = self._poll, min(self._poll * 2, self._store.active_poll)
         elif self._outdated or not self._lease.usable or self._holds.waiting:
-            delay = _FLOOR_POLL + 20 * cost if self.spare else _RETRY_POLL
+            delay = _FLOOR_POLL + 20 * cost if self.is_fallback else _RETRY_POLL
         elif self._store.lagging:
             delay = _FLOOR_POLL + 20 * cost
         else:
-            return _NEVER if self.spare else _SLOW_POLL
+            return _NEVER if self.is_fallback else _SLOW_POLL
         return min(delay, self._config.relay_interval) * random.uniform(0.8, 1)  # noqa: S311
 
     def _poll_quickly(self) -> None:
@@ -296,9 +298,9 @@ class Lane:
         if not self._adopt_claim():
             return "idle"
         await self._sender.verify()
-        due = await self._holds.take_due(1 if self._suspects else self._sizer.limits[True])
+        due = await self._holds.take_due(1 if self._crash_candidates else self._sizer.limits[True])
         retried = await self._process(due, retrying=True)
-        if self._suspects:
+        if self._crash_candidates:
             limit = self._sizer.limits[False]
         pending = ahead or await self._read_pending(limit)
         if not due and not pending.rows:
@@ -326,7 +328,7 @@ class Lane:
             by_channel = self._sender.has_channels and self._lease.orders_channels(claim)
             self._holds = Holds(store, by_channel=by_channel)
         if claim.after_crash:
-            claim.after_crash, self._suspects = False, self._sizer.max_rows
+            claim.after_crash, self._crash_candidates = False, self._sizer.max_rows
             self._lookahead.suspend()  # so that a row that kills relays is among the suspects
         return self._may_send()
 
@@ -334,7 +336,7 @@ class Lane:
         return _Read([] if self._holds.full else await self._store.read_pending(limit), limit)
 
     def _note_empty(self) -> None:
-        self._suspects = 0
+        self._crash_candidates = 0
         if not self._holds.waiting:
             self._sender.drained()
             self._report_recovery()
@@ -347,11 +349,13 @@ class Lane:
         rows, limit = pending
         started, full = monotonic(), is_full(rows, limit)
         # A retry can release blocked rows, which have to precede any that were read ahead.
-        steady = full and self._store.reads_ahead and not (self._suspects or self._holds.waiting)
+        steady = (
+            full and self._store.reads_ahead and not (self._crash_candidates or self._holds.waiting)
+        )
         progress = await self._process(rows, retrying=False, read_ahead=next_limit * steady)
         if not self._left_rows:
             self._sizer.grow(rows, monotonic() - started)
-        more = bool(full or self._left_rows or self._suspects or self.problem)
+        more = bool(full or self._left_rows or self._crash_candidates or self.problem)
         may_overtake = self._sender.has_channels and (progress or not rows)
         if may_overtake and (overtaking := await self._lookahead.read(rows, limit)):
             self._next = None  # it may have the same rows
@@ -396,7 +400,7 @@ class Lane:
             break
         progress = bool(changed or dead)
         if items:
-            if counted := self._suspects > 0:
+            if counted := self._crash_candidates > 0:
                 await self._count_suspects(items, frames)
             started = monotonic()
             results, following = await self._send(items, frames, read_ahead)
@@ -439,7 +443,7 @@ class Lane:
             del items[1:], frames[1:]
         # Single rows are slow, so they use up the suspects after `base_rows` sends.
         used = max(len(items), self._sizer.max_rows // self._sizer.base_rows)
-        self._suspects = max(0, self._suspects - used)
+        self._crash_candidates = max(0, self._crash_candidates - used)
         note = "The relay stopped while it was sending this event."
         await self._record([replace(item, attempts=item.attempts + 1, note=note) for item in items])
 
@@ -521,7 +525,7 @@ class Lane:
         self, item: Item, frame: Frame, error: BaseException
     ) -> list[dict[str, object]]:
         """Return the row that notifies subscribers of ``tidegate-dlq.TYPE``, if any can exist."""
-        target = self._context.router.way(frame.envelope.type).subscribe
+        target = self._context.router.resolve(frame.envelope.type).subscribe
         now = datetime.now(UTC)
         letter = dead_letter(frame.envelope, error, attempts=item.attempts, group=None, now=now)
         if letter is None or target is None:

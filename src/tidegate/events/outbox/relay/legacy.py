@@ -48,7 +48,7 @@ def warn_not_upgraded(database: object) -> None:
 
 def check_standalone_routes(router: Router) -> None:
     """Raise if a relay without handlers and without the job table would lose events."""
-    for route in router.ways:
+    for route in router.routes:
         if "memory" in route.relayed:
             raise InvalidConfig(
                 f"The route {route.rule!a} relays to memory, but this process has no "

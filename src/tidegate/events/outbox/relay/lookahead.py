@@ -13,7 +13,7 @@ from tidegate.events.outbox.relay.sizing import is_full
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
-    from tidegate.events.outbox.relay.store import Store
+    from tidegate.events.outbox.relay.store import OutboxStore
     from tidegate.events.outbox.row import Row
 
 _BUSY_SHARE: Final = 0.1
@@ -31,7 +31,7 @@ class Lookahead:
     that committed late.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: OutboxStore) -> None:
         self._store = store
         self._passed: list[str] = []  # further values of the channels column to skip next time
         self._search_at = 0.0  # no search starts earlier; infinite while suspended

@@ -15,7 +15,7 @@ from tidegate.backends.sql.database import TIMEOUT
 from tidegate.errors import BusStopped
 from tidegate.events.outbox.relay.journal import JournalWrite
 from tidegate.events.outbox.relay.lease import LeaseLost
-from tidegate.events.outbox.relay.store import SAMPLE_ROWS, Store
+from tidegate.events.outbox.relay.store import SAMPLE_ROWS, OutboxStore
 from tidegate.events.outbox.row import Row
 from tidegate.events.outbox.writer import SLOTS
 
@@ -37,7 +37,7 @@ _FLOOR: Final = sa.text(
 )
 
 
-class PostgresStore(Store):
+class PostgresStore(OutboxStore):
     """Reads and completes a batch with one statement each, on a connection of its own."""
 
     active_poll = 0.025

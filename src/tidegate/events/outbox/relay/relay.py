@@ -25,7 +25,7 @@ from tidegate.events.outbox.relay.postgres import PostgresStore
 from tidegate.events.outbox.relay.sender import QueueSender, Sender
 from tidegate.events.outbox.relay.slot_lease import SlotLease
 from tidegate.events.outbox.relay.staging import StagingSender
-from tidegate.events.outbox.relay.store import Store
+from tidegate.events.outbox.relay.store import OutboxStore
 from tidegate.events.outbox.relay.wakeups import Wakeups
 from tidegate.events.outbox.row import needs
 from tidegate.events.transports.memory import MemoryTransport
@@ -113,7 +113,9 @@ class Relay(activity.Sleeper):
         self._claims: list[Claim] = [self._delayed.claim]
         self._journals: list[tuple[Journal, RelayTarget]] = []
         self._gateways: dict[Claim, RelayTarget] = {}  # the routed targets that have channels
-        self._standby: set[Claim] = set()  # those that refuse streams, because of a `Claim.rival`
+        self._standby: set[Claim] = (
+            set()
+        )  # those that refuse streams, because of a `Claim.other_broker`
         self._adoption: Adoption | None = None  # on SQLite, unless this process reads the log
 
     def add_lanes(
@@ -124,18 +126,18 @@ class Relay(activity.Sleeper):
         A transport that no route names gets rows only while no other relay has a route for it.
         """
         context, config = self._context, self._config
-        routed = {name for route in context.router.ways for name in route.relayed}
+        routed = {name for route in context.router.routes for name in route.relayed}
         history = config.completed_ttl > 0
-        store_type = PostgresStore if self._database.dialect == "postgresql" else Store
+        store_type = PostgresStore if self._database.dialect == "postgresql" else OutboxStore
         for name, transport in context.transports.items():
             local = isinstance(transport, MemoryTransport)
-            spare = name not in routed and (local or bool(routed))
+            is_fallback = name not in routed and (local or bool(routed))
             queued = queue is not None and name in queue.targets
             idle = isinstance(transport, MemoryTransport) and not transport.dispatchers
-            if transport.capabilities.relays or (spare and idle and not queued):
+            if transport.capabilities.relays or (is_fallback and idle and not queued):
                 continue
             exclusive = isinstance(transport, RelayTarget) or queued
-            claim = self.lease.join(name, exclusive=exclusive, spare=spare, outbox=True)
+            claim = self.lease.join(name, exclusive=exclusive, is_fallback=is_fallback, outbox=True)
             sender, limit = Sender(name, context), config.batch_size or BASE_ROWS
             if queue is not None and queued:
                 sender = QueueSender(name, context, queue)
@@ -145,7 +147,7 @@ class Relay(activity.Sleeper):
                 if self.upgraded:
                     journal = Journal(self._database, self._tables, self.lease, name)
                     self._journals.append((journal, transport))
-                    if transport.has_channels and not spare:
+                    if transport.has_channels and not is_fallback:
                         self._gateways[claim] = transport
                 sender = StagingSender(
                     self._database,
@@ -216,7 +218,7 @@ class Relay(activity.Sleeper):
         )
         for name, lane in self.lanes.items():
             self._tasks.append(asyncio.create_task(lane.run(), name=f"tidegate relay to {name}"))
-            if not lane.spare:
+            if not lane.is_fallback:
                 repeat(f"The check of {name}", lane.check_target, _TARGET_INTERVAL, periodic=True)
         scan = partial(self._delayed.scan, wakeups.wake_lanes)
         wakeups.on_delayed = self._delayed.claim.changed = repeat(
@@ -253,7 +255,7 @@ class Relay(activity.Sleeper):
             problem = lane.find_problem()
             if lane.has_slots and not self.lease.usable:  # it does not try, and so meets no error
                 problem = problem or found["database"]
-            if not lane.spare or (problem and not found["database"]):
+            if not lane.is_fallback or (problem and not found["database"]):
                 found[f"relay to {name}"] = problem
         return found
 
@@ -265,7 +267,7 @@ class Relay(activity.Sleeper):
         targets = [
             name
             for name, lane in self.lanes.items()
-            if not (lane.spare and isinstance(transport := transports[name], MemoryTransport))
+            if not (lane.is_fallback and isinstance(transport := transports[name], MemoryTransport))
             or transport.dispatchers
         ]
         if (
@@ -329,7 +331,7 @@ class Relay(activity.Sleeper):
                 if await self._adopt():
                     self._adoption.claim.changed()  # so that the lane has to catch up again
         for lane in self.lanes.values():
-            if lane.has_slots and not lane.spare:
+            if lane.has_slots and not lane.is_fallback:
                 await wait_for_event(lane.caught_up, deadline - monotonic())
 
     def wake_lanes(self) -> None:
@@ -368,7 +370,7 @@ class Relay(activity.Sleeper):
         try:
             had_slots = adoption is None or adoption.claim.slots
             if adoption is not None:
-                await adoption.find_rival()
+                await adoption.find_log_readers()
             with contextlib.suppress(LeaseLost):  # the next call registers again
                 await self.lease.rebalance()
             if adoption is not None and adoption.claim.slots and not had_slots:
@@ -424,13 +426,13 @@ class Relay(activity.Sleeper):
 
     async def _update_standby(self) -> None:
         for claim, transport in self._gateways.items():
-            if claim.rival and claim not in self._standby:
+            if claim.other_broker and claim not in self._standby:
                 # A shared broker gets a new id when it is emptied.
-                if await self._identify(claim) and claim.is_foreign(claim.rival):
+                if await self._identify(claim) and claim.is_foreign(claim.other_broker):
                     self._standby.add(claim)
                     _LOG.error("%s", _STANDBY)
                     transport.stand_by(_STANDBY)
-            elif not claim.rival:
+            elif not claim.other_broker:
                 if claim in self._standby:
                     self._standby.remove(claim)
                     _LOG.info("This gateway now receives the outbox's events.")

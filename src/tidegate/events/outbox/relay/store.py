@@ -61,7 +61,7 @@ _REST_FACTOR: Final = 9
 _MAX_REST: Final = 0.5
 
 
-class Store:
+class OutboxStore:
     """Reads and updates a target's rows. Writes raise `LeaseLost` after a takeover.
 
     Attributes:

@@ -42,8 +42,8 @@ _LISTENING_POLL: Final = 1.0
 _ONLY_POLL: Final = 0.5
 _WATCHED_POLL: Final = 5.0
 _WATCH: Final = 0.07
-_SPARE_TURN: Final = 15
-"""Polls between the reads of spare lanes, if nothing else would show a row of theirs."""
+_FALLBACK_TURN: Final = 15
+"""Polls between the reads of fallback lanes, if nothing else would show a row of theirs."""
 
 _SELECT_SUMMARY: Final = f"""
 SELECT (SELECT max(id) FROM tidegate_outbox WHERE status = 'pending'),
@@ -115,7 +115,7 @@ class Wakeups:
 
     def update(self) -> None:
         """Listen for rows only if they matter here: each notification costs every listener CPU."""
-        relaying = any(lane.has_slots and not lane.spare for lane in self._lanes)
+        relaying = any(lane.has_slots and not lane.is_fallback for lane in self._lanes)
         if self._watcher is not None:
             self._watcher.set_paused(paused=self.asleep)
         if self._listener is None:
@@ -165,8 +165,8 @@ class Wakeups:
     async def poll(self) -> None:
         """Make the lanes read if they may have rows."""
         working = [lane for lane in self._lanes if lane.has_slots]
-        spares = [lane for lane in working if lane.spare]
-        if not (probing := [lane for lane in working if not lane.spare] or spares[:1]):
+        spares = [lane for lane in working if lane.is_fallback]
+        if not (probing := [lane for lane in working if not lane.is_fallback] or spares[:1]):
             return
         found = await asyncio.gather(*(lane.probe() for lane in probing))
         # Spare lanes rarely have rows, so they have no statement of their own. A row of theirs
@@ -176,9 +176,9 @@ class Wakeups:
         floor_moved = floor != self._last_poll[1]
         self._repeats = self._repeats + 1 if (first, floor) == self._last_poll else 0
         self._last_poll = first, floor
-        stays = first is not None and self._repeats % _SPARE_TURN == 1
+        stays = first is not None and self._repeats % _FALLBACK_TURN == 1
         self._polls += 1
-        overdue = probing[0].spare and self._polls % _SPARE_TURN == 0
+        overdue = probing[0].is_fallback and self._polls % _FALLBACK_TURN == 0
         suspect = stays or floor_moved or overdue
         for lane in spares if suspect else ():
             lane.poll()
@@ -189,7 +189,8 @@ class Wakeups:
 
     def _on_claims(self, payload: str) -> None:
         self.on_claims()
-        if payload == WAKE_UP:  # a relay has stopped and may have left rows, or a rival has started
+        if payload == WAKE_UP:
+            # A relay has stopped and may have left rows, or one for another broker has started.
             self.on_write()
 
     async def _read_summary(self) -> None:

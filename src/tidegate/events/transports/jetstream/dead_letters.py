@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from tidegate.backends.nats.jetstream import Stored
-    from tidegate.events.transports.jetstream.store import Store
+    from tidegate.events.transports.jetstream.store import JetStreamStore
 
 
 _RESERVE_PARTS: Final = 16
 _PART_BYTES: Final = 32 * 1024
 
 
-async def fill_reserve(store: Store) -> None:
+async def fill_reserve(store: JetStreamStore) -> None:
     """Set storage aside for letters. A full stream cannot be trimmed past a failed event."""
     bucket = store.attempts
     present = await bucket.list_subjects(f"{bucket.root}.reserve.*")
@@ -40,7 +40,7 @@ async def fill_reserve(store: Store) -> None:
             await bucket.write(Outgoing(key, filler))
 
 
-async def store_letter(store: Store, letter: DeadLetter, original: bytes) -> None:
+async def store_letter(store: JetStreamStore, letter: DeadLetter, original: bytes) -> None:
     """Store a line of JSON and the original message. ``letter.id`` detects a repeated call."""
     data = b"%b\n%b" % (dump_json(letter), original)
     data = data[: store.connection.max_data]  # only another program's message can be too large
@@ -61,7 +61,7 @@ async def store_letter(store: Store, letter: DeadLetter, original: bytes) -> Non
 class JetStreamDeadLetters:
     """A `DeadLetterStore`. A letter's id is its stream sequence."""
 
-    def __init__(self, get_store: Callable[[], Store]) -> None:
+    def __init__(self, get_store: Callable[[], JetStreamStore]) -> None:
         self._get_store = get_store
 
     async def scan(self, after: str | None) -> AsyncIterator[DeadLetter]:

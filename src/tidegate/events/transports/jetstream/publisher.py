@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tidegate.backends.nats.connection import Outgoing
     from tidegate.backends.nats.jetstream import Stream
     from tidegate.events.transports.base import Frame
-    from tidegate.events.transports.jetstream.store import Store
+    from tidegate.events.transports.jetstream.store import JetStreamStore
 
 
 _DEAD_LETTER_BYTES: Final = 16 * 1024  # room for the metadata that a failure adds
@@ -27,7 +27,10 @@ _UNSUPPORTED_HEADER: Final = 10177
 
 
 async def store_events(
-    store: Store, frames: Sequence[Frame], fence: FencedWriter | None = None, value: str = ""
+    store: JetStreamStore,
+    frames: Sequence[Frame],
+    fence: FencedWriter | None = None,
+    value: str = "",
 ) -> list[BaseException | None]:
     """Return a result per frame. If all are stored, the fence's checkpoint becomes ``value``."""
     # The duplicate window outlasts a purge, and must not drop the replay that follows one.
@@ -59,7 +62,7 @@ async def store_events(
 
 
 async def _reject_oversized(
-    store: Store,
+    store: JetStreamStore,
     frames: Sequence[Frame],
     queue: deque[tuple[int, Outgoing]],
     results: list[BaseException | None],

@@ -19,7 +19,7 @@ from tidegate.events.transports.jetstream.store import read_floor
 
 if TYPE_CHECKING:
     from tidegate.config.events import JetStreamTransportConfig
-    from tidegate.events.transports.jetstream.store import Store
+    from tidegate.events.transports.jetstream.store import JetStreamStore
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
@@ -34,7 +34,7 @@ class Retention:
         over_limit: a consumer keeps the stream above ``max_len_approx``.
     """
 
-    def __init__(self, store: Store, config: JetStreamTransportConfig) -> None:
+    def __init__(self, store: JetStreamStore, config: JetStreamTransportConfig) -> None:
         self.over_limit = False
         self._store = store
         self._config = config

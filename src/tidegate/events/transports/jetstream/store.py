@@ -62,7 +62,7 @@ def read_floor(consumer: dict[str, Any]) -> int:
     return int(max(consumer["ack_floor"]["stream_seq"], start - 1))
 
 
-class Store:
+class JetStreamStore:
     """The streams of one start of the transport."""
 
     attempts: Stream

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from tidegate.config.events import JetStreamTransportConfig
     from tidegate.events.envelope import Envelope
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
-    from tidegate.events.transports.jetstream.store import Store
+    from tidegate.events.transports.jetstream.store import JetStreamStore
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
@@ -60,7 +60,7 @@ class Subscription(GroupSubscription):
 
     def __init__(
         self,
-        store: Store,
+        store: JetStreamStore,
         config: JetStreamTransportConfig,
         spec: SubscriptionSpec,
         deliver: Deliver,

@@ -23,7 +23,7 @@ from tidegate.events.transports.consumer_groups import GroupTransport
 from tidegate.events.transports.jetstream.dead_letters import JetStreamDeadLetters
 from tidegate.events.transports.jetstream.publisher import store_events
 from tidegate.events.transports.jetstream.retention import Retention
-from tidegate.events.transports.jetstream.store import Store, translate_errors
+from tidegate.events.transports.jetstream.store import JetStreamStore, translate_errors
 from tidegate.events.transports.jetstream.subscription import Subscription
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class JetStreamTransport(GroupTransport[Subscription]):
         super().__init__(name)
         self.dead_letters = JetStreamDeadLetters(self._get_store)
         self.attempt_timeout = self._config.handler_timeout + self._config.claim_idle
-        self._store: Store | None = None
+        self._store: JetStreamStore | None = None
 
     @classmethod
     def from_config(cls, config: EventsConfig) -> Self:
@@ -73,7 +73,7 @@ class JetStreamTransport(GroupTransport[Subscription]):
 
     async def start(self) -> None:
         """Connect. Raises `TransportUnavailable`, or `InvalidConfig` for an unsuitable server."""
-        store = Store(self._url, self._config.request_timeout)
+        store = JetStreamStore(self._url, self._config.request_timeout)
         try:
             with translate_errors():
                 await store.open()
@@ -139,7 +139,7 @@ class JetStreamTransport(GroupTransport[Subscription]):
         ]
         return [StreamInfo(stream=store.events.name, length=length, groups=groups)]
 
-    def _get_store(self) -> Store:
+    def _get_store(self) -> JetStreamStore:
         if self._store is None:
             raise BusStopped
         return self._store
@@ -171,7 +171,7 @@ class JetStreamTransport(GroupTransport[Subscription]):
                 await store.connection.close()
             self.healthy = False
 
-    async def _maintain(self, store: Store) -> None:
+    async def _maintain(self, store: JetStreamStore) -> None:
         retention = Retention(store, self._config)
         while True:
             await asyncio.sleep(_CHECK_INTERVAL)

@@ -13,7 +13,7 @@ from tidegate.events.dlq_admin import DeadLetter
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from tidegate.events.transports.redis_stream.store import Store
+    from tidegate.events.transports.redis_stream.store import RedisStreamStore
 
 
 _ENTRY_ID: Final = re.compile(r"[0-9]{1,19}-[0-9]{1,19}")
@@ -36,7 +36,7 @@ _decode = msgspec.json.Decoder(LetterMetadata).decode
 class RedisDeadLetters:
     """A `DeadLetterStore`. A letter's id is its entry id."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: RedisStreamStore) -> None:
         self._store = store
         self._key = store.dead_letters
 

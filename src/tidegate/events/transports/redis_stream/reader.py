@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tidegate.events.consumer import Consumer
     from tidegate.events.envelope import Envelope
     from tidegate.events.transports.base import Frame
-    from tidegate.events.transports.redis_stream.store import Store
+    from tidegate.events.transports.redis_stream.store import RedisStreamStore
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
@@ -39,7 +39,7 @@ _READ_PAST_AFTER: Final = 0.1
 _MAX_SEQUENCE: Final = 2**64 - 1
 
 
-class Reader:
+class GroupReader:
     """Feeds a `Consumer` from a stream, and is the `MessageSource` of those messages.
 
     Attributes:
@@ -48,7 +48,7 @@ class Reader:
     """
 
     def __init__(
-        self, store: Store, stream: str, group: str, name: str, consumer: Consumer
+        self, store: RedisStreamStore, stream: str, group: str, name: str, consumer: Consumer
     ) -> None:
         self.stream = stream
         self.assigned = True

@@ -37,7 +37,7 @@ class RedisFull(TransportUnavailable):
     """Redis has reached ``maxmemory`` and refused a script before running it."""
 
 
-class Store:
+class RedisStreamStore:
     """Runs commands and raises `TransportUnavailable` if they fail.
 
     Attributes:

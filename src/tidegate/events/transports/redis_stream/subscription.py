@@ -12,14 +12,14 @@ from tidegate._internal.clock import monotonic
 from tidegate.errors import BusStopped, TransportUnavailable
 from tidegate.events.patterns import Pattern, is_pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
-from tidegate.events.transports.redis_stream.reader import Reader
+from tidegate.events.transports.redis_stream.reader import GroupReader
 
 if TYPE_CHECKING:
     from collections import Counter
     from collections.abc import Iterable
 
     from tidegate.events.transports.base import Deliver, SubscriptionSpec
-    from tidegate.events.transports.redis_stream.store import Store
+    from tidegate.events.transports.redis_stream.store import RedisStreamStore
 
 
 _SHORT_BLOCK: Final = 0.05
@@ -31,7 +31,7 @@ class Subscription(GroupSubscription):
 
     def __init__(
         self,
-        store: Store,
+        store: RedisStreamStore,
         spec: SubscriptionSpec,
         group: str,
         deliver: Deliver,
@@ -39,7 +39,7 @@ class Subscription(GroupSubscription):
     ) -> None:
         super().__init__(spec, deliver, store.config.handler_timeout, outcomes)
         self.group = group
-        self.readers: dict[str, Reader] = {}
+        self.readers: dict[str, GroupReader] = {}
         self._store = store
         self._name = f"{store.config.consumer_id}-{uuid4().hex}"
         self._pattern = Pattern(spec.pattern)
@@ -60,7 +60,9 @@ class Subscription(GroupSubscription):
         store = self._store
         for stream in streams:
             if stream not in self.readers and self._pattern.matches(store.parse_key(stream)[0]):
-                self.readers[stream] = Reader(store, stream, self.group, self._name, self.consumer)
+                self.readers[stream] = GroupReader(
+                    store, stream, self.group, self._name, self.consumer
+                )
                 self._wakeup.set()
 
     async def run(self, reapers: asyncio.Semaphore) -> None:

@@ -29,7 +29,7 @@ from tidegate.events.codec import encode
 from tidegate.events.transports.base import GroupInfo, StreamInfo
 from tidegate.events.transports.consumer_groups import GroupTransport
 from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
-from tidegate.events.transports.redis_stream.store import RedisFull, Store
+from tidegate.events.transports.redis_stream.store import RedisFull, RedisStreamStore
 from tidegate.events.transports.redis_stream.subscription import Subscription
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class RedisStreamTransport(GroupTransport[Subscription]):
         try:
             overrides = {"events": {"transports": {"redis_stream": settings}}}
             config = load_config(environ={}, overrides=overrides).events.transports.redis_stream
-            self._store = Store(RedisUrl.parse(url), config)
+            self._store = RedisStreamStore(RedisUrl.parse(url), config)
         except ConfigError as error:
             raise InvalidConfig(str(error)) from None
         if 0 < config.idle_group_retention < 3 * config.block_timeout:
