@@ -10,10 +10,9 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections import Counter
 from contextvars import copy_context
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate._internal.clock import monotonic
 from tidegate.errors import (
@@ -49,6 +48,13 @@ _MAX_CRASHES: Final = 3
 _PAUSE: Final = 0.5
 
 
+class _Ownership(NamedTuple):
+    """The slots whose jobs a worker may start, and the registration under which it holds them."""
+
+    lease_id: str
+    slots: frozenset[int]
+
+
 class Worker:
     """One task alternates between storing outcomes and reading; a dispatcher calls the handler.
 
@@ -70,34 +76,45 @@ class Worker:
     ) -> None:
         self._context = copy_context()  # handlers inherit the context of their subscription
         self.health = HandlerHealth(spec.name)
-        self._joined: tuple[Lease, Claim] | None = None
-        self._unsubscribed = False
-        self._remove = remove
         self._spec = spec
         self._deliver = deliver
         self._store = store
-        self._isolation = isolation
+        self._remove = remove
+        self._unsubscribed = False
+
+        # This process's share of the subscription.
+        self._joined: tuple[Lease, Claim] | None = None  # from `join` until `leave`
+        self._owned = _Ownership("", frozenset())  # replaced by `_check_slots` at each change
+
+        # Limits on calls, which jobs share with directly published events.
         self._calls = asyncio.Semaphore(spec.concurrency)
-        self._keys: dict[str, asyncio.Event] = {}
-        self._held: dict[int, Job] = {}  # until their outcome is stored
-        self._dispatched: dict[int, Job] = {}  # by id() of the frame
-        self._finished: list[Job] = []
+        self._keys: dict[str, asyncio.Event] = {}  # the keys in use; set when one is free again
+
+        # The window: the jobs in memory.
+        self._held: dict[int, Job] = {}  # by job id, until their outcome is stored
+        self._dispatched: dict[int, Job] = {}  # those in the dispatcher, by id() of the frame
+        self._finished: list[Job] = []  # those that `_save` has yet to store
+
+        # Finding the job that has killed a process.
+        self._isolation = isolation
+        self._crash_candidates = 0  # after a crash, how many more jobs may have caused it
         self._counted: set[int] = set()  # jobs whose call is stored as a crash in advance
-        self._crash_candidates = 0
-        self._revision: str | None = None
-        self._owned: tuple[str, frozenset[int]] = "", frozenset()
+
+        # When to read again.
+        self._wakeup = asyncio.Event()
+        self._revision: str | None = None  # changes when the subscription gets jobs
         # The table has nothing runnable outside these keys; None if that is unknown.
         self._unread: set[bytes] | None = None
-        self._changes = 0
-        self._retry_at = math.inf
-        self._wakeup = asyncio.Event()
+        self._rescans = 0  # counts the calls of `_rescan`, so that a read can notice one
+        self._retry_at = math.inf  # when the next failed job is due
+
         self.reopen()
 
     def join(self, lease: Lease, name: str) -> None:
         """Start sharing the slots with the other processes that have this subscription."""
         claim = lease.join(name)
         self._joined = lease, claim
-        claim.busy = lambda: {job.slot for job in self._held.copy().values() if self._started(job)}
+        claim.busy = self._list_busy_slots
         claim.changed = self._check_slots
 
     def leave(self) -> None:
@@ -123,7 +140,8 @@ class Worker:
     def close(self) -> None:
         """Start no more jobs. `run` returns when the running ones are recorded."""
         if self._joined is not None:
-            self._joined[1].leaving = True
+            _lease, claim = self._joined
+            claim.leaving = True
         self.dispatcher.close(BusStopped())
         self._wakeup.set()
 
@@ -164,15 +182,21 @@ class Worker:
                 async with asyncio.timeout(min(self._retry_at - monotonic(), 60)):
                     await self._wakeup.wait()
 
+    def _list_busy_slots(self) -> set[int]:
+        return {job.slot for job in self._held.copy().values() if self._started(job)}
+
     def _started(self, job: Job) -> bool:
+        """Return whether a job is running, or has an outcome or a crash count to store."""
         return job.state not in ("queued", "returned") or job.id in self._counted
 
     def _rescan(self) -> None:
+        """Make the next `_read` query the table, which may have new runnable jobs."""
         self._unread = None
-        self._changes += 1
+        self._rescans += 1
         self._wakeup.set()
 
     def _check_slots(self) -> None:
+        """Follow the claim. After any change, another process may have run the queued jobs."""
         if self._joined is None:
             return
         lease, claim = self._joined
@@ -180,66 +204,88 @@ class Worker:
         if claim.after_crash:
             claim.after_crash = False
             self._crash_candidates = 2 * (_WINDOW + self._spec.concurrency)
-        if (lease.id, slots) != self._owned:
-            self._owned = lease.id, slots
+        owned = _Ownership(lease.id, slots)
+        if owned != self._owned:
+            self._owned = owned
             for job in self._held.values():
                 if job.state == "queued":
                     job.state = "returned"
             self._rescan()
 
     async def _save(self) -> None:
-        jobs = self._finished.copy()
+        """Store the outcomes of finished jobs, and remove those jobs from the window."""
+        jobs = self._finished.copy()  # more can finish during the write
         if changed := [job for job in jobs if self._started(job)]:
             await self._store.save(changed)
         del self._finished[: len(jobs)]
         for job in jobs:
             del self._held[job.id]
             self._counted.discard(job.id)
-            if job.state in ("failed", "returned"):
+            if _stays_in_table(job):
                 self._rescan()
 
     def _paused_keys(self) -> set[bytes]:
         """Return the keys whose next job must be read again before any later one."""
-        return {j.key for j in self._held.values() if j.key and j.state in ("failed", "returned")}
+        return {job.key for job in self._held.values() if job.key and _stays_in_table(job)}
 
     async def _read(self) -> bool:
-        """Read jobs if there is room. Return whether more may be readable now."""
+        """Add jobs to the window if there is room. Return whether more may be readable now."""
         if monotonic() >= self._retry_at:
-            self._retry_at, self._unread = math.inf, None
-        owned, changes, held = self._owned, self._changes, self._held
-        if self.dispatcher.closed or not owned[1] or self._revision is None:
+            self._retry_at = math.inf
+            self._unread = None  # a failed job has become runnable
+        if self.dispatcher.closed or not self._owned.slots or self._revision is None:
             return False
-        size = sum(job.size for job in held.values())
-        lanes = Counter(job.key or job.id for job in held.values())
-        skipped = self._paused_keys()
-        if len(held) > _WINDOW // 2 or size > _WINDOW_BYTES // 2:
-            if len(lanes) >= self._spec.concurrency:
-                return False
+
+        held_bytes = sum(job.size for job in self._held.values())
+        sequences = {_get_sequence(job) for job in self._held.values()}
+        skipped_keys = self._paused_keys()
+        is_half_full = len(self._held) > _WINDOW // 2 or held_bytes > _WINDOW_BYTES // 2
+        if is_half_full:
+            if len(sequences) >= self._spec.concurrency:
+                return False  # every concurrent call has work
             # Slow keys fill the window. Look past them, for work for the idle calls.
-            skipped |= {key for key in lanes if isinstance(key, bytes)}
-        if self._unread is not None and self._unread <= skipped:
-            return False
-        found, delay = await self._store.scan(owned[1], list(held), skipped, _WINDOW)
-        self._retry_at = monotonic() + delay
-        chosen: list[Job] = []
-        for job in found:
-            lane = job.key or job.id
-            full = len(held) + len(chosen) >= _WINDOW or size >= _WINDOW_BYTES
-            if not full or (lane not in lanes and len(lanes) < self._spec.concurrency):
-                chosen.append(job)
-                lanes[lane] += 1
-                size += job.size
+            skipped_keys |= {job.key for job in self._held.values() if job.key}
+        if self._unread is not None and self._unread <= skipped_keys:
+            return False  # the query would find nothing
+
+        owned_before, rescans_before = self._owned, self._rescans
+        found, retry_delay = await self._store.scan(
+            owned_before.slots, list(self._held), skipped_keys, _WINDOW
+        )
+        self._retry_at = monotonic() + retry_delay
+        chosen = self._choose_jobs(found, sequences, held_bytes)
         events = await self._store.load(chosen) if chosen else {}
-        if owned is not self._owned or self.dispatcher.closed:
+        # By identity: slots that were lost and regained meanwhile also outdate what was read.
+        if self._owned is not owned_before or self.dispatcher.closed:
             return True
-        paused = self._paused_keys()
+
+        paused_keys = self._paused_keys()  # again, because a job may have failed meanwhile
         for job in chosen:
-            if job.id in events and job.key not in paused:
+            if job.id in events and job.key not in paused_keys:
                 self._submit(job, events[job.id])
-        if len(chosen) == len(found) < _WINDOW and changes == self._changes:
-            self._unread = skipped
-            self._crash_candidates = min(self._crash_candidates, len(held))
+
+        took_everything = len(found) < _WINDOW and len(chosen) == len(found)
+        if took_everything and self._rescans == rescans_before:
+            self._unread = skipped_keys
+            # The backlog is read, so jobs that arrive from now on did not cause an earlier crash.
+            self._crash_candidates = min(self._crash_candidates, len(self._held))
         return True
+
+    def _choose_jobs(
+        self, found: list[Job], held_sequences: set[bytes | int], held_bytes: int
+    ) -> list[Job]:
+        """Return the jobs that fit into the window, and beyond it one for each idle call."""
+        chosen: list[Job] = []
+        sequences, total_bytes = set(held_sequences), held_bytes
+        for job in found:
+            sequence = _get_sequence(job)
+            has_room = len(self._held) + len(chosen) < _WINDOW and total_bytes < _WINDOW_BYTES
+            feeds_idle_call = sequence not in sequences and len(sequences) < self._spec.concurrency
+            if has_room or feeds_idle_call:
+                chosen.append(job)
+                sequences.add(sequence)
+                total_bytes += job.size
+        return chosen
 
     def _submit(self, job: Job, event: bytes) -> None:
         self._held[job.id] = job
@@ -255,12 +301,14 @@ class Worker:
         self.dispatcher.put(frame)
 
     def _finish(self, frame: Frame) -> None:
+        """Pass a job from the dispatcher to `_save`, whether or not it has run."""
         job = self._dispatched.pop(id(frame), None)
         if job is None:
             return  # a handler that ignored its cancellation has ended after all
         if job.state in ("queued", "running"):
             job.state = "returned"
-        if job.key and job.state in ("failed", "returned"):
+        if job.key and _stays_in_table(job):
+            # It has to run before the later jobs of its key, so they return to the table too.
             for later in self._held.values():
                 if later.key == job.key and later.state == "queued":
                     later.state = "returned"
@@ -269,6 +317,7 @@ class Worker:
 
     @contextlib.asynccontextmanager
     async def _turn(self, key: str | None) -> AsyncIterator[None]:
+        """Wait until no other call has this key, and then for a free call."""
         if key is not None:
             while key in self._keys:
                 await self._keys[key].wait()
@@ -284,7 +333,7 @@ class Worker:
         job = self._dispatched[id(frame)]
         await asyncio.sleep(0)  # handlers that never suspend would starve the lease and `run`
         if not self._may_start(job):
-            pass
+            pass  # `_finish` returns it to the table
         elif job.crashes >= _MAX_CRASHES:
             job.attempts += job.crashes
             self._give_up(job, frame, Permanent("The process died during the last attempts."))
@@ -301,7 +350,9 @@ class Worker:
 
     async def _attempt_after_crash(self, job: Job, frame: Frame) -> None:
         """Record the call before and after, so that the next crash counts against its cause."""
-        async with self._isolation if job.crashes else contextlib.nullcontext():
+        # Jobs that have been running during a crash take turns, or they would share the blame.
+        isolation = self._isolation if job.crashes else contextlib.nullcontext()
+        async with isolation:
             self._counted.add(job.id)
             try:
                 await self._store.set_crashes(job, job.crashes + 1)
@@ -314,7 +365,8 @@ class Worker:
         try:
             async with self._turn(frame.envelope.key):
                 if self._may_start(job):
-                    job.state, self.health.calls[job.id] = "running", monotonic()
+                    job.state = "running"
+                    self.health.calls[job.id] = monotonic()
                     await self._deliver(frame, job.attempts + 1)
                     job.state = "done"
         except (KeyboardInterrupt, SystemExit, GeneratorExit):
@@ -328,11 +380,13 @@ class Worker:
             self.health.calls.pop(job.id, None)
 
     def _fail(self, job: Job, frame: Frame, error: BaseException) -> None:
+        """Schedule a retry of a job whose handler has raised, or mark it dead."""
         retry = self._spec.retry or _ONCE
         error, counts, delay = judge_failure(retry, error, job.attempts + 1)
         if counts:
             job.attempts, job.crashes = job.attempts + 1, 0
         else:
+            # The error says nothing about the event, so it costs no attempt.
             self.health.warn(error)
             delay = _PAUSE
         if delay is not None:
@@ -353,3 +407,13 @@ class Worker:
         job.state, job.error = "dead", describe_error(error)
         job.notice = None if letter is None else Frame(letter, frame.body)
         self._spec.gave_up(error, frame)
+
+
+def _get_sequence(job: Job) -> bytes | int:
+    """Return what a job shares with those that cannot run beside it: its key, if it has one."""
+    return job.key or job.id
+
+
+def _stays_in_table(job: Job) -> bool:
+    """Return whether a job has ended without a final outcome, and has to be read again."""
+    return job.state in ("failed", "returned")

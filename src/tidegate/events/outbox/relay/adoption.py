@@ -70,11 +70,12 @@ class Adoption:
             if read is None:
                 return False
             found: Any = (await connection.exec_driver_sql(_SELECT_RANGE, (read,))).one()
+        # The log's last id, the last logged row of the chunk, and the age of its oldest row.
         end, last, age = found
         if last is None and end < read + CHUNK:
-            return False  # beyond that, raising the floor spares each check a long scan
+            return False  # beyond that, raising the floor saves each check a long scan
         if last and history.store in self.claim.destinations and age < _READERS_TURN:
-            return False
+            return False  # our broker is the history file, whose readers may still deliver the rows
 
         def move(connection: sa.Connection) -> None:
             execute = bind_execute(connection)

@@ -40,7 +40,7 @@ import logging
 import secrets
 import zlib
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -66,7 +66,7 @@ if TYPE_CHECKING:
 
     from tidegate.checkpoints import Checkpoint
     from tidegate.events.outbox.relay.claims import Claim
-    from tidegate.events.outbox.relay.journal import Journal
+    from tidegate.events.outbox.relay.journal import Journal, StoredBatch
     from tidegate.events.outbox.relay.sender import Effect, Results
     from tidegate.events.transports.base import BusContext, Frame
     from tidegate.events.transports.relay_target import RelayTarget
@@ -78,6 +78,21 @@ _TRUSTED_SECONDS: Final = 1.25
 """Slightly longer than the pause between safety polls."""
 
 _REPAIR_ENTRIES: Final = 500
+
+
+class _Origin(NamedTuple):
+    """Where an appended entry comes from."""
+
+    item_index: int
+    is_own: bool  # see `Item.is_own`
+
+
+class _Loss(NamedTuple):
+    """What a partition lacks of one batch."""
+
+    partition: int
+    entries: list[Sent]
+    previous_batch: int  # the last batch before it that had entries for this partition
 
 
 class CheckpointSender(Sender):
@@ -135,13 +150,15 @@ class CheckpointSender(Sender):
         started, journal = monotonic(), self._journal
         if journal is None or (started < self._verify_at and not self._partitions.failed):
             return
-        verified, self._verified, self._verify_at = self._verified, False, 0.0
-        if not verified or await self._partitions.read() != self._partitions.checkpoints:
+        was_verified = self._verified
+        self._verified, self._verify_at = False, 0.0  # they stay so if anything below raises
+        if not was_verified or await self._partitions.read() != self._partitions.checkpoints:
             await self._load(journal)
             if behind := await self._compare(journal):
                 await self._resend(journal, behind)
             await self._check_partition_count(journal)
         if self.has_channels and (first := self._progress.partitions.get(0)):
+            # The gateway has had a broker with checkpoints, which may have been switched since.
             if not self._partitions.checkpoints:
                 await self._note_absence(journal, first)
             elif first.absence:
@@ -151,7 +168,7 @@ class CheckpointSender(Sender):
         self._verify_at = now + _VERIFY_INTERVAL + min(2 * (now - started), self._timeout)
 
     async def is_intact(self) -> bool:
-        """Compare the checkpoints outside the lane, which spares its next `verify` that read."""
+        """Compare the checkpoints outside the lane, which saves its next `verify` that read."""
         partitions = self._partitions
         if self._journal is None or not self._verified:
             return True  # the lane is verifying, or is about to
@@ -176,12 +193,13 @@ class CheckpointSender(Sender):
     async def mark_gaps(self, items: list[Item]) -> Results:
         """Append gaps to the channels that have not accepted these events."""
         results: dict[Item, BaseException | None] = dict.fromkeys(items)
-        gaps = {
-            Sent(item.row.id, "", zlib.crc32(item.row.frame), 0, channel): item
-            for item in (items if self.has_channels else ())
-            for channel in item.refused or item.row.channels.split()
-            if channel not in item.accepted
-        }
+        gaps: dict[Sent, Item] = {}
+        if self.has_channels:
+            for item in items:
+                # An event that was never passed to the target has no refused channels.
+                for channel in item.refused or item.row.channels.split():
+                    if channel not in item.accepted:
+                        gaps[Sent(item.row.id, "", zlib.crc32(item.row.frame), 0, channel)] = item
         if gaps:
             await self.verify()
             answers = await self._append_gaps(list(gaps), self._progress.batch + 1)
@@ -213,31 +231,50 @@ class CheckpointSender(Sender):
         self, items: list[Item], frames: Sequence[Frame], repair: Mapping[Item, Sent] | None = None
     ) -> Results:
         """Append an entry per frame and channel. A ``repair`` names one channel for each item."""
-        entries, records, owners = [], [], []
-        journaled = bool(self._partitions.checkpoints)
+        entries: list[Entry] = []
+        origins: list[_Origin] = []  # one for each entry
+        records: list[Sent] = []  # likewise, if the target keeps checkpoints
+        is_journaled = bool(self._partitions.checkpoints)
         for item_index, (item, frame) in enumerate(zip(items, frames, strict=True)):
-            own = item.is_own(frame)
-            for channel in (self.has_channels and frame.channels) or ("",):
-                if (repair and repair[item].channel != channel) or (
-                    own and channel in item.accepted
-                ):
+            is_own = item.is_own(frame)
+            for channel in self._list_channels(frame):
+                if repair and repair[item].channel != channel:
                     continue
+                if is_own and channel in item.accepted:
+                    continue  # an earlier attempt has delivered it there
                 entries.append(Entry(frame, channel))
-                owners.append((item_index, own))
-                if journaled:
-                    row, event_id = item.row, item.event_id if self._history else ""
-                    size = len(row.frame) if own else 0  # or repair it with a gap
-                    records.append(Sent(row.id, event_id, zlib.crc32(row.frame), size, channel))
+                origins.append(_Origin(item_index, is_own))
+                if is_journaled:
+                    records.append(self._build_record(item, channel, is_own=is_own))
+
+        batch_number = None if repair else self._progress.batch + 1
+        errors = await self._partitions.append(entries, records, batch_number) if entries else []
+
         results: list[BaseException | None] = [None] * len(items)
-        number = None if repair else self._progress.batch + 1
-        answers = await self._partitions.append(entries, records, number) if entries else []
-        for (item_index, own), entry, error in zip(owners, entries, answers, strict=True):
-            if own:
-                item = items[item_index]
-                (item.accepted if error is None else item.refused).append(entry.channel)
-            if error is not None:
+        for (item_index, is_own), entry, error in zip(origins, entries, errors, strict=True):
+            item = items[item_index]
+            if error is None:
+                if is_own:
+                    item.accepted.append(entry.channel)
+            else:
+                if is_own:
+                    item.refused.append(entry.channel)
                 results[item_index] = _decisive(results[item_index], error)
         return results
+
+    def _list_channels(self, frame: Frame) -> Sequence[str]:
+        """Return the channel of each entry for a frame. An entry without one has the empty name."""
+        if self.has_channels and frame.channels:
+            return frame.channels
+        return ("",)
+
+    def _build_record(self, item: Item, channel: str, *, is_own: bool) -> Sent:
+        """Return what the journal stores about an entry, so that a repair can find its row."""
+        row = item.row
+        event_id = item.event_id if self._history else ""
+        # The row cannot reproduce a frame that middleware has added, so a gap would replace it.
+        size = len(row.frame) if is_own else 0
+        return Sent(row.id, event_id, zlib.crc32(row.frame), size, channel)
 
     async def _append_gaps(self, gaps: list[Sent], number: int | None) -> Results:
         entries = [Entry(None, gap.channel, f"gap-{gap.fingerprint().hex()}") for gap in gaps]
@@ -306,13 +343,22 @@ class CheckpointSender(Sender):
         progress, partitions = self._progress, self._partitions
         before = msgspec.msgpack.encode(progress)
         partitions.checkpoints = await partitions.read()
-        found: dict[int, Checkpoint] = {i: c for i, c in enumerate(partitions.checkpoints) if c}
-        positions = {i: CheckpointValue.parse(c.completed) for i, c in found.items() if c.completed}
-        newest = max((value.batch for value in positions.values()), default=0)
-        if restored := await self._is_rewound(journal, positions.values()):
-            progress.batch = newest
-        behind, new, emptied = {}, {}, []
-        for index, checkpoint in found.items():
+        reachable: dict[int, Checkpoint] = {}
+        positions: dict[int, CheckpointValue] = {}  # of those partitions that have stored a batch
+        for index, found in enumerate(partitions.checkpoints):
+            if found:
+                reachable[index] = found
+                if found.completed:
+                    positions[index] = CheckpointValue.parse(found.completed)
+        restored = await self._is_rewound(journal, positions.values())
+        if restored:
+            # New batches must not reuse the numbers that the target already has.
+            progress.batch = max((value.batch for value in positions.values()), default=0)
+
+        behind: dict[int, CheckpointValue] = {}
+        new: dict[int, int] = {}  # the batch at which each new or emptied partition starts
+        emptied: list[int] = []  # the base of each partition that has lost all its batches
+        for index, checkpoint in reachable.items():
             recorded, position = progress.partitions.get(index), positions.get(index)
             if recorded is None or (recorded.store != checkpoint.store and position is None):
                 # A new or emptied partition starts at the current batch.
@@ -323,14 +369,13 @@ class CheckpointSender(Sender):
                 continue
             # Without a checkpoint, it is a backup from before its first batch.
             position = position or CheckpointValue(recorded.base)
-            recorded.store, recorded.base = checkpoint.store, min(recorded.base, position.batch)
+            recorded.store = checkpoint.store
+            recorded.base = min(recorded.base, position.batch)
             partitions.stored[index] = position.listed()
             partitions.unrecorded[index] = position.unrecorded(recorded.batch)
-            # Higher indexes are those of a broker with more partitions that was used meanwhile.
-            covered = range(index, max(progress.partitions) + 1, len(partitions.checkpoints))
-            wanted = filter(None, map(progress.partitions.get, covered))
-            if not all(position.includes(expected.batch, expected.digest) for expected in wanted):
+            if self._is_behind(index, position):
                 behind[index] = position
+
         if emptied:
             await self._report_empty(journal, min(emptied))
         if msgspec.msgpack.encode(progress) != before:
@@ -340,6 +385,16 @@ class CheckpointSender(Sender):
         if new:
             await partitions.advance(new)
         return behind
+
+    def _is_behind(self, index: int, position: CheckpointValue) -> bool:
+        """Return whether a partition lacks a batch that the journal has for it."""
+        recorded = self._progress.partitions
+        # Higher indexes are those of a broker with more partitions that was used meanwhile.
+        for covered in range(index, max(recorded) + 1, len(self._partitions.checkpoints)):
+            expected = recorded.get(covered)
+            if expected is not None and not position.includes(expected.batch, expected.digest):
+                return True
+        return False
 
     async def _is_rewound(self, journal: Journal, positions: Iterable[CheckpointValue]) -> bool:
         """Return whether the target has batches that the database has lost.
@@ -352,6 +407,7 @@ class CheckpointSender(Sender):
             return True
         if not ahead:
             return False
+        # Exactly one batch is unrecorded, so look for its rows.
         stored = set().union(*(position._replace(carried=b"").listed() for position in ahead))
         absent, changed = await journal.trace(stored, last)
         self._doubtful = set() if absent else changed
@@ -382,52 +438,72 @@ class CheckpointSender(Sender):
             "--config: "
             "tidegate outbox replay --since %s --transport %s",
             self._target,
-            f"{first[0][1]:%Y-%m-%dT%H:%M:%SZ}" if first else "1970-01-01",
+            f"{first[0].sent_at:%Y-%m-%dT%H:%M:%SZ}" if first else "1970-01-01",
             self._target,
         )
 
     async def _resend(self, journal: Journal, behind: dict[int, CheckpointValue]) -> None:
         """Bring partitions up to the journal's last batch, a few batches at a time."""
         _LOG.warning("%s has lost events that it had accepted. Sending them again.", self._target)
-        recorded, start = (
-            self._progress.partitions,
-            min(position.batch for position in behind.values()),
-        )
-        reached = {
-            index: position.batch for index, position in behind.items()
-        }  # the last batch found for it
+        recorded = self._progress.partitions
+        start = min(position.batch for position in behind.values())  # the next batch to look at
+        # By partition, the last batch that was found for it.
+        reached = {index: position.batch for index, position in behind.items()}
         oldest = 0  # the first batch that the journal returns
         expired = False  # the journal no longer has some of the lost batches
-        page: list[tuple[int, datetime, bytes]] = []
-        while start <= self._progress.batch and (page := page or await journal.read(start)):
-            oldest, since = oldest or page[0][0], page[0][1]
+        page: list[StoredBatch] = []
+        while start <= self._progress.batch:
+            page = page or await journal.read(start)
+            if not page:
+                break
+            oldest = oldest or page[0].number
+            since = page[0].sent_at
             entries: list[Sent] = []
             while page and len(entries) < _REPAIR_ENTRIES:
-                number, _, body = page.pop(0)
-                start, batch = number + 1, msgspec.msgpack.decode(body, type=Batch)
-                for original, own in batch.entries.items():
-                    if (index := original % len(self._partitions.checkpoints)) not in behind:
-                        continue
-                    stored, previous = self._partitions.stored[index], batch.previous[original]
-                    # By digest too: after a crash, a number is sent again, perhaps with other rows.
-                    if not behind[index].includes(number, CheckpointValue.of(number, own).digest):
-                        entries += [entry for entry in own if entry.fingerprint() not in stored]
-                        # True if the partition also lacks the previous batch, and that was pruned.
-                        expired |= max(reached[index], recorded[index].base) < previous < oldest
-                        reached[index] = number
+                stored_batch = page.pop(0)
+                start = stored_batch.number + 1
+                for loss in self._find_losses(stored_batch, behind):
+                    entries += loss.entries
+                    has_up_to = max(reached[loss.partition], recorded[loss.partition].base)
+                    if has_up_to < loss.previous_batch < oldest:
+                        expired = True  # it also lacks the previous batch, and that was pruned
+                    reached[loss.partition] = stored_batch.number
             while entries:
                 entries = await self._resend_some(journal, entries, since)
-            await self._partitions.advance(
-                {i: start - 1 for i in behind if behind[i].batch < start}
-            )
+            repaired = [index for index, position in behind.items() if position.batch < start]
+            await self._partitions.advance(dict.fromkeys(repaired, start - 1))
         await self._partitions.advance(dict.fromkeys(behind, self._progress.batch))
-        if expired or any(recorded[i].batch > max(reached[i], recorded[i].base) for i in behind):
+
+        for index in behind:
+            if recorded[index].batch > max(reached[index], recorded[index].base):
+                expired = True  # the journal did not have the partition's last batch
+        if expired:
             self._counts["outbox_target_resets", self._target] += 1
             _LOG.error(
                 "%s was restored from a backup that is older than the outbox's journal, so some "
                 "events are lost. Keep completed_ttl longer than the age of your backups.",
                 self._target,
             )
+
+    def _find_losses(
+        self, stored_batch: StoredBatch, behind: dict[int, CheckpointValue]
+    ) -> list[_Loss]:
+        """Return the parts of a batch that the partitions in ``behind`` do not have whole."""
+        number = stored_batch.number
+        batch = msgspec.msgpack.decode(stored_batch.body, type=Batch)
+        losses = []
+        for original_index, entries in batch.entries.items():
+            # The batch may have gone to a broker with more partitions.
+            index = original_index % len(self._partitions.checkpoints)
+            if index not in behind:
+                continue
+            # By digest too: after a crash, a number is sent again, perhaps with other rows.
+            if behind[index].includes(number, CheckpointValue.of(number, entries).digest):
+                continue
+            stored = self._partitions.stored[index]
+            lost = [entry for entry in entries if entry.fingerprint() not in stored]
+            losses.append(_Loss(index, lost, batch.previous[original_index]))
+        return losses
 
     async def _resend_some(
         self, journal: Journal, entries: list[Sent], since: datetime
@@ -437,33 +513,47 @@ class CheckpointSender(Sender):
             raise TransportUnavailable("the repair was interrupted")
         size = count = 0
         while count < min(len(entries), self._repair_limit) and size < MAX_BATCH_BYTES:
-            size, count = size + entries[count].size, count + 1
-        rows = await journal.find_rows(entries[:count], since)
-        items, gaps, later = {}, {}, []
+            size += entries[count].size
+            count += 1
+        events = await journal.find_rows(entries[:count], since)
+
+        items: dict[Item, Sent] = {}
+        gaps: dict[str, Sent] = {}  # by channel; one covers all its consecutive lost events
+        later: list[Sent] = []
         used: set[str] = set()  # the channels with an event in this round
         waiting: set[str] = set()  # the channels whose further entries go to `later`
         for entry in entries[:count]:
-            gone = not entry.size or entry.row not in rows
-            if entry.channel in waiting or (gone and self.has_channels and entry.channel in used):
-                waiting.add(entry.channel)  # gaps are sent first, so this one needs another round
+            was_gap = not entry.size
+            needs_gap = was_gap or entry.row not in events
+            # Gaps are sent first, so one that follows an event needs another round.
+            gap_follows_event = needs_gap and self.has_channels and entry.channel in used
+            if entry.channel in waiting or gap_follows_event:
+                waiting.add(entry.channel)
                 later.append(entry)
-            elif gone:
+            elif needs_gap:
                 gaps[entry.channel] = msgspec.structs.replace(entry, size=0)
-                self._counts["outbox_unrecoverable", self._target] += bool(entry.size)
+                if not was_gap:
+                    self._counts["outbox_unrecoverable", self._target] += 1
             else:
-                key, channels, frame = rows[entry.row]
+                key, channels, frame = events[entry.row]
                 items[Item(Row(entry.row, 0, "pending", key, "", channels, frame=frame))] = entry
                 used.add(entry.channel)
-        if gaps and not self.has_channels:
+
+        if gaps:
+            await self._resend_gaps(list(gaps.values()))
+        return await self._resend_events(items) + later + entries[count:]
+
+    async def _resend_gaps(self, gaps: list[Sent]) -> None:
+        """Append a repair's gaps, or raise. A target without channels has no gaps, so log them."""
+        if not self.has_channels:
             _LOG.error(
                 "%s has lost events that the outbox no longer has. Raise completed_ttl.",
                 self._target,
             )
-        elif gaps and (
-            error := next(filter(None, await self._append_gaps([*gaps.values()], None)), None)
-        ):
-            raise error
-        return await self._resend_events(items) + later + entries[count:]
+            return
+        for error in await self._append_gaps(gaps, None):
+            if error:
+                raise error
 
     async def _resend_events(self, items: dict[Item, Sent]) -> list[Sent]:
         """Return the entries that need another round, as gaps where the target now refuses them."""
@@ -473,15 +563,16 @@ class CheckpointSender(Sender):
         deliver = partial(self._deliver, repair=items)
         results = await self._through_middleware(list(items), frames, deliver)
         self._counts["outbox_resent", self._target] += results.count(None)
-        left, failed = [], set()
+        left: list[Sent] = []
+        failed: set[str] = set()  # channels
         for entry, error in zip(items.values(), results, strict=True):
             if error is None:
                 continue
+            # Without channels there is no gap to store, so only a permanent error skips the event.
+            may_skip = self.has_channels or isinstance(error, Permanent)
             if entry.channel in failed or isinstance(error, NotSent):
-                left.append(entry)
-            elif isinstance(error, UNAVAILABLE) or not (
-                self.has_channels or isinstance(error, Permanent)
-            ):
+                left.append(entry)  # it only had to wait for an earlier entry
+            elif isinstance(error, UNAVAILABLE) or not may_skip:
                 self._repair_limit = max(1, self._repair_limit // 2)
                 raise error
             else:
@@ -494,8 +585,8 @@ class CheckpointSender(Sender):
 
 def _decisive(first: BaseException | None, second: BaseException | None) -> BaseException | None:
     """Combine the results of two channels. One that can still succeed keeps the row alive."""
-    if second is None or not (
-        isinstance(second, UNAVAILABLE) or isinstance(first, Permanent | None)
-    ):
+    if second is None:
         return first
-    return second
+    if isinstance(second, UNAVAILABLE) or first is None or isinstance(first, Permanent):
+        return second
+    return first

@@ -16,8 +16,10 @@ class Holder(NamedTuple):
     """A relay's stored claim."""
 
     slots: frozenset[int]
+    # "member" offers to do the work. "standby" has another broker than the owner. "spare" is a
+    # fallback or is leaving. These values are stored, and earlier releases read them.
     role: str
-    destination: str
+    destination: str  # the id of its broker; empty if unknown
 
 
 class Claim:
@@ -79,30 +81,55 @@ class Claim:
     def plan(
         self, held: frozenset[int], allowed: frozenset[int], others: Sequence[Holder]
     ) -> Holder:
-        """Return what to hold, given the other running relays, and update `other_broker`."""
+        """Return what to hold, and update `other_broker` and `contested`.
+
+        Args:
+            held: the slots of this relay's stored claim.
+            allowed: the slots that it may take.
+            others: the claims of the other running relays.
+        """
         if self.leaving:
             return Holder(frozenset(), "spare", self.destination)
         if not held and self.is_foreign(self.reader):
+            # Processes that read the log have no claim, but they count as the owner.
             others = [*others, Holder(allowed, "member", self.reader)]
         owners = [holder for holder in others if holder.slots]
         members = [holder for holder in others if holder.role == "member"]
         # Between two owners, the broker stays the one that the remaining members use.
-        leaders = [] if held else [holder.destination for holder in owners or members]
-        self.other_broker = leaders[0] if leaders and all(map(self.is_foreign, leaders)) else ""
+        self.other_broker = "" if held else self._find_other_broker(owners or members)
         self.contested = any(self.is_foreign(holder.destination) for holder in others)
+
         if not self.exclusive:
-            free = allowed.difference(held, *(holder.slots for holder in owners))
-            share = math.ceil(len(allowed) / (len(members) + 1))
-            busy = set(self.busy())  # nobody could work in such a slot until it is idle
-            kept = sorted(held & allowed, key=lambda slot: (slot not in busy, slot))
-            slots = frozenset((kept + sorted(free))[:share])
+            slots = self._choose_share(held, allowed, owners, len(members) + 1)
         elif owners or self.other_broker or self._defers_to(members):
             slots = frozenset()
         else:
             slots = allowed
-        stands_by = self.other_broker and not self._is_successor(others)
-        role = "spare" if self.is_fallback else "standby" if stands_by else "member"
+
+        if self.is_fallback:
+            role = "spare"
+        elif self.other_broker and not self._is_successor(others):
+            role = "standby"
+        else:
+            role = "member"
         return Holder(slots, role, self.destination)
+
+    def _find_other_broker(self, holders: Sequence[Holder]) -> str:
+        """Return the first holder's broker if none of them can be using ours; otherwise empty."""
+        if holders and all(self.is_foreign(holder.destination) for holder in holders):
+            return holders[0].destination
+        return ""
+
+    def _choose_share(
+        self, held: frozenset[int], allowed: frozenset[int], owners: Sequence[Holder], relays: int
+    ) -> frozenset[int]:
+        """Return up to an equal share of the slots: first those already held, then free ones."""
+        free = allowed.difference(held, *(holder.slots for holder in owners))
+        share = math.ceil(len(allowed) / relays)
+        busy = set(self.busy())  # nobody could work in such a slot until it is idle
+        kept = held & allowed
+        preferred = sorted(kept & busy) + sorted(kept - busy) + sorted(free)
+        return frozenset(preferred[:share])
 
     def _is_successor(self, others: Sequence[Holder]) -> bool:
         """Return whether to wait as a member, which takes precedence over those on standby.
@@ -110,11 +137,11 @@ class Claim:
         Otherwise a rolling change from memory brokers to a shared one would pass the work through
         each old process, and clients would resync every time.
         """
-        rivals = [
-            holder for holder in others if self.is_foreign(holder.destination) and not holder.slots
-        ]
-        return self.shared and {holder.role for holder in rivals} - {"spare"} == {"standby"}
+        waiting = [holder for holder in others if not holder.slots]
+        roles = {holder.role for holder in waiting if self.is_foreign(holder.destination)}
+        return self.shared and "standby" in roles and roles <= {"standby", "spare"}
 
     def _defers_to(self, members: Sequence[Holder]) -> bool:
+        """Return whether to leave the work to a member that may have the same broker."""
         willing = self.is_fallback or monotonic() < self.resigned_until
         return willing and any(not self.is_foreign(holder.destination) for holder in members)

@@ -50,10 +50,13 @@ class DelayedRows:
     async def scan(self, on_queued: Callable[[], None]) -> None:
         """Queue rows on time, until none is due soon."""
         claim = self.claim
-        while claim.slots and (delay := await self._wait_of(self._first_soon)) < math.inf:
+        while claim.slots:
+            delay = await self._find_delay(self._first_soon)
+            if delay == math.inf:
+                return
             await asyncio.sleep(delay)
             while (slots := claim.slots) and self._lease.usable:
-                claim.busy = slots.copy
+                claim.busy = slots.copy  # the lease keeps them until the move has ended
                 try:
                     moved = await self._move_due(sorted(slots))
                 finally:
@@ -66,9 +69,9 @@ class DelayedRows:
 
     async def find_wait(self) -> float:
         """Return the seconds until the next row is due; infinite if there is none."""
-        return await self._wait_of(self._first)
+        return await self._find_delay(self._first)
 
-    async def _wait_of(self, query: sa.Executable) -> float:
+    async def _find_delay(self, query: sa.Executable) -> float:
         for due, now in await self._database.fetch(query):
             return max(0.0, (as_utc(due) - as_utc(now)).total_seconds())
         return math.inf

@@ -48,9 +48,10 @@ class Holds:
 
     def blocks(self, row: Row) -> bool:
         """Return whether a row has to wait. If so, the rows behind it have to as well."""
-        first = self._first
-        if not first or all(first.get(key, row.id) >= row.id for key in self._keys(row)):
+        if not self._first:
             return False
+        if not any(self._first.get(key, row.id) < row.id for key in self._keys(row)):
+            return False  # no earlier row with one of its keys or channels is set aside
         self._hold(row)
         return True
 
@@ -61,6 +62,7 @@ class Holds:
             before = self._failed
             await self._scan(rebuild=not self._loaded)
             if before - self._failed:
+                # A row has stopped failing, so the rows behind it may be free.
                 await self._scan(rebuild=True)
             self._loaded = True
             self._scan_at = started + _SCAN_INTERVAL + 4 * (monotonic() - started)
@@ -68,8 +70,9 @@ class Holds:
         return await self._store.read_failed(ids) if ids else []
 
     async def _scan(self, *, rebuild: bool) -> None:
+        """Reload the failed rows. With ``rebuild``, also work out again which rows they block."""
         store, after = self._store, 0
-        due: list[tuple[float, int]] = []
+        due: list[tuple[float, int]] = []  # the time of the retry, and the row's id
         self._failed = set()
         if rebuild:
             self._first = {}
@@ -78,15 +81,16 @@ class Holds:
             changed = []
             for row in rows:
                 state = row.states()[store.target]
-                # A failed row can be held too: before an upgrade, each key had its own retries.
-                held = (rebuild or state.status != "failed") and self.blocks(row)
-                if state.status == "failed" and not held:
+                if state.status != "failed":
+                    if not self.blocks(row):
+                        changed.append(self._with_status(row, "pending"))
+                elif rebuild and self.blocks(row):
+                    # A failed row can be held too: before an upgrade, each key had its own retries.
+                    changed.append(self._with_status(row, "blocked"))
+                else:
                     self.add_failed(row)
                     if state.due <= now:
                         due.append((state.due, row.id))
-                elif state.status == "failed" or not held:
-                    changed.append(Item.load(row, store.target))
-                    changed[-1].status = "blocked" if held else "pending"
             if changed:
                 await store.record(changed)
             due = heapq.nsmallest(_MAX_DUE, due)
@@ -94,6 +98,11 @@ class Holds:
                 break
             after = rows[-1].id
         self._due = [row_id for _, row_id in due]
+
+    def _with_status(self, row: Row, status: str) -> Item:
+        item = Item.load(row, self._store.target)
+        item.status = status
+        return item
 
     def _hold(self, row: Row) -> None:
         for key in self._keys(row):

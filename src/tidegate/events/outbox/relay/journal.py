@@ -8,7 +8,7 @@ from __future__ import annotations
 import uuid
 import zlib
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 import sqlalchemy as sa
@@ -92,6 +92,22 @@ class Progress(msgspec.Struct):
     partitions: dict[int, RecordedPartition]
 
 
+class StoredBatch(NamedTuple):
+    """A row of the journal."""
+
+    number: int
+    sent_at: datetime
+    body: bytes  # an encoded `Batch`
+
+
+class StoredEvent(NamedTuple):
+    """The columns of an outbox or history row that a resend needs."""
+
+    key: bytes | None
+    channels: str
+    frame: bytes
+
+
 class JournalWrite(msgspec.Struct, frozen=True):
     """Adds a batch. It fails if the database no longer has the previous one, as after a restore."""
 
@@ -165,24 +181,23 @@ class Journal:
         return JournalWrite(self._advance, self._insert, values)
 
     @unit_of_work
-    async def read(self, first: int, limit: int = _PAGE) -> list[tuple[int, datetime, bytes]]:
-        """Return the number, time and encoded `Batch` of the batches from ``first``."""
+    async def read(self, first: int, limit: int = _PAGE) -> list[StoredBatch]:
+        """Return the batches from the number ``first``, in order."""
         journal = self._tables.journal
         query = sa.select(journal).where(self._own, journal.c.batch >= first).order_by("batch")
         async with self._database.connect() as connection:
             rows = await connection.execute(query.limit(limit))
-            return [(row.batch, as_utc(row.sent_at), row.entries) for row in rows]
+            return [StoredBatch(row.batch, as_utc(row.sent_at), row.entries) for row in rows]
 
     @unit_of_work
-    async def find_rows(
-        self, entries: Sequence[Sent], since: datetime
-    ) -> dict[int, tuple[bytes | None, str, bytes]]:
-        """Return the key, channels and frame of those rows that still exist, by original id."""
+    async def find_rows(self, entries: Sequence[Sent], since: datetime) -> dict[int, StoredEvent]:
+        """Return the events of those entries whose rows still exist, by original row id."""
         outbox, history = self._tables.outbox, self._tables.history
-        missing = {entry.row: entry for entry in entries if entry.size}
-        found: dict[int, tuple[bytes | None, str, bytes]] = {}
+        missing = {entry.row: entry for entry in entries if entry.size}  # gaps need no row
+        found: dict[int, StoredEvent] = {}
 
         async def search(table: sa.Table, *where: Any, recent: bool = False) -> None:
+            """Move entries from ``missing`` to ``found`` if the selected rows have them."""
             query = sa.select(*table.c["event_id", "event_key", "channels", "frame"]).where(*where)
             if recent:
                 query = query.where(table.c.completed_at >= since - _CLOCK_MARGIN)
@@ -190,10 +205,12 @@ class Journal:
             rows = {}
             for row in await connection.execute(query):
                 checksum = zlib.crc32(row.frame)
-                rows[row.event_id, checksum] = rows["", checksum] = row
+                rows[row.event_id, checksum] = row
+                rows["", checksum] = row  # without a history, entries have no event id
             for entry in list(missing.values()):
                 if match := rows.get((entry.event_id, entry.checksum)):
-                    found[missing.pop(entry.row).row] = match.event_key, match.channels, match.frame
+                    del missing[entry.row]
+                    found[entry.row] = StoredEvent(match.event_key, match.channels, match.frame)
 
         async with self._database.connect() as connection:
             await search(outbox, outbox.c.id.in_(missing))
@@ -211,10 +228,8 @@ class Journal:
         Return the entries whose row does not exist, and those whose row id has other contents.
         """
         outbox, history = self._tables.outbox, self._tables.history
-        ids, journal = (
-            {fingerprint: int.from_bytes(fingerprint[:4]) for fingerprint in fingerprints},
-            self._tables.journal,
-        )
+        journal = self._tables.journal
+        ids = {fingerprint: int.from_bytes(fingerprint[:4]) for fingerprint in fingerprints}
         async with self._database.connect() as connection:
             # A fingerprint has the low 32 bits of the id.
             last = await connection.scalar(sa.select(sa.func.max(outbox.c.id))) or 0
@@ -233,16 +248,17 @@ class Journal:
             if since := await connection.scalar(recorded):
                 query = query.where(history.c.completed_at > since)
             rows = (await connection.execute(query.order_by(history.c.completed_at))).all()
-        completed = {fingerprint[4:] for fingerprint in _list_fingerprints(rows)}
-        return {
-            fingerprint for fingerprint in absent if fingerprint[4:] not in completed
-        }, unknown - absent
+        completed = {fingerprint[4:] for fingerprint in _list_fingerprints(rows)}  # checksums only
+        lost = {fingerprint for fingerprint in absent if fingerprint[4:] not in completed}
+        return lost, unknown - absent
 
     async def list_channels(self, batch: int) -> AsyncIterator[set[str]]:
         """Yield, a page at a time, the channels of rows that may have been sent after a batch."""
         outbox, history = self._tables.outbox, self._tables.history
         last = await self.read(batch, 1)
-        recent = history.c.completed_at >= last[0][1] - _CLOCK_MARGIN if last else sa.true()
+        recent: sa.ColumnElement[bool] = sa.true()
+        if last:
+            recent = history.c.completed_at >= last[0].sent_at - _CLOCK_MARGIN
         # In this order, because rows move to the history meanwhile.
         for table, condition in (outbox, outbox.c.delivered.is_not(None)), (history, recent):
             query = sa.select(*table.c["id", "channels"]).where(condition).order_by("id")

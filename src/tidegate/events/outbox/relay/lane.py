@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from tidegate.events.outbox.row import Row
     from tidegate.events.transports.base import BusContext
 
-    _Failure = tuple[Item, Frame | None, BaseException]
+    _Outcome = Literal["busy", "drained", "idle", "stalled"]
 
 
 __all__ = ["BASE_ROWS", "MAX_APPEND_ROWS", "Lane", "retry_policy"]
@@ -76,6 +76,9 @@ _NOTIFICATION_LAG: Final = 0.1
 
 _RETRY_POLL: Final = 0.1
 _FLOOR_POLL: Final = 1.0
+_READ_COST_FACTOR: Final = 20
+"""An unhurried poll also waits this many times the duration of the last step."""
+
 _SLOW_POLL: Final = 15.0
 """An idle lane still reads this often, which lets its store notice a restored table."""
 
@@ -96,6 +99,61 @@ class _Read(NamedTuple):
 
     rows: list[Row]
     limit: int
+
+
+class _Failure(NamedTuple):
+    """A row that gets no further attempt."""
+
+    item: Item
+    frame: Frame | None  # `None` if the row is unreadable
+    error: BaseException
+
+
+class _Selection(NamedTuple):
+    """What to do with a batch. Rows that appear in no list stay as they are, and are read again."""
+
+    items: list[Item]  # to send
+    frames: list[Frame]  # their events, in the same order
+    blocked: list[Item]  # to set aside behind a failed row
+    dead: list[_Failure]  # at most one, and only if there is nothing to send
+
+
+class _PendingResult(NamedTuple):
+    """What came of a batch of pending rows."""
+
+    made_progress: bool
+    must_read_again: bool
+
+
+class _QuickPolls:
+    """Frequent reads for `_ACTIVE_SECONDS`, while rows arrive without notifications."""
+
+    def __init__(self) -> None:
+        self._delay = _MIN_POLL  # before the next poll; it doubles while they find nothing
+        self._until = 0.0
+        self._previous_until = 0.0  # before the last `start`, so that it can be undone
+
+    def start(self) -> None:
+        """Start or prolong the polls, from the shortest delay."""
+        self._delay = _MIN_POLL
+        self._previous_until = self._until
+        self._until = monotonic() + _ACTIVE_SECONDS
+
+    def note_notification(self, now: float) -> None:
+        """Undo a recent `start`: its rows did have a notification, and the poll was only faster."""
+        started = self._until - _ACTIVE_SECONDS
+        if now < started + _NOTIFICATION_LAG:
+            self._until = self._previous_until
+
+    def is_active(self, now: float) -> bool:
+        """Return whether the polls are still due."""
+        return now < self._until
+
+    def take_delay(self, longest: float) -> float:
+        """Return the seconds until the next poll, and double them for the poll after it."""
+        delay = self._delay
+        self._delay = min(delay * 2, longest)
+        return delay
 
 
 class Lane:
@@ -124,7 +182,8 @@ class Lane:
         self.is_fallback = claim.is_fallback
         self.busy_at = -math.inf
         self.caught_up = asyncio.Event()
-        self._is_notified = is_notified
+
+        # Collaborators and settings.
         self._store = store
         self._sender = sender
         self._lease = lease
@@ -132,28 +191,36 @@ class Lane:
         self._context = context
         self._config = config
         self._retry = retry_policy(config)
-        self._lookahead = Lookahead(store)
+        self._is_notified = is_notified  # whether the database's notifications arrive
+
+        # When the next step starts.
         self._wakeup = asyncio.Event()
         self._stop = asyncio.Event()
-        self._poll = _MIN_POLL  # the next quick poll's delay, which doubles while it finds nothing
-        self._quick_until = 0.0  # rows came without a notification, so poll quickly until then
-        self._quick_before = 0.0  # `_quick_until` before the last poll that found rows
+        self._quick_polls = _QuickPolls()
         self._announced = False  # the next step's rows are expected, so they start no quick polls
         self._reread_at = 0.0  # a read has to start after this time; see `QUIET_SECONDS`
-        self._left_rows = False  # the last batch has rows that must be read again
+
+        # What the next step reads.
         self._sizer = BatchSizer(config.batch_size, max_rows, context.config.events.publish_timeout)
+        self._lookahead = Lookahead(store)
+        self._holds: Holds  # created by `_adopt_claim`, before the first read
         self._next: _Read | None = None  # rows that were read ahead, for the next step only
-        self._crash_candidates = (
-            0  # after a crash, how many more rows may be the one that caused it
-        )
-        self._failing_since = 0.0  # when `problem` was last set after being `None`
-        self._assigned_at = 0.0  # when the slots last changed
-        self._step_started = math.inf  # infinite between steps
+        self._left_rows = False  # the last batch has rows that must be read again
+        # After a takeover from a relay that crashed: how many more rows may have caused the crash.
+        self._crash_candidates = 0
+
+        # Whether the lane may send.
         # Set by new slots, a failed write or an unexpected error. It stops sends until the next
         # step has reset the store, the sender and the holds.
         self._outdated = True
-        self._unrecorded = False  # the last write failed, so a successful send is no recovery
+        self._assigned_at = 0.0  # when the slots last changed
         self._working: frozenset[int] = frozenset()  # the running step's slots; not to be released
+
+        # What `find_problem` and the log report.
+        self._failing_since = 0.0  # when `problem` was last set after being `None`
+        self._step_started = math.inf  # infinite between steps
+        self._unrecorded = False  # the last write failed, so a successful send is no recovery
+
         claim.busy = lambda: self._working
         claim.changed = self._reassigned
         sender.may_send = self._may_send
@@ -178,8 +245,7 @@ class Lane:
         """Read the rows of a commit; with ``again``, also those that follow it unannounced."""
         if self.has_slots and not self.is_fallback:
             now = monotonic()
-            if now < self._quick_until - _ACTIVE_SECONDS + _NOTIFICATION_LAG:
-                self._quick_until = self._quick_before  # that poll was only faster
+            self._quick_polls.note_notification(now)
             if again:
                 self._reread_at = now + QUIET_SECONDS
             self._announced = True
@@ -188,7 +254,7 @@ class Lane:
     def expect_rows(self) -> None:
         """Poll quickly for a while, because a commit without a notification is on its way."""
         if not self.is_fallback:
-            self._poll_quickly()
+            self._quick_polls.start()
             self._wakeup.set()
 
     def poll(self) -> None:
@@ -229,58 +295,77 @@ class Lane:
             while not self._stop.is_set():
                 self._wakeup.clear()
                 announced, self._announced = self._announced, False
-                started, outcome = monotonic(), "stalled"
-                self._working, self._step_started = self._claim.slots, started
-                try:
-                    outcome = await self._step()
-                except LeaseLost:
-                    self._outdated = True
-                except Exception as error:  # noqa: BLE001 - the lane outlives every failure
-                    self._outdated |= not isinstance(error, UNAVAILABLE)
-                    self._report_outage(error)
-                self._working, self._step_started = frozenset(), math.inf
-                if outcome != "busy" and self._assigned_at <= started:
-                    self.caught_up.set()
-                if outcome in ("busy", "drained"):
-                    self.busy_at = started
-                    if not (announced or self._announced) or not self._is_notified():
-                        self._poll_quickly()
-                if outcome in ("busy", "stalled"):
-                    self._announced = True
-                if outcome == "stalled":
-                    pause = min(_MAX_PAUSE, 0.1 + self._outage_seconds() / 2)
-                    await wait_for_event(self._stop, pause)
-                elif outcome == "drained" and self._store.rest:
-                    await wait_for_event(self._stop, self._store.rest)
-                elif outcome != "busy":
-                    await self._wait_for_rows(started)
+                started = monotonic()
+                outcome = await self._try_step(started)
+                self._note_outcome(outcome, started, announced=announced)
+                await self._pause(outcome, started)
+
+    async def _try_step(self, started: float) -> _Outcome:
+        """Run `_step` with its slots reserved. Any error makes the outcome ``stalled``."""
+        outcome: _Outcome = "stalled"
+        self._working, self._step_started = self._claim.slots, started
+        try:
+            outcome = await self._step()
+        except LeaseLost:
+            self._outdated = True
+        except Exception as error:  # noqa: BLE001 - the lane outlives every failure
+            if not isinstance(error, UNAVAILABLE):
+                self._outdated = True  # the step may have left the cached state half changed
+            self._report_outage(error)
+        self._working, self._step_started = frozenset(), math.inf
+        return outcome
+
+    def _note_outcome(self, outcome: _Outcome, started: float, *, announced: bool) -> None:
+        """Update the state after a step. ``announced`` says that its rows were expected."""
+        # A step that started before the slots changed has not read the new slots.
+        if outcome != "busy" and self._assigned_at <= started:
+            self.caught_up.set()
+        if outcome in ("busy", "drained"):
+            self.busy_at = started
+            was_expected = announced or self._announced  # the second was set during the step
+            if not was_expected or not self._is_notified():
+                self._quick_polls.start()  # further rows may come without a notification too
+        if outcome in ("busy", "stalled"):
+            self._announced = True  # the next step continues with the same backlog
+
+    async def _pause(self, outcome: _Outcome, started: float) -> None:
+        """Wait until the next step is due; see the module's list of states."""
+        if outcome == "stalled":
+            pause = min(_MAX_PAUSE, 0.1 + self._outage_seconds() / 2)
+            await wait_for_event(self._stop, pause)
+        elif outcome == "drained" and self._store.rest:
+            await wait_for_event(self._stop, self._store.rest)
+        elif outcome != "busy":
+            await self._wait_for_rows(started)
 
     async def _wait_for_rows(self, last_read: float) -> None:
         now = monotonic()
         seconds = self._idle_seconds(now, now - last_read)
         if last_read < self._reread_at:
-            self._announced, seconds = True, min(seconds, self._reread_at - now)
+            # The notifier was silent for a moment, and the last read started before that ended.
+            self._announced = True
+            seconds = min(seconds, self._reread_at - now)
         if seconds == _NEVER:
-            await self._store.aclose()
+            await self._store.aclose()  # a lane that expects no rows keeps no connection
         await wait_for_event(self._wakeup, seconds)
 
-    def _idle_seconds(self, now: float, cost: float) -> float:
-        """Return how long to wait if nothing wakes the lane."""
+    def _idle_seconds(self, now: float, step_seconds: float) -> float:
+        """Return how long to wait if nothing wakes the lane, given the last step's duration."""
         if not self.has_slots:
             return _NEVER
-        if now < self._quick_until and not self.is_fallback:
-            delay, self._poll = self._poll, min(self._poll * 2, self._store.active_poll)
+        unhurried = _FLOOR_POLL + _READ_COST_FACTOR * step_seconds
+        if self._quick_polls.is_active(now) and not self.is_fallback:
+            delay = self._quick_polls.take_delay(self._store.active_poll)
         elif self._outdated or not self._lease.usable or self._holds.waiting:
-            delay = _FLOOR_POLL + 20 * cost if self.is_fallback else _RETRY_POLL
+            # No notification comes when the lease is usable again, or when a retry is due.
+            delay = unhurried if self.is_fallback else _RETRY_POLL
         elif self._store.lagging:
-            delay = _FLOOR_POLL + 20 * cost
+            delay = unhurried  # only reads raise the store's floor
+        elif self.is_fallback:
+            return _NEVER  # `Wakeups.poll` watches for its rows
         else:
-            return _NEVER if self.is_fallback else _SLOW_POLL
+            return _SLOW_POLL
         return min(delay, self._config.relay_interval) * random.uniform(0.8, 1)  # noqa: S311
-
-    def _poll_quickly(self) -> None:
-        self._poll, self._quick_before = _MIN_POLL, self._quick_until
-        self._quick_until = monotonic() + _ACTIVE_SECONDS
 
     def _reassigned(self) -> None:
         self._outdated, self._assigned_at = True, monotonic()
@@ -291,26 +376,34 @@ class Lane:
     def _may_send(self) -> bool:
         return self._lease.usable and not self._outdated and not self._stop.is_set()
 
-    async def _step(self) -> Literal["busy", "drained", "idle", "stalled"]:
+    async def _step(self) -> _Outcome:
         """Process a batch of retries and one of pending rows."""
-        ahead, self._next = None if self._outdated else self._next, None
+        ahead = None if self._outdated else self._next
+        self._next = None
         limit = self._sizer.take_limit()
         if not self._adopt_claim():
             return "idle"
         await self._sender.verify()
-        due = await self._holds.take_due(1 if self._crash_candidates else self._sizer.limits[True])
-        retried = await self._process(due, retrying=True)
+
+        # After a crash, retries go singly and batches do not grow, to isolate the row at fault.
+        retry_limit = 1 if self._crash_candidates else self._sizer.retry_limit
+        due = await self._holds.take_due(retry_limit)
+        retries_progressed = await self._process(due, retrying=True)
+
         if self._crash_candidates:
-            limit = self._sizer.limits[False]
+            limit = self._sizer.pending_limit
         pending = ahead or await self._read_pending(limit)
         if not due and not pending.rows:
             self._note_empty()
-        progress, more = await self._send_pending(pending, limit)
-        if not progress and not retried:
+        result = await self._send_pending(pending, limit)
+
+        if not result.made_progress and not retries_progressed:
             return "stalled" if pending.rows else "idle"
         # Rows that were read ahead predate this step, and so say nothing of recent commits.
-        if more or due or ahead or not (self._is_notified() or self._store.rest):
+        if result.must_read_again or due or ahead:
             return "busy"
+        if not self._is_notified() and not self._store.rest:
+            return "busy"  # only another read can show whether rows came during this step
         if not self._holds.waiting:
             self._sender.drained()
         return "drained"
@@ -328,12 +421,15 @@ class Lane:
             by_channel = self._sender.has_channels and self._lease.orders_channels(claim)
             self._holds = Holds(store, by_channel=by_channel)
         if claim.after_crash:
-            claim.after_crash, self._crash_candidates = False, self._sizer.max_rows
-            self._lookahead.suspend()  # so that a row that kills relays is among the suspects
+            claim.after_crash = False
+            self._crash_candidates = self._sizer.max_rows
+            self._lookahead.suspend()  # so that a row that kills relays is among the candidates
         return self._may_send()
 
     async def _read_pending(self, limit: int) -> _Read:
-        return _Read([] if self._holds.full else await self._store.read_pending(limit), limit)
+        if self._holds.full:
+            return _Read([], limit)  # there is no room to remember further blocked rows
+        return _Read(await self._store.read_pending(limit), limit)
 
     def _note_empty(self) -> None:
         self._crash_candidates = 0
@@ -341,26 +437,26 @@ class Lane:
             self._sender.drained()
             self._report_recovery()
 
-    async def _send_pending(self, pending: _Read, next_limit: int) -> tuple[bool, bool]:
-        """Send pending rows, and then those that may overtake a backlog.
-
-        Return whether the lane made progress, and whether it has to read again.
-        """
+    async def _send_pending(self, pending: _Read, next_limit: int) -> _PendingResult:
+        """Send pending rows, and then those that may overtake a backlog."""
         rows, limit = pending
-        started, full = monotonic(), is_full(rows, limit)
+        started = monotonic()
+        has_backlog = is_full(rows, limit)
         # A retry can release blocked rows, which have to precede any that were read ahead.
-        steady = (
-            full and self._store.reads_ahead and not (self._crash_candidates or self._holds.waiting)
-        )
-        progress = await self._process(rows, retrying=False, read_ahead=next_limit * steady)
+        is_steady = not self._crash_candidates and not self._holds.waiting
+        read_ahead = next_limit if has_backlog and self._store.reads_ahead and is_steady else 0
+        made_progress = await self._process(rows, retrying=False, read_ahead=read_ahead)
         if not self._left_rows:
             self._sizer.grow(rows, monotonic() - started)
-        more = bool(full or self._left_rows or self._crash_candidates or self.problem)
-        may_overtake = self._sender.has_channels and (progress or not rows)
+        must_read_again = bool(
+            has_backlog or self._left_rows or self._crash_candidates or self.problem
+        )
+        # Nothing overtakes a batch that has stalled, because the target is then unavailable.
+        may_overtake = self._sender.has_channels and (made_progress or not rows)
         if may_overtake and (overtaking := await self._lookahead.read(rows, limit)):
             self._next = None  # it may have the same rows
             await self._process(overtaking, retrying=False, overtaking=True)
-        return progress, more
+        return _PendingResult(made_progress, must_read_again)
 
     async def _process(
         self, rows: list[Row], *, retrying: bool, overtaking: bool = False, read_ahead: int = 0
@@ -372,53 +468,65 @@ class Lane:
         """
         if not rows or not self._may_send():
             return False
-        changed, frames = [], []
-        items: list[Item] = []
-        dead: list[_Failure] = []
+        items, frames, blocked, dead = self._select(rows, retrying=retrying)
+        made_progress = bool(blocked or dead)
+        changed = list(blocked)  # the items whose state has to be stored
         following: list[Row] = []
-        room = MAX_FINGERPRINTS  # a checkpoint has to list a grown batch's entry for each channel
-        for row in rows:
-            room -= row.channels.count(" ") + 1
-            if room < 0 and len(items) >= self._sizer.base_rows:
-                break
-            item, frame = Item.load(row, self._store.target), None
-            if not retrying and self._holds.blocks(row):
-                item.status = "blocked"
-                changed.append(item)
-                continue
-            try:
-                frame = decode_row(row)
-                if item.attempts < self._config.max_retries:
-                    items.append(item)
-                    frames.append(frame)
-                    continue
-                error: BaseException = Permanent(row.last_error or "no attempts are left")
-            except UnknownPayload as unreadable:
-                error = unreadable
-            if not items:  # otherwise it is read again, so that its gap follows those events
-                dead.append((item, frame, error))
-            break
-        progress = bool(changed or dead)
         if items:
-            if counted := self._crash_candidates > 0:
-                await self._count_suspects(items, frames)
+            counted_in_advance = self._crash_candidates > 0
+            if counted_in_advance:
+                await self._count_attempts_in_advance(items, frames)
             started = monotonic()
             results, following = await self._send(items, frames, read_ahead)
             seconds = monotonic() - started
             # Overtaking rows follow a batch that made progress, so their failure is their own.
             available = overtaking or self._observe(results, seconds, retrying=retrying)
-            progress |= available
+            if available:
+                made_progress = True
             dead = self._apply(items, frames, results, available=available)
-            changed += [
-                i for i in items if i.status != "pending" or i.note or i.accepted or counted
-            ]
+            if counted_in_advance:
+                changed += items  # this relay survived, so store their true attempts again
+            else:
+                changed += [item for item in items if _has_new_state(item)]
         await self._record(changed)
-        self._left_rows = [item.status for item in changed].count("completed") < len(rows)
+
+        completed = [item for item in changed if item.status == "completed"]
+        self._left_rows = len(completed) < len(rows)
         if following and not self._left_rows:
             self._next = _Read(following, read_ahead)
         if dead:
             await self._give_up(dead)
-        return progress
+        return made_progress
+
+    def _select(self, rows: list[Row], *, retrying: bool) -> _Selection:
+        """Decide what to do with each row, in order, up to the first that cannot be sent."""
+        selection = _Selection(items=[], frames=[], blocked=[], dead=[])
+        entries = 0
+        for row in rows:
+            # A checkpoint has to list a grown batch's entry for each channel.
+            entries += row.channels.count(" ") + 1
+            if entries > MAX_FINGERPRINTS and len(selection.items) >= self._sizer.base_rows:
+                break
+            item = Item.load(row, self._store.target)
+            if not retrying and self._holds.blocks(row):
+                item.status = "blocked"
+                selection.blocked.append(item)
+                continue
+            try:
+                frame = decode_row(row)
+            except UnknownPayload as unreadable:
+                failure = _Failure(item, None, unreadable)
+            else:
+                if item.attempts < self._config.max_retries:
+                    selection.items.append(item)
+                    selection.frames.append(frame)
+                    continue
+                failure = _Failure(item, frame, Permanent(row.last_error or "no attempts are left"))
+            # Its gap has to follow the events before it. So if there are any, it is read again.
+            if not selection.items:
+                selection.dead.append(failure)
+            break
+        return selection
 
     async def _send(
         self, items: list[Item], frames: list[Frame], read_ahead: int
@@ -431,9 +539,11 @@ class Lane:
         rows, results = await asyncio.gather(reading, sending, return_exceptions=True)
         if isinstance(results, BaseException):
             raise results
-        return results, [] if isinstance(rows, BaseException) else rows
+        if isinstance(rows, BaseException):
+            return results, []  # the next step reads them itself
+        return results, rows
 
-    async def _count_suspects(self, items: list[Item], frames: list[Frame]) -> None:
+    async def _count_attempts_in_advance(self, items: list[Item], frames: list[Frame]) -> None:
         """Count the attempts beforehand, because one of these rows may have killed the last relay.
 
         Only first attempts that are not also last ones share a batch; otherwise this cuts the lists
@@ -441,7 +551,7 @@ class Lane:
         """
         if self._config.max_retries == 1 or any(item.attempts for item in items):
             del items[1:], frames[1:]
-        # Single rows are slow, so they use up the suspects after `base_rows` sends.
+        # Single rows are slow, so they use up the candidates after `base_rows` sends.
         used = max(len(items), self._sizer.max_rows // self._sizer.base_rows)
         self._crash_candidates = max(0, self._crash_candidates - used)
         note = "The relay stopped while it was sending this event."
@@ -451,6 +561,7 @@ class Lane:
         """Adapt the batch size, and return whether the target is at least partly available."""
         first = results[0]
         if first is None or not all(isinstance(result, UNAVAILABLE) for result in results):
+            # The target accepted or rejected an event, so it is reachable.
             self._sizer.recover(seconds, retrying=retrying)
             if not self._unrecorded:  # otherwise the database is failing, not the target
                 self._report_recovery()
@@ -467,24 +578,26 @@ class Lane:
     ) -> list[_Failure]:
         """Set the state of each item, and return those that have failed for the last time."""
         dead: list[_Failure] = []
-        held: set[Hashable] = set()
+        held: set[Hashable] = set()  # the keys and channels that have had a failure in this batch
         for item, frame, error in zip(items, frames, results, strict=True):
             if error is None:
                 item.status = "completed"
                 continue
             keys = order_keys(item.row, by_channel=self._sender.has_channels)
-            first = held.isdisjoint(keys) and not isinstance(error, NotSent)
+            follows_failure = not held.isdisjoint(keys) or isinstance(error, NotSent)
             held.update(keys)
-            if not first:
-                continue
+            if follows_failure:
+                continue  # an earlier row is at fault, so this one keeps its state and attempts
             item.note = _describe(error)
             if isinstance(error, UNAVAILABLE):
                 # During a short outage the queue stays as it is. Otherwise the row steps aside,
                 # so that rows for other shards can pass.
                 if available or self._holds.waiting or self._outage_seconds() > _LONG_OUTAGE:
                     self._defer(item, min(_LONG_OUTAGE, 0.5 + self._outage_seconds() / 4))
-            elif (delay := self._retry.delay(error, item.attempts + 1, random.random())) is None:  # noqa: S311
-                dead.append((item, frame, error))
+                continue
+            delay = self._retry.delay(error, item.attempts + 1, random.random())  # noqa: S311
+            if delay is None:
+                dead.append(_Failure(item, frame, error))
             else:
                 item.attempts += 1
                 self._defer(item, delay)
@@ -496,20 +609,23 @@ class Lane:
 
     async def _give_up(self, failures: list[_Failure]) -> None:
         """Mark rows dead. A row keeps holding back its channels until their gaps are stored."""
-        items, letters = [item for item, _, _ in failures], []
-        results = await self._sender.mark_gaps(items)
-        for (item, frame, error), problem in zip(failures, results, strict=True):
+        items = [failure.item for failure in failures]
+        letters: list[dict[str, object]] = []
+        gap_errors = await self._sender.mark_gaps(items)
+        for (item, frame, error), gap_error in zip(failures, gap_errors, strict=True):
             item.note = _describe(error)
-            if problem is not None and not isinstance(problem, Permanent):
-                self._defer(item, _MAX_PAUSE)
+            if gap_error is not None and not isinstance(gap_error, Permanent):
+                self._defer(item, _MAX_PAUSE)  # without its gap, the loss would be silent
             elif frame is not None and is_dead_letter(frame.envelope):
                 item.status = "completed"  # the dead row that it reports is still there
             else:
                 item.status = "dead"
-                item.attempts += item.attempts < self._config.max_retries
-                letters += [] if frame is None else self._dead_letters(item, frame, error)
-                if problem is not None:
-                    _LOG.error("Clients get no resync for dead row %d: %s", item.row.id, problem)
+                if item.attempts < self._config.max_retries:
+                    item.attempts += 1  # the one that has just failed
+                if frame is not None:
+                    letters += self._dead_letters(item, frame, error)
+                if gap_error is not None:
+                    _LOG.error("Clients get no resync for dead row %d: %s", item.row.id, gap_error)
         await self._record(items, letters)
         for item, frame, error in failures:
             if item.status != "dead":
@@ -533,6 +649,7 @@ class Lane:
         return [build_row(Frame(letter, frame.body), [target]) | {"event_key": None}]
 
     async def _record(self, items: list[Item], rows: Sequence[dict[str, object]] = ()) -> None:
+        """Store the states of items, new rows and the sender's effect in one transaction."""
         effect = self._sender.take_effect()
         if items or effect is not None:
             try:
@@ -556,12 +673,17 @@ class Lane:
             _LOG.warning("Outbox rows are waiting for %s: %s", target, problem, exc_info=trace)
         self.problem = problem
         if now - max(self._failing_since, self._assigned_at) > _LONG_OUTAGE:
-            self._claim.resigned_until = now + _MAX_PAUSE
+            self._claim.resigned_until = now + _MAX_PAUSE  # another relay may reach the target
 
     def _report_recovery(self) -> None:
         if self.problem is not None:
             self.problem = None
             _LOG.info("%s accepts outbox rows again.", self._store.target)
+
+
+def _has_new_state(item: Item) -> bool:
+    """Return whether a send has left anything to store: a status, an error or accepted channels."""
+    return item.status != "pending" or bool(item.note) or bool(item.accepted)
 
 
 def _describe(error: BaseException) -> str:

@@ -205,6 +205,7 @@ class Lease:
 
         Without ``keep`` this unregisters. Return whether `renew` has to continue meanwhile.
         """
+        # On SQLite, a file lock can keep the registration alive without any write.
         self._extended = keep is not None and self._lock is not None and self._lock.acquire()
         await self._give_up(keep, "")
         if keep is None:
@@ -246,46 +247,63 @@ class Lease:
         await self._update_claims(view, ALL_SLOTS)
 
     async def _update_claims(self, view: View, reserved: frozenset[int]) -> None:
-        wanted, changes = {}, {}
+        """Move each claim towards its plan. Those for outbox rows may use only ``reserved`` slots.
+
+        Work in a slot stops before the table releases it, and starts after the table grants it.
+        """
+        wanted: dict[Claim, frozenset[int]] = {}
+        changes: dict[str, Holder] = {}  # the claims to store, by name
         for name, holders in view.holders.items():
             if self.id in holders and name not in self._claims:
-                changes[name] = _NOTHING
+                changes[name] = _NOTHING  # `leave` has dropped it
         for name, claim in list(self._claims.items()):
             holders = view.holders.setdefault(name, {})
             stored = holders.get(self.id, _NOTHING)
             others = [
                 holders[relay] for relay in view.live if relay in holders and relay != self.id
             ]
-            plan = claim.plan(stored.slots, reserved if claim.outbox else ALL_SLOTS, others)
+            allowed = reserved if claim.outbox else ALL_SLOTS
+            plan = claim.plan(stored.slots, allowed, others)
             claim.assign(plan.slots & stored.slots)
             wanted[claim] = plan.slots
+            # A slot with work in flight stays in the table until a later call.
             plan = plan._replace(slots=plan.slots | stored.slots.intersection(claim.busy()))
             if plan != stored:
                 changes[name] = plan
         if not changes:
             return
-        granted = await self._write_claims(view, changes)
+
+        follows_crash = await self._write_claims(view, changes)
         for claim, slots in wanted.items():
-            if claim.name in granted and self._claims.get(claim.name) is claim:
-                claim.after_crash |= granted[claim.name]
+            is_joined = self._claims.get(claim.name) is claim  # it may have left during the write
+            if claim.name in follows_crash and is_joined:
+                if follows_crash[claim.name]:
+                    claim.after_crash = True
                 claim.assign(slots)
-        if granted.keys() != changes.keys() and self.id in (view := await self._read()).live:
-            await self._update_claims(view, reserved)
+        if follows_crash.keys() != changes.keys():
+            # Another relay changed some of these claims first, so plan again.
+            view = await self._read()
+            if self.id in view.live:
+                await self._update_claims(view, reserved)
 
     @unit_of_work
     async def _write_claims(self, view: View, changes: dict[str, Holder]) -> dict[str, bool]:
         """Store the claims whose view still holds; return for each whether it follows a crash."""
-        table, granted, rows = self._tables.claim, {}, []
+        table = self._tables.claim
+        follows_crash: dict[str, bool] = {}
+        rows = []
         async with self.fenced() as connection:
+            # Relays take turns through the lock on this table's one row.
             await connection.execute(sa.select(self._tables.relay_version).with_for_update())
             current = await self._read_holders(connection)
             for name, own in changes.items():
-                if (holders := current.get(name, {})) != view.holders[name]:
-                    continue
+                holders = current.get(name, {})
+                if holders != view.holders[name]:
+                    continue  # the plan is outdated
                 dead = {
                     relay: holder for relay, holder in holders.items() if relay not in view.live
                 }
-                granted[name] = any(holder.slots & own.slots for holder in dead.values())
+                follows_crash[name] = any(holder.slots & own.slots for holder in dead.values())
                 if self.id in holders or dead:
                     replaced = table.c.relay.in_([self.id, *dead])
                     await connection.execute(table.delete().where(table.c.name == name, replaced))
@@ -297,9 +315,9 @@ class Lease:
                     rows.append(_claim_row(self.id, name, own))
             if rows:
                 await connection.execute(table.insert(), rows)
-        if granted:
+        if follows_crash:  # it has a key for each stored claim
             await self._announce("")
-        return granted
+        return follows_crash
 
     @asynccontextmanager
     async def _transaction(self) -> AsyncIterator[AsyncConnection]:
@@ -363,17 +381,23 @@ class Lease:
 
     @unit_of_work
     async def _read(self) -> View:
-        """Also unregister the relays whose lease has expired or whose process has exited."""
-        view, neighbors = View(set(), {}, {}), []
+        """Return the current view, after unregistering the relays that have expired or exited."""
+        view = View(live=set(), owners={}, holders={})
+        neighbors = []
         for kind, relay, number, *texts in await self._database.fetch(self._view):
             if kind == "slot":
                 view.owners[number] = relay
             elif kind == "claim":
-                name, slots, *rest = texts
-                view.holders.setdefault(name, {})[relay] = _parse_holder(slots, *rest)
-            elif not await self._evict(relay, number, *texts[:2], expired=kind == "late"):
+                name, slots, role, destination = texts
+                view.holders.setdefault(name, {})[relay] = _parse_holder(slots, role, destination)
+            else:  # a registration, which is "live" or "late"
+                pid = number
+                namespace, host, *_ = texts
+                if await self._evict(relay, pid, namespace, host, expired=kind == "late"):
+                    continue
                 view.live.add(relay)
-                neighbors += [number] if texts[0] == self._pid_namespace else []
+                if namespace == self._pid_namespace:
+                    neighbors.append(pid)
         self._neighbors = neighbors
         return view._replace(owners=dict(sorted(view.owners.items())))
 
@@ -384,13 +408,14 @@ class Lease:
         relay, lock = self._relay, self._lock
         condition: sa.ColumnElement[bool]
         if namespace == self._pid_namespace and not is_running(pid):
-            condition = sa.true()
+            condition = sa.true()  # its process has exited
         elif relay_id == self.id:
             return False
         elif host.endswith(_ASLEEP) and (lock is None or not lock.is_held()):
+            # Nothing holds the sleeper's lock. If it has woken meanwhile, its host has changed.
             condition = relay.c.host == host
         elif expired and monotonic() >= self._lenient_until:
-            condition = relay.c.expires_at < self._database.now()
+            condition = relay.c.expires_at < self._database.now()  # it may just have renewed
         else:
             return False
         async with self._transaction() as connection:

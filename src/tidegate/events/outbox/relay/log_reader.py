@@ -181,9 +181,16 @@ class _Page(NamedTuple):
     in_flight: list[_Relayed]  # a relay has sent a batch of pending rows, and not yet recorded it
     claims: list[_Claim]
     journal: _Journal
-    stored_batch: (
-        int | None
-    )  # the relays' last one in the history file; `None` without a checkpoint
+    # The relays' last batch in the history file; `None` if they have no checkpoint there.
+    stored_batch: int | None
+
+
+class _Refusal(NamedTuple):
+    """An event that a gap replaces, because it cannot be stored."""
+
+    event_id: str
+    channel: str
+    error: BaseException
 
 
 class RelayControl(NamedTuple):
@@ -229,24 +236,31 @@ class LogReader(Sleeper):
         self._relay = relay
         self._on_demand = on_demand
         self._counts = counts
-        self._watcher: SqliteWatcher | None = None
+
+        # When the next step reads the database.
+        self._watcher: SqliteWatcher | None = None  # from `start` until `stop`
         self._stepped = asyncio.Event()  # set and replaced after each step that read the database
         self._changed = True  # the next step has to read the database
+        self._busy_since = math.inf  # monotonic; while the database is locked
+        self._last_read = 0.0, 0  # its monotonic time, and the log's end
+        self._was_burst = False  # whether rows came quickly before that read
+
+        # How far the log has been delivered.
         self._checkpoint: Checkpoint | None = None  # as the last step left it
         self._position: Position | None = None  # the last one seen, in case the file is deleted
-        self._destination = ""  # the last one of the relays for which this process has run its own
         self._has_log = True  # false while the database is known to have no logged row
-        # The time of the oldest row that has yet to be delivered; empty if that is unknown.
+        # The time of the oldest row that has yet to be delivered. It is empty if that is unknown,
+        # and `None` if no row waits.
         self._oldest: str | None = ""
-        self._busy_since = math.inf  # monotonic; while the database is locked
-        self._due_at = math.inf  # likewise; of the next delayed row
+
+        # What relays do.
+        self._destination = ""  # the last one of the relays for which this process has run its own
+        self._due_at = math.inf  # monotonic; of the next delayed row
         self._needed_at: float | None = None  # likewise; while the relay runs on demand
         self._contested = False  # a relay for another broker would take over during a sleep
         # By channel, the newest archived row up to the id `_scanned`. Cleared at the log's end.
         self._archived: dict[str, _Relayed] = {}
         self._scanned = 0
-        self._last_read = 0.0, 0  # its monotonic time, and the log's end
-        self._was_burst = False  # whether rows came quickly before that read
 
     def start(self) -> None:
         """Start reading, unless it has started."""
@@ -285,7 +299,9 @@ class LogReader(Sleeper):
         """
         started = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S.%f}"
         now = monotonic()
-        deadline, stalled_at, oldest = now + _CATCH_UP_SECONDS, now + _STALL_SECONDS, ""
+        deadline = now + _CATCH_UP_SECONDS
+        stalled_at = now + _STALL_SECONDS  # it moves whenever a step makes progress
+        oldest = ""
         self._start_over()
         while await wait_for_event(self._stepped, min(deadline, stalled_at) - monotonic()):
             if self.jobs.problem or self._oldest is None or self._oldest > started:
@@ -368,26 +384,28 @@ class LogReader(Sleeper):
             stepped.set()
 
     async def _process(self, values: dict[str, str]) -> None:
+        """Read a page and deliver it. ``values`` has the history file's checkpoints, by source."""
         self._checkpoint = expected = build_log_checkpoint(values, self._source)
         position = self._position = Position.parse(expected.value) or self._position
         page = await self._read_page(position, values)
         self._rest_in_burst(page)
-        rivals = [claim for claim in page.claims if claim.destination not in ("", values[""])]
-        self._contested, self._has_log = bool(rivals), page.database_id is not None
-        if any(claim.has_slots for claim in rivals):
-            # The relay makes the gateway stand by, or evicts a rival that has died.
-            is_decided = self._needed_at is not None or not self._on_demand
-            await self._update_relay(page, is_needed=True)
-            self._oldest = None if is_decided else ""
-            if not is_decided:
-                self._read_soon()
+        self._has_log = page.database_id is not None
+
+        # The history file stores its own id under the empty source.
+        foreign = [claim for claim in page.claims if claim.destination not in ("", values[""])]
+        self._contested = bool(foreign)
+        if any(claim.has_slots for claim in foreign):
+            await self._yield_to_other_broker(page)
             return
-        journal, stored = page.journal, page.stored_batch
-        lacks_batches = stored is not None and stored < journal.batch
-        was_elsewhere = stored is not None and journal.destination not in (
-            values[""],
-            self._destination,
-        )
+
+        # A relay with a checkpoint in this file can repair it, if it lacks the relay's last batches
+        # or the relay has sent to another broker since.
+        journal = page.journal
+        lacks_batches = was_elsewhere = False
+        if page.stored_batch is not None:
+            lacks_batches = page.stored_batch < journal.batch
+            was_elsewhere = journal.destination not in (values[""], self._destination)
+
         if not await self._check(page, position, expected):
             self._start_over()
         elif lacks_batches:
@@ -400,6 +418,18 @@ class LogReader(Sleeper):
         if page.oldest_pending is not None:
             self._relay.wake_lanes()
 
+    async def _yield_to_other_broker(self, page: _Page) -> None:
+        """Deliver nothing while a relay for another broker has the claim.
+
+        This process's relay makes the gateway stand by, or evicts the other if that has died.
+        """
+        relay_was_running = self._needed_at is not None or not self._on_demand
+        await self._update_relay(page, is_needed=True)
+        if relay_was_running:
+            self._oldest = None  # the other relay is alive, so there is nothing to wait for
+        else:
+            self._start_over()  # read again, now that the relay has had its turn
+
     def _rest_in_burst(self, page: _Page) -> None:
         """Leave the CPU to a writer that has been fast for two reads. Single commits never wait."""
         now, (read_at, end) = monotonic(), self._last_read
@@ -410,12 +440,7 @@ class LogReader(Sleeper):
 
     async def _read_page(self, position: Position | None, values: dict[str, str]) -> _Page:
         assert self._watcher is not None  # noqa: S101 - `stop` cancels the step first
-        batches = {
-            source: CheckpointValue.parse(completed).batch
-            for source, value in values.items()
-            if source and not source.startswith(LOG_SOURCE)
-            if (completed := value.partition("~")[0]).partition(":")[0].isdecimal()
-        }
+        batches = _parse_relay_batches(values)
         parameters: dict[str, Any] = {
             "row": None if position is None else position.row,
             "scanned": self._scanned,
@@ -444,22 +469,28 @@ class LogReader(Sleeper):
         start, rows, database_id = page.start, page.rows, page.database_id
         if start is None:
             return True  # nothing has been logged, or read
-        has_hole = rows[-1].id != start + len(rows) if rows else page.end != start
-        is_restored = position and not position.fits(database_id, page.end, page.start_event_id)
+        # Without a hole, the ids after `start` are consecutive, and no rows means no further ids.
+        last_id = rows[-1].id if rows else page.end
+        has_hole = last_id != start + len(rows)
+        is_restored = position is not None and not position.fits(
+            database_id, page.end, page.start_event_id
+        )
         if not (has_hole or is_restored):
             return True
         self._position = None
         if position is not None and not Position.parse(expected.value):
             return False  # it was only remembered, so try again without it
         if database_id is None:
-            value = ""
+            value = ""  # this database has no log yet
         elif position is None and rows and rows[0].id > start + 1:
+            # A new history file starts with the oldest row that was not pruned.
             value = Position.at(database_id, rows[0].id - 1, None).encode()
         else:
+            # Clients resync, so the new history starts after the rows that exist now.
             value = Position.at(database_id, page.end, page.end_event_id).encode()
         self._archived, self._scanned = {}, 0
         if await self._store.restart_history(self._source, expected, value):
-            self._report_restart(position, is_restored=bool(is_restored))
+            self._report_restart(position, is_restored=is_restored)
         return False
 
     def _report_restart(self, position: Position | None, *, is_restored: bool) -> None:
@@ -486,19 +517,23 @@ class LogReader(Sleeper):
 
         self._note_archived(page)
         rows = list(takewhile(is_ready, page.rows))
-        if page.database_id is not None and page.start is not None and (rows or not expected.value):
-            last = (rows[-1].id, rows[-1].event_id) if rows else (page.start, page.start_event_id)
-            position = Position.at(page.database_id, *last)
+        must_store = bool(rows) or not expected.value  # the first position is stored without rows
+        if page.database_id is not None and page.start is not None and must_store:
+            if rows:
+                position = Position.at(page.database_id, rows[-1].id, rows[-1].event_id)
+            else:
+                position = Position.at(page.database_id, page.start, page.start_event_id)
             if not await self._append(self._build_entries(rows, page), expected, position.encode()):
-                self._read_soon()
+                self._read_soon()  # from the position that the other process has stored
                 return page.rows[0].created_at
             self._position = position
+
         if len(rows) < len(page.rows):
-            return pending
+            return pending  # the other rows wait until the relay has sent that one
         if rows and rows[-1].id < page.end:
-            self._read_soon()
+            self._read_soon()  # the page was full
             return min(rows[-1].created_at, pending or rows[-1].created_at)
-        self._archived = {}
+        self._archived = {}  # this is the log's end
         return pending if self._on_demand else None
 
     def _note_archived(self, page: _Page) -> None:
@@ -508,6 +543,7 @@ class LogReader(Sleeper):
             self._archived |= dict.fromkeys(relayed.channels.split(), relayed)
 
     def _build_entries(self, rows: list[_LogRow], page: _Page) -> list[Entry]:
+        """Return an event or a gap for each row and channel that this history lacks."""
         entries = []
         for row in rows:
             if row.frame is None:
@@ -543,13 +579,14 @@ class LogReader(Sleeper):
 
     async def _append(self, entries: list[Entry], expected: Checkpoint, value: str) -> bool:
         """Store entries with a position, and return false if another process was faster."""
-        refusals: list[tuple[str, str, BaseException]] = []
+        refusals: list[_Refusal] = []
         while True:
             (errors,) = await self._target.append(
                 self._source, [Append(entries, 0, expected, value)]
             )
             if not any(errors):
                 break
+            # Errors mean that another process was faster, or that the target refused entries.
             found = build_log_checkpoint(await self._store.read_all_checkpoints(), self._source)
             has_moved = (found.store, found.completed) != (expected.store, expected.completed)
             if has_moved or (found != expected and all(map(_is_outage, errors))):
@@ -585,14 +622,26 @@ class LogReader(Sleeper):
             self._target.stand_by(None)
 
 
+def _parse_relay_batches(values: dict[str, str]) -> dict[str, int]:
+    """Return the last batch of each relay checkpoint in a history file, by source."""
+    batches = {}
+    for source, value in values.items():
+        if not source or source.startswith(LOG_SOURCE):
+            continue  # the file's id, or a log's position
+        completed = value.partition("~")[0]
+        if completed.partition(":")[0].isdecimal():
+            batches[source] = CheckpointValue.parse(completed).batch
+    return batches
+
+
 def _is_outage(error: BaseException | None) -> bool:
     return isinstance(error, TransportUnavailable)
 
 
 def _replace_refused(
     entries: list[Entry], errors: Sequence[BaseException | None]
-) -> list[tuple[str, str, BaseException]]:
-    """Put gaps in place of events that cannot be stored; return their ids, channels and errors."""
+) -> list[_Refusal]:
+    """Put gaps in place of events that cannot be stored, and return those events."""
     refused, failed = [], set()
     for index, (entry, error) in enumerate(zip(entries, errors, strict=True)):
         if error is None or entry.frame is None:
@@ -601,6 +650,6 @@ def _replace_refused(
         is_own = isinstance(error, Permanent) and entry.channel not in failed
         failed.add(entry.channel)
         if is_own or isinstance(error, UnknownNamespace):
-            refused.append((entry.frame.envelope.id, entry.channel, error))
+            refused.append(_Refusal(entry.frame.envelope.id, entry.channel, error))
             entries[index] = Entry(None, entry.channel, entry.gap_id)
     return refused

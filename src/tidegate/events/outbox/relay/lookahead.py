@@ -54,19 +54,26 @@ class Lookahead:
         finally:
             self._search_at = started + (monotonic() - started) / _TIME_SHARE
         # Further backlogs can hide the quiet channels too, so the next searches skip them in turn.
-        more = _find_busy(rows) if is_full(rows, limit) and len(busy) < _MAX_BUSY else []
-        self._passed = self._passed + more if more else []
+        hidden_backlogs = []
+        if is_full(rows, limit) and len(busy) < _MAX_BUSY:
+            hidden_backlogs = _find_busy(rows)
+        self._passed = self._passed + hidden_backlogs if hidden_backlogs else []
+
+        # A row must not overtake a skipped row, or one that has to wait for a skipped row.
         held: set[Hashable] = {(key,) for key in keys}
         held.update(*(channels.split() for channels in busy))
         free = []
         for row in rows:
-            if held.isdisjoint(order := order_keys(row, by_channel=True)):
+            row_keys = order_keys(row, by_channel=True)
+            if held.isdisjoint(row_keys):
                 free.append(row)
             else:
-                held.update(order)
+                held.update(row_keys)
         return free
 
 
 def _find_busy(rows: list[Row]) -> list[str]:
-    counts, most = Counter(row.channels for row in rows), max(1, len(rows) * _BUSY_SHARE)
+    """Return the values of the channels column that have a backlog; see `_BUSY_SHARE`."""
+    counts = Counter(row.channels for row in rows)
+    most = max(1, len(rows) * _BUSY_SHARE)
     return [channels for channels, count in counts.items() if count > most]

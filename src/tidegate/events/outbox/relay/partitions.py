@@ -80,6 +80,16 @@ def _split(fingerprints: bytes) -> set[bytes]:
     return {fingerprints[i : i + 8] for i in range(0, len(fingerprints), 8)}
 
 
+class _PlannedAppend(NamedTuple):
+    """One partition's part of a call, and the state to adopt if all its entries succeed."""
+
+    partition: int
+    offsets: list[int]  # of the entries that are sent, because the partition lacks them
+    accepted: list[Sent]  # all its entries in the batch so far
+    position: CheckpointValue | None  # `None` in a repair
+    checkpoint: Checkpoint
+
+
 class Partitions:
     """A relay's view of a target.
 
@@ -121,8 +131,10 @@ class Partitions:
         found = dict(enumerate(await self.read()))
         for append in appends:
             current = found.get(append.partition)
-            same = append.expected and current == Checkpoint(append.expected.store, append.value)
-            self.checkpoints[append.partition] = current if same else None
+            if append.expected and current == Checkpoint(append.expected.store, append.value):
+                self.checkpoints[append.partition] = current
+            else:
+                self.checkpoints[append.partition] = None
 
     async def append(
         self, entries: Sequence[Entry], records: Sequence[Sent], number: int | None
@@ -130,7 +142,8 @@ class Partitions:
         """Append entries as part of batch ``number``, or of a repair; return their results."""
         if not self.checkpoints:
             return (await self._target.append(self._source, [Append(entries)]))[0]
-        count, groups = len(self.checkpoints), dict[int, list[int]]()
+        count = len(self.checkpoints)
+        groups: dict[int, list[int]] = {}  # offsets in `entries`, by partition
         if count == 1:
             groups[0] = list(range(len(entries)))
         else:
@@ -158,46 +171,64 @@ class Partitions:
         results: list[BaseException | None],
     ) -> dict[int, list[int]]:
         """Fill in ``results``; return the entries that were stored without their checkpoint."""
-        appends, plans = [], []
+        appends: list[Append[Entry]] = []
+        plans: list[_PlannedAppend] = []
         for index, offsets in groups.items():
             if (expected := self.checkpoints[index]) is None:
-                continue
-            self.checkpoints[index], new = None, offsets  # unknown until the append has succeeded
-            if stored := self.stored.get(index):
-                new = [offset for offset in offsets if records[offset].fingerprint() not in stored]
-            accepted = [
-                *self.batch.entries.get(index, ()),
-                *[records[offset] for offset in offsets],
-            ]
-            unrecorded = self.unrecorded.get(index, set())
-            position = None if number is None else CheckpointValue.of(number, accepted, unrecorded)
-            after = (  # a repair keeps the batch number until `advance`
-                Checkpoint(expected.store, position.encode())
-                if position
-                else expected.intermediate()
-            )
-            appends.append(
-                Append([entries[offset] for offset in new], index, expected, after.value)
-            )
-            plans.append((index, new, accepted, position, after))
-        failed, self.failed = self.failed, True  # also if the call is cancelled
+                continue  # its entries keep the error that ``results`` has for them
+            self.checkpoints[index] = None  # unknown until the append has succeeded
+            plan = self._plan_append(index, expected, offsets, records, number)
+            sending = [entries[offset] for offset in plan.offsets]
+            appends.append(Append(sending, index, expected, plan.checkpoint.value))
+            plans.append(plan)
+
+        failed_before = self.failed
+        self.failed = True  # it stays set if the call raises or is cancelled
         answers = await self._target.append(self._source, appends) if appends else []
-        self.failed, rest = failed, {}
-        for (index, new, accepted, position, after), answer in zip(plans, answers, strict=True):
-            errors = {
-                offset: error
-                for offset, error in zip(new, answer, strict=True)
-                if error is not None
-            }
-            for offset in errors or groups[index]:
-                results[offset] = errors.get(offset)
-            if errors:
-                self.failed = True
-                if others := [offset for offset in groups[index] if offset not in errors]:
-                    rest[index] = others
+        self.failed = failed_before
+
+        uncovered: dict[int, list[int]] = {}
+        for plan, answer in zip(plans, answers, strict=True):
+            offsets = groups[plan.partition]
+            outcomes = zip(plan.offsets, answer, strict=True)
+            errors = {offset: error for offset, error in outcomes if error is not None}
+            if not errors:
+                for offset in offsets:
+                    results[offset] = None
+                self._confirm(plan)
                 continue
-            self.checkpoints[index] = after
-            if position is not None:
-                self.batch.entries[index], self.digests[index] = accepted, position.digest or 0
-                self.unrecorded[index] = _split(position.carried)
-        return rest
+            self.failed = True
+            for offset, error in errors.items():
+                results[offset] = error
+            # The others count as accepted only once a checkpoint lists them.
+            if others := [offset for offset in offsets if offset not in errors]:
+                uncovered[plan.partition] = others
+        return uncovered
+
+    def _plan_append(
+        self,
+        index: int,
+        expected: Checkpoint,
+        offsets: list[int],
+        records: Sequence[Sent],
+        number: int | None,
+    ) -> _PlannedAppend:
+        """Choose the entries to send to a partition, and the checkpoint to store with them."""
+        missing = offsets
+        if stored := self.stored.get(index):
+            missing = [offset for offset in offsets if records[offset].fingerprint() not in stored]
+        accepted = [*self.batch.entries.get(index, ()), *[records[offset] for offset in offsets]]
+        if number is None:  # a repair keeps the batch number until `advance`
+            return _PlannedAppend(index, missing, accepted, None, expected.intermediate())
+        position = CheckpointValue.of(number, accepted, self.unrecorded.get(index, set()))
+        checkpoint = Checkpoint(expected.store, position.encode())
+        return _PlannedAppend(index, missing, accepted, position, checkpoint)
+
+    def _confirm(self, plan: _PlannedAppend) -> None:
+        """Adopt the state after a successful append."""
+        index = plan.partition
+        self.checkpoints[index] = plan.checkpoint
+        if plan.position is not None:
+            self.batch.entries[index] = plan.accepted
+            self.digests[index] = plan.position.digest or 0
+            self.unrecorded[index] = _split(plan.position.carried)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, REGCLASS
@@ -37,6 +37,13 @@ _FLOOR: Final = sa.text(
 )
 
 
+class _Marker(NamedTuple):
+    """A row id, and a transaction id that was assigned after it."""
+
+    row_id: int
+    transaction_id: int
+
+
 class PostgresStore(OutboxStore):
     """Reads and completes a batch with one statement each, on a connection of its own."""
 
@@ -47,6 +54,7 @@ class PostgresStore(OutboxStore):
         super().__init__(*args, **options)
         self._sample = self._build_sample()
         self._storage = ""  # changes with a restart, a failover or a restored table
+        # The completing statement, by whether it has a journal entry and a staged append.
         self._complete: dict[tuple[bool, bool], sa.Select[Any]] = {}
         self._session: Session | None = None
         self._kept = AsyncExitStack()  # ends the use of `_session`
@@ -56,6 +64,7 @@ class PostgresStore(OutboxStore):
         super().rewind()
         # The open transactions that `_settled` has passed, each with an id below all of its rows.
         self._open: dict[int, int] = {}
+        self._marker: _Marker | None = None  # its row id is settled by the next `_settle`
 
     async def record(
         self,
@@ -72,7 +81,11 @@ class PostgresStore(OutboxStore):
         if (kind := (bool(effect), bool(staged))) not in self._complete:
             self._complete[kind] = self._build_completion(effect)
         statement = self._complete[kind]
-        values = (effect.values if effect else {}) | (staged.values if staged else {})
+        values: dict[str, Any] = {}
+        if effect:
+            values |= effect.values
+        if staged:
+            values |= staged.values
         ((result,),) = await self._fetch(statement, ids=done, lease=self.lease_id, **values)
         if result is None:
             raise LeaseLost
@@ -88,7 +101,8 @@ class PostgresStore(OutboxStore):
         if isinstance(effect, JournalWrite) and (staged := effect.staged):
             limit = sa.func.set_config("idle_in_transaction_session_timeout", IDLE_LIMIT, sa.true())
             rows = await connection.execute(sa.select(limit, staged.function), staged.values)
-            staged.on_result(rows.one()[1])
+            _limit, result = rows.one()
+            staged.on_result(result)
 
     def _build_completion(self, journal: JournalWrite | None) -> sa.Select[Any]:
         """Select the result of the staged call, or true; null if no row was completed."""
@@ -103,7 +117,8 @@ class PostgresStore(OutboxStore):
             steps.append(journal.insert(allowed).cte("journaled"))
         matches = outbox.c.id == sa.any_(sa.bindparam("ids", type_=ARRAY(sa.BigInteger)))
         delete = outbox.delete().where(matches, allowed)
-        done = delete.returning(*outbox.c if self._history else [outbox.c.id]).cte("done")
+        returned = list(outbox.c) if self._history else [outbox.c.id]
+        done = delete.returning(*returned).cte("done")
         if self._history:
             steps.append(self._archive(done).cte("archived"))
         result = journal.staged.function if journal and journal.staged else sa.true()
@@ -139,21 +154,20 @@ class PostgresStore(OutboxStore):
             self.rewind()  # ids may have restarted
             return
         self._seen = last
-        running = {
-            int(transaction) for transaction in snapshot.split(":")[2].split(",") if transaction
-        }
+        _xmin, _xmax, in_progress = snapshot.split(":")
+        running = {int(transaction) for transaction in in_progress.split(",") if transaction}
         for ended in self._open.keys() - running:
-            self._floor = min(self._floor, self._open.pop(ended))
-        if self._candidate is not None:
+            self._floor = min(self._floor, self._open.pop(ended))  # its rows are visible now
+        if (marker := self._marker) is not None:
+            self._marker = None
             # A writer takes its transaction id before its row id. So the writers of ids up to the
-            # candidate are older than our own transaction, and listed because ours has ended.
-            (candidate, own), self._candidate = self._candidate, None
-            self._open = {
-                transaction: self._settled for transaction in running if transaction < own
-            } | self._open
-            self._settled = candidate
+            # marker are older than our own transaction, and listed because ours has ended.
+            older = [transaction for transaction in running if transaction < marker.transaction_id]
+            self._open = dict.fromkeys(older, self._settled) | self._open
+            self._settled = marker.row_id
         if last - self._settled > SAMPLE_ROWS:
-            self._candidate = last, (await self._fetch(_NEW_TRANSACTION_ID))[0][0]
+            ((transaction_id,),) = await self._fetch(_NEW_TRANSACTION_ID)
+            self._marker = _Marker(last, transaction_id)
 
     def _sample_interval(self) -> float:
         return 1.0 if self._open else 5.0

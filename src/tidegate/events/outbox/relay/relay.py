@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from tidegate.events.outbox.relay.log_reader import LogReader
     from tidegate.events.outbox.writer import Writer
     from tidegate.events.sql.tables import Tables
-    from tidegate.events.transports.base import BusContext
+    from tidegate.events.transports.base import BusContext, Transport
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
@@ -62,6 +62,13 @@ _STANDBY: Final = (
 def lease_seconds(config: OutboxTransportConfig) -> float:
     """Return how long a silent relay keeps its slots."""
     return max(config.min_lease, config.relay_interval * config.lease_multiplier)
+
+
+class _Delivery(NamedTuple):
+    """How a lane sends to its target."""
+
+    sender: Sender
+    max_rows: int  # per batch
 
 
 class Relay(activity.Sleeper):
@@ -109,78 +116,117 @@ class Relay(activity.Sleeper):
         self._wakeups = Wakeups(database, self.lanes.values())
         self._delayed = DelayedRows(database, tables.outbox, writer, self.lease)
         self._activities: list[activity.Activity] = []  # of this process's gateways
-        self._tasks: list[asyncio.Task[None]] = []
-        self._claims: list[Claim] = [self._delayed.claim]
+        self._tasks: list[asyncio.Task[None]] = []  # one for each lane
+        self._claims: list[Claim] = [self._delayed.claim]  # and one for each lane
         self._journals: list[tuple[Journal, RelayTarget]] = []
         self._gateways: dict[Claim, RelayTarget] = {}  # the routed targets that have channels
-        self._standby: set[Claim] = (
-            set()
-        )  # those that refuse streams, because of a `Claim.other_broker`
+        # The claims of those gateways that refuse streams, because of a `Claim.other_broker`.
+        self._standby: set[Claim] = set()
         self._adoption: Adoption | None = None  # on SQLite, unless this process reads the log
 
     def add_lanes(
         self, counts: Counter[tuple[str, str]], queue: HandlerQueue | None, reader: LogReader | None
     ) -> None:
-        """Create a lane for each transport. ``queue`` takes the rows for in-process handlers.
+        """Create a lane for each transport that can receive outbox rows.
 
-        A transport that no route names gets rows only while no other relay has a route for it.
+        Args:
+            counts: the metrics, by name and target.
+            queue: takes the rows for in-process handlers; ``None`` before the database's upgrade.
+            reader: on SQLite, delivers the log's rows in this process.
         """
-        context, config = self._context, self._config
-        routed = {name for route in context.router.routes for name in route.relayed}
-        history = config.completed_ttl > 0
-        store_type = PostgresStore if self._database.dialect == "postgresql" else OutboxStore
-        for name, transport in context.transports.items():
-            local = isinstance(transport, MemoryTransport)
-            is_fallback = name not in routed and (local or bool(routed))
-            queued = queue is not None and name in queue.targets
-            idle = isinstance(transport, MemoryTransport) and not transport.dispatchers
-            if transport.capabilities.relays or (is_fallback and idle and not queued):
-                continue
-            exclusive = isinstance(transport, RelayTarget) or queued
+        routed = {name for route in self._context.router.routes for name in route.relayed}
+        for name, transport in self._context.transports.items():
+            if transport.capabilities.relays:
+                continue  # an outbox is not a target
+            has_jobs = queue is not None and name in queue.targets
+            is_fallback = _is_fallback(name, transport, routed)
+            if is_fallback and not has_jobs and _is_unused_memory(transport):
+                continue  # it would discard the rows, which another process may have handlers for
+
+            # One relay at a time writes a target's journal or jobs. Otherwise relays share slots.
+            exclusive = isinstance(transport, RelayTarget) or has_jobs
             claim = self.lease.join(name, exclusive=exclusive, is_fallback=is_fallback, outbox=True)
-            sender, limit = Sender(name, context), config.batch_size or BASE_ROWS
-            if queue is not None and queued:
-                sender = QueueSender(name, context, queue)
-            elif isinstance(transport, RelayTarget) and not _bypasses_publish(transport):
-                grows = config.batch_size is None and transport.takes_large_batches
-                journal, limit = None, MAX_APPEND_ROWS if grows else min(limit, MAX_APPEND_ROWS)
-                if self.upgraded:
-                    journal = Journal(self._database, self._tables, self.lease, name)
-                    self._journals.append((journal, transport))
-                    if transport.has_channels and not is_fallback:
-                        self._gateways[claim] = transport
-                sender = StagingSender(
-                    self._database,
-                    claim,
-                    context,
-                    transport,
-                    journal,
-                    history=history,
-                    counts=counts,
-                )
-            store = store_type(
-                self._database, self._tables, self._writer, self.lease, target=name, history=history
-            )
-            if name == TARGET and reader is not None:
-                store.select_ready = reader.keep_older
-            elif name == TARGET and self._has_log:
-                self._adoption = Adoption(self._database, self.lease, claim)
-            lane = Lane(
+            delivery = self._create_delivery(claim, transport, queue if has_jobs else None, counts)
+            store = self._create_store(name)
+            if name == TARGET:
+                self._connect_log(claim, store, reader)
+            self.lanes[name] = Lane(
                 store,
-                sender,
+                delivery.sender,
                 lease=self.lease,
                 claim=claim,
-                context=context,
-                config=config,
-                max_rows=limit,
+                context=self._context,
+                config=self._config,
+                max_rows=delivery.max_rows,
                 is_notified=self._wakeups.is_listening,
             )
-            self.lanes[name] = lane
             self._claims.append(claim)
+        self._unsent = self._select_unsent()
+
+    def _create_delivery(
+        self,
+        claim: Claim,
+        transport: Transport,
+        queue: HandlerQueue | None,
+        counts: Counter[tuple[str, str]],
+    ) -> _Delivery:
+        """Choose a target's sender. ``queue`` is given if its events become jobs for handlers."""
+        batch_size = self._config.batch_size
+        max_rows = batch_size or BASE_ROWS
+        if queue is not None:
+            return _Delivery(QueueSender(claim.name, self._context, queue), max_rows)
+        if not isinstance(transport, RelayTarget) or _bypasses_publish(transport):
+            return _Delivery(Sender(claim.name, self._context), max_rows)
+
+        # The target takes appends with checkpoints, so the batches that it loses can be resent.
+        if batch_size is None and transport.takes_large_batches:
+            max_rows = MAX_APPEND_ROWS  # batches grow; see ``sizing.py``
+        else:
+            max_rows = min(max_rows, MAX_APPEND_ROWS)
+        journal = None
+        if self.upgraded:
+            journal = Journal(self._database, self._tables, self.lease, claim.name)
+            self._journals.append((journal, transport))
+            if transport.has_channels and not claim.is_fallback:
+                self._gateways[claim] = transport
+        sender = StagingSender(
+            self._database,
+            claim,
+            self._context,
+            transport,
+            journal,
+            history=self._keeps_history,
+            counts=counts,
+        )
+        return _Delivery(sender, max_rows)
+
+    def _create_store(self, target: str) -> OutboxStore:
+        store_type = PostgresStore if self._database.dialect == "postgresql" else OutboxStore
+        return store_type(
+            self._database,
+            self._tables,
+            self._writer,
+            self.lease,
+            target=target,
+            history=self._keeps_history,
+        )
+
+    def _connect_log(self, claim: Claim, store: OutboxStore, reader: LogReader | None) -> None:
+        """On SQLite, arrange for the gateway's rows that writers put in the log."""
+        if reader is not None:
+            # The reader delivers them, and the lane must not overtake it.
+            store.select_ready = reader.keep_older
+        elif self._has_log:
+            # This process has another broker, so they have to move to the outbox.
+            self._adoption = Adoption(self._database, self.lease, claim)
+
+    def _select_unsent(self) -> sa.Select[Any]:
+        """Build the query for any row that one of the lanes has yet to send."""
         outbox = self._tables.outbox
-        self._unsent = (
+        statuses: list[Any] = [sa.literal_column(f"'{status}'") for status in _UNSENT]
+        return (
             sa.select(outbox.c.id)
-            .where(outbox.c.status.in_([sa.literal_column(f"'{status}'") for status in _UNSENT]))
+            .where(outbox.c.status.in_(statuses))
             .where(sa.or_(sa.false(), *(needs(outbox, name) for name in self.lanes)))
             .limit(1)
         )
@@ -250,41 +296,43 @@ class Relay(activity.Sleeper):
 
     def find_problems(self) -> dict[str, str | None]:
         """Return the state of each lane, and of the database as the lease's statements show it."""
-        found = {"database": self._renewal.problem or self._lease_jobs.problem}
+        database_problem = self._renewal.problem or self._lease_jobs.problem
+        found = {"database": database_problem}
         for name, lane in self.lanes.copy().items():
             problem = lane.find_problem()
             if lane.has_slots and not self.lease.usable:  # it does not try, and so meets no error
-                problem = problem or found["database"]
-            if not lane.is_fallback or (problem and not found["database"]):
+                problem = problem or database_problem
+            # A fallback lane is listed only with a problem that the database does not explain.
+            has_own_problem = bool(problem) and not database_problem
+            if has_own_problem or not lane.is_fallback:
                 found[f"relay to {name}"] = problem
         return found
 
     async def plan_sleep(self) -> float:
         """Sleep only if the gateway is the one target, and until the next delayed row is due."""
-        lanes, quiet_since = self.lanes.values(), monotonic() - activity.SLEEP_AFTER
-        # Every bus has a memory transport, which is a target only if it has a route or handlers.
-        transports = self._context.transports
-        targets = [
-            name
-            for name, lane in self.lanes.items()
-            if not (lane.is_fallback and isinstance(transport := transports[name], MemoryTransport))
-            or transport.dispatchers
-        ]
-        if (
-            not self._may_sleep
-            or len(targets) > 1
-            or any(lane.busy_at > quiet_since for lane in lanes)
-            or any(self.find_problems().values())
-            or any(
-                claim.contested and gateway.has_shared_broker
-                for claim, gateway in self._gateways.items()
-            )
-            or self._upkeep.busy
-            or not self._wakeups.would_wake()
-            or await self._database.fetch(self._unsent)
-        ):
+        if not self._may_sleep or self._count_targets() > 1:
+            return 0.0
+        quiet_since = monotonic() - activity.SLEEP_AFTER
+        if any(lane.busy_at > quiet_since for lane in self.lanes.values()):
+            return 0.0
+        if any(self.find_problems().values()):
+            return 0.0
+        for claim, gateway in self._gateways.items():
+            if claim.contested and gateway.has_shared_broker:
+                return 0.0  # `sleep` would release the claim to a relay with another broker
+        if self._upkeep.busy or not self._wakeups.would_wake():
+            return 0.0
+        if await self._database.fetch(self._unsent):
             return 0.0
         return await self._delayed.find_wait()
+
+    def _count_targets(self) -> int:
+        """Count the lanes, except for the memory transport that every bus has, if it is unused."""
+        count = 0
+        for name, lane in self.lanes.items():
+            if not (lane.is_fallback and _is_unused_memory(self._context.transports[name])):
+                count += 1
+        return count
 
     async def sleep(self) -> None:
         """Stop working, and leave the claims to other relays.
@@ -305,7 +353,9 @@ class Relay(activity.Sleeper):
             self._renewal.resume()
             return
         ((claim, transport),) = self._gateways.items()
-        if await self.lease.sleep(None if transport.has_shared_broker else claim):
+        kept_claim = None if transport.has_shared_broker else claim
+        needs_renewals = await self.lease.sleep(kept_claim)
+        if needs_renewals:
             self._renewal.resume()
         elif self._activities:
             self._database.set_awake(awake=False)
@@ -349,6 +399,7 @@ class Relay(activity.Sleeper):
             if tasks:
                 await asyncio.wait(tasks, timeout=0.75 * timeout)
         finally:
+            # `cancel` is true for the tasks that have not finished in time.
             tasks = [task for task in tasks if task.cancel()] + self._lane_jobs.cancel()
         if tasks:
             await asyncio.wait(tasks, timeout=timeout / 4)
@@ -368,13 +419,13 @@ class Relay(activity.Sleeper):
     async def _rebalance(self) -> None:
         adoption = self._adoption
         try:
-            had_slots = adoption is None or adoption.claim.slots
+            had_slots = adoption is not None and bool(adoption.claim.slots)
             if adoption is not None:
                 await adoption.find_log_readers()
             with contextlib.suppress(LeaseLost):  # the next call registers again
                 await self.lease.rebalance()
             if adoption is not None and adoption.claim.slots and not had_slots:
-                self._wakeups.on_log()
+                self._wakeups.on_log()  # logged rows may have waited for a relay with the claim
             self._wakeups.update()
             await self._update_standby()
         finally:
@@ -390,14 +441,20 @@ class Relay(activity.Sleeper):
     async def _yield_to_sleepers(self) -> None:
         """Let sleeping gateways of another shared broker take their claim back first."""
         for claim, transport in self._gateways.items():
-            for journal in (journal for journal, target in self._journals if target is transport):
-                store = await journal.read_last_store()
-                if claim.is_foreign(store) and await self.lease.wake_others():
+            for journal, target in self._journals:
+                if target is not transport:
+                    continue
+                last_broker = await journal.read_last_store()
+                if claim.is_foreign(last_broker) and await self.lease.wake_others():
                     await asyncio.sleep(_SLEEPERS_TURN)
 
     async def _check_neighbors(self) -> None:
         if self.lease.has_exited_neighbor():
             self.lease.changed()
+
+    @property
+    def _keeps_history(self) -> bool:
+        return self._config.completed_ttl > 0
 
     @property
     def _has_log(self) -> bool:
@@ -425,6 +482,7 @@ class Relay(activity.Sleeper):
         return min(self._wakeups.interval(), self._config.relay_interval)
 
     async def _update_standby(self) -> None:
+        """Make each gateway refuse streams for as long as another broker gets the events."""
         for claim, transport in self._gateways.items():
             if claim.other_broker and claim not in self._standby:
                 # A shared broker gets a new id when it is emptied.
@@ -439,6 +497,7 @@ class Relay(activity.Sleeper):
                 transport.stand_by(None)
 
     async def _identify(self, claim: Claim) -> bool:
+        """Give a claim the current id of its broker. Return whether the broker responded."""
         try:
             async with asyncio.timeout(self._context.config.events.publish_timeout):
                 destination = await self._gateways[claim].identify()
@@ -454,6 +513,22 @@ class Relay(activity.Sleeper):
         for journal, transport in self._journals:
             seconds = max(self._config.completed_ttl, transport.cursor_lifetime)
             await journal.prune(seconds + _JOURNAL_MARGIN)
+
+
+def _is_fallback(name: str, transport: Transport, routed: set[str]) -> bool:
+    """Return whether to send to a target only while no other relay has a route for it.
+
+    ``routed`` has the targets of this process's routes.
+    """
+    if name in routed:
+        return False
+    if isinstance(transport, MemoryTransport):
+        return True  # every bus has one, whether or not it is meant as a target
+    return bool(routed)  # a process without any route serves all its other transports
+
+
+def _is_unused_memory(transport: Transport) -> bool:
+    return isinstance(transport, MemoryTransport) and not transport.dispatchers
 
 
 def _bypasses_publish(transport: RelayTarget) -> bool:

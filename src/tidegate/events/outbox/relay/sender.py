@@ -118,7 +118,7 @@ class Sender:
     async def send(self, items: list[Item], frames: list[Frame]) -> Results:
         """Send events, and return ``None`` or an error for each."""
         results: list[BaseException | None] = [NotSent()] * len(frames)
-        held = set()
+        held = set()  # the keys that have had a failure
         for indexes in rounds_by_key(frames):
             sending = [index for index in indexes if items[index].row.event_key not in held]
             if not sending or not self.may_send():
@@ -166,24 +166,29 @@ class Sender:
         deliver: Callable[[list[Item], Sequence[Frame]], Awaitable[Results]],
     ) -> Results:
         """Pass a batch to ``deliver``. Middleware may replace, drop, split or repeat its frames."""
+        # Middleware may call `via` several times. These cover all its calls so far.
         accepted: set[Item] = set()
         seen: set[Item] = set()
         for item, frame in zip(items, frames, strict=True):
             item.event_id = item.sent_as = frame.envelope.id
 
         async def via(given: Sequence[Frame]) -> Results:
-            if len(given) == len(frames) and all(map(is_, given, frames)):
-                owners, results = items, await deliver(items, given)
+            is_unchanged = len(given) == len(frames) and all(map(is_, given, frames))
+            if is_unchanged:
+                owners = items
+                results = await deliver(items, given)
             else:
                 owners = _find_owners(items, frames, given, seen)
+                # An event waits while middleware withholds an earlier one of its key or channel.
                 ready = self._in_turn(items, accepted.union(owners))
                 indexes = [index for index, item in enumerate(owners) if item in ready]
-                answers = iter(
-                    await deliver([owners[i] for i in indexes], [given[i] for i in indexes])
-                )
+                ready_items = [owners[index] for index in indexes]
+                ready_frames = [given[index] for index in indexes]
+                answers = iter(await deliver(ready_items, ready_frames))
                 results = [next(answers) if item in ready else NotSent() for item in owners]
             seen.update(owners)
-            accepted.update([i for i, error in zip(owners, results, strict=True) if error is None])
+            outcomes = zip(owners, results, strict=True)
+            accepted.update([item for item, error in outcomes if error is None])
             return results
 
         return await self._publish(list(frames), via)
@@ -212,23 +217,28 @@ def _find_owners(
     ids = {frame.envelope.id for frame in given}
     by_id: dict[str, deque[Item]] = defaultdict(deque)
     by_body: dict[int, deque[Item]] = defaultdict(deque)
-    free: dict[Item, None] = {}
+    unmatched: dict[Item, None] = {}  # an ordered set of the new items whose id no frame has
     for item, frame in zip(items, frames, strict=True):
         by_id[item.event_id].append(item)
         if item not in seen and item.event_id not in ids:
             by_body[id(frame.body)].append(item)
-            free[item] = None
-    whole = not seen and len(given) == len(items)
+            unmatched[item] = None
+    is_whole_batch = not seen and len(given) == len(items)
     owners = []
     for index, frame in enumerate(given):
-        if same := by_id[frame.envelope.id]:
-            owner = same.popleft() if len(same) > 1 else same[0]
-        elif (same := by_body[id(frame.body)]) or (whole and items[index] in free):
-            owner = same.popleft() if same else items[index]
+        if same_id := by_id[frame.envelope.id]:
+            # Rows can share an event id. The last of them stays, for frames that are repeated.
+            owner = same_id.popleft() if len(same_id) > 1 else same_id[0]
+        elif same_body := by_body[id(frame.body)]:
+            owner = same_body.popleft()
+            owner.sent_as = frame.envelope.id
+        elif is_whole_batch and items[index] in unmatched:
+            owner = items[index]
             owner.sent_as = frame.envelope.id
         else:
-            owner = next(iter(free), items[min(index, len(items) - 1)])
-        free.pop(owner, None)
+            # This is a guess, so `sent_as` stays, and `Item.is_own` is false for the frame.
+            owner = next(iter(unmatched), items[min(index, len(items) - 1)])
+        unmatched.pop(owner, None)
         owners.append(owner)
     return owners
 
@@ -258,7 +268,9 @@ class QueueSender(Sender):
     def take_effect(self) -> Effect | None:
         """Return the insertion of the collected events."""
         events, self._events = self._events, []
-        return (lambda tx: self._queue.enqueue(tx, self._target, events)) if events else None
+        if not events:
+            return None
+        return lambda tx: self._queue.enqueue(tx, self._target, events)
 
     def recorded(self) -> None:
         """Wake the handlers."""

@@ -27,25 +27,30 @@ class BatchSizer:
     """One lane's row limits.
 
     Attributes:
-        limits: by whether rows are retried, so that a failing shard shrinks only its own batches.
+        base_rows: the size of a batch that has neither grown nor shrunk.
+        max_rows: the size that growth cannot exceed.
+        pending_limit: for pending rows, without growth.
+        retry_limit: for retries. It is separate, so a failing shard shrinks only its own batches.
     """
 
     def __init__(self, batch_size: int | None, max_rows: int, publish_timeout: float) -> None:
         self.base_rows = min(batch_size or BASE_ROWS, max_rows)
         self.max_rows = max_rows
-        self.limits = dict.fromkeys((False, True), self.base_rows)
+        self.pending_limit = self.base_rows
+        self.retry_limit = self.base_rows
         self._quick_seconds = publish_timeout / 4
         self._grown = 0  # set by `grow`, and cleared by `take_limit`
 
     def take_limit(self) -> int:
         """Return the limit for pending rows. Growth lasts for one call."""
         grown, self._grown = self._grown, 0
-        return max(self.limits[False], grown)
+        return max(self.pending_limit, grown)
 
     def grow(self, rows: list[Row], seconds: float) -> None:
         """Scale a completed batch up until it would reach a bound on time, bytes or entries."""
         if len(rows) < self.base_rows:
             return
+        # A row becomes one entry per channel, and spaces separate its channels.
         entries = len(rows) + "".join([row.channels for row in rows]).count(" ")
         share = max(
             seconds / min(_GROWN_SECONDS, self._quick_seconds),
@@ -56,12 +61,19 @@ class BatchSizer:
 
     def shrink(self, *, retrying: bool) -> None:
         """Halve a limit, because the target may be too slow or too full for a whole batch."""
-        self.limits[retrying] = max(1, self.limits[retrying] // 2)
+        if retrying:
+            self.retry_limit = max(1, self.retry_limit // 2)
+        else:
+            self.pending_limit = max(1, self.pending_limit // 2)
 
     def recover(self, seconds: float, *, retrying: bool) -> None:
         """Undo one `shrink` if a send was quick."""
-        if seconds < self._quick_seconds:
-            self.limits[retrying] = min(self.limits[retrying] * 2, self.base_rows)
+        if seconds >= self._quick_seconds:
+            return
+        if retrying:
+            self.retry_limit = min(self.retry_limit * 2, self.base_rows)
+        else:
+            self.pending_limit = min(self.pending_limit * 2, self.base_rows)
 
 
 def is_full(rows: list[Row], limit: int) -> bool:

@@ -36,7 +36,8 @@ class SlotLease(Lease):
         return len(claim.slots) == SLOTS
 
     async def _distribute(self, view: View) -> None:
-        share = SLOTS if all(map(has_claims, view.live)) else math.ceil(SLOTS / len(view.live))
+        has_legacy_relay = not all(map(has_claims, view.live))
+        share = math.ceil(SLOTS / len(view.live)) if has_legacy_relay else SLOTS
         await self._reserve_slots(view, share)
         await self._assign_reserved(view, share)
         surplus = set(list_owned(view, self.id)[share:])
@@ -50,19 +51,25 @@ class SlotLease(Lease):
             await self._move_slots(sorted(surplus), self.id, None)
 
     async def _assign_reserved(self, view: View, share: int) -> None:
-        reserved = (list_owned(view, relay)[:share] for relay in view.live if has_claims(relay))
-        await self._update_claims(
-            view, ALL_SLOTS if share == SLOTS else frozenset().union(*reserved)
-        )
+        """Update the claims, within the slots that current relays have reserved."""
+        reserved = ALL_SLOTS
+        if share != SLOTS:
+            reserved = frozenset()
+            for relay in filter(has_claims, view.live):
+                reserved |= frozenset(list_owned(view, relay)[:share])
+        await self._update_claims(view, reserved)
 
     async def _reserve_slots(self, view: View, share: int) -> None:
-        free = [slot for slot, owner in view.owners.items() if owner not in view.live]
-        free = free[: max(0, share - len(list_owned(view, self.id)))]
+        """Take slots that no running relay has, until this one has its share."""
+        lacking = max(0, share - len(list_owned(view, self.id)))
+        free = [slot for slot, owner in view.owners.items() if owner not in view.live][:lacking]
         for owner in {view.owners[slot] for slot in free}:
             view.owners.update(await self._move_slots(free, owner, self.id))
             if owner is not None and not has_claims(owner):
+                # A legacy relay has died. It left no claims that would show the crash.
                 for claim in self._claims.values():
-                    claim.after_crash |= claim.outbox
+                    if claim.outbox:
+                        claim.after_crash = True
 
     @unit_of_work
     async def _move_slots(

@@ -51,17 +51,17 @@ class StagingSender(CheckpointSender):
     async def send(self, items: list[Item], frames: list[Frame]) -> Results:
         """Pass events through middleware and validation, and stage those that are accepted."""
         stage = self._stage
-        if (
-            stage
-            and sum(len(frame.body) * len(frame.channels) for frame in frames) > _MAX_STAGED_BYTES
-        ):
-            stage = None
+        if stage:
+            size = sum(len(frame.body) * len(frame.channels) for frame in frames)
+            if size > _MAX_STAGED_BYTES:
+                stage = None  # an oversized batch is appended at once
         with stage.collect() if stage else nullcontext():
             return await super().send(items, frames)
 
     def take_effect(self) -> Effect | None:
         """Return the journal entry with the staged append. Without an entry, no row succeeded."""
-        effect, staged = super().take_effect(), self._stage.take() if self._stage else None
+        effect = super().take_effect()
+        staged = self._stage.take() if self._stage else None
         return replace(effect, staged=staged) if isinstance(effect, JournalWrite) else effect
 
     def recorded(self) -> None:

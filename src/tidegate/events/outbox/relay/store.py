@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
 
@@ -61,6 +61,13 @@ _REST_FACTOR: Final = 9
 _MAX_REST: Final = 0.5
 
 
+class _Candidate(NamedTuple):
+    """An id that becomes settled once the inserts of lower ids have had time to show."""
+
+    row_id: int
+    seen_at: float  # monotonic
+
+
 class OutboxStore:
     """Reads and updates a target's rows. Writes raise `LeaseLost` after a takeover.
 
@@ -96,7 +103,9 @@ class OutboxStore:
         self._lease = lease
         self._history = history
         self._outbox = outbox = tables.outbox
-        self._metadata = outbox.c[Row.__struct_fields__[:-1]]
+        self._metadata = outbox.c[Row.__struct_fields__[:-1]]  # all columns but the frame
+
+        # The statements are built once. `_scope` has the parameters that they share.
         self._own = self._in_slots() & needs(outbox, target)
         self._own_pending = self._own & has_status(outbox, target, "pending")
         pending = self._above_floor() & self._own_pending
@@ -143,8 +152,8 @@ class OutboxStore:
         self._floor = 0  # no pending row of ours has an id up to this one
         self._settled = 0  # no open transaction holds an id up to this one
         self._seen = 0  # the highest id that is known to have been assigned
-        self._candidate: tuple[int, float] | None = None  # an id, and when it was seen
-        self._sampled_at = -math.inf
+        self._candidate: _Candidate | None = None  # only MySQL needs one
+        self._sampled_at = -math.inf  # when `_settle` last ran
         self._rescan_at = monotonic() + _RESCAN_INTERVAL
 
     async def aclose(self) -> None:
@@ -168,15 +177,15 @@ class OutboxStore:
         if now > self._rescan_at:
             await self._rescan()
             self._rescan_at = now + max(_RESCAN_INTERVAL, (monotonic() - now) / _RESCAN_SHARE)
-        behind = self._seen - self._settled > SAMPLE_ROWS
-        if now > self._sampled_at + (0.05 if behind else self._sample_interval()):
+        sample_interval = 0.05 if self.lagging else self._sample_interval()
+        if now > self._sampled_at + sample_interval:
             self._sampled_at = now
             await self._settle()
         query = self._following if sending else self._pending
         found = await self._fetch(query, limit=limit, sending=sending, **self._scope())
         rows = [Row(*row) for row in found]
         self._floor = min(self._settled, rows[0].id - 1) if rows else self._settled
-        if sending:
+        if sending:  # those rows stay pending if their send fails
             self._floor = min(self._floor, sending[0] - 1)
         if rows:
             self._seen = max(self._seen, rows[-1].id)
@@ -209,7 +218,10 @@ class OutboxStore:
         """Return a page of failed (and blocked) rows without payloads, and the database's time."""
         query = self._aside if blocked else self._failed
         found = await self._query(query, after=after, key=mixed_key(after), slots=self._slots)
-        return [Row(*row[1:]) for row in found], as_utc(found[0][0]).timestamp() if found else 0.0
+        if not found:
+            return [], 0.0
+        now = as_utc(found[0][0]).timestamp()  # each row starts with it
+        return [Row(*columns) for _now, *columns in found], now
 
     @unit_of_work
     async def record(
@@ -261,7 +273,7 @@ class OutboxStore:
             .order_by(outbox.c.id)
             .with_for_update()
         )
-        groups = defaultdict(list)
+        groups = defaultdict(list)  # row ids, by their new columns as pairs of name and value
         for now, *columns in await connection.execute(locked):
             row = Row(*columns)
             item = items[row.id]
@@ -272,8 +284,9 @@ class OutboxStore:
             else:
                 error = escape_error(item.note) if item.note else row.last_error
                 groups[*values.items(), ("last_error", error)].append(row.id)
-            if item.status == "pending":
+            if item.status == "pending":  # a released row may be below the floor
                 self._floor = min(self._floor, row.id - 1)
+        # Many rows with equal values share a statement. The others share one `executemany`.
         single = []
         for group, ids in groups.items():
             if len(ids) > 10:
@@ -301,22 +314,26 @@ class OutboxStore:
     async def _settle(self) -> None:
         """Raise `_settled`."""
         outbox, candidate = self._outbox, self._candidate
-        if candidate is not None and monotonic() < candidate[1] + _INSERT_SECONDS:
+        if candidate is not None and monotonic() < candidate.seen_at + _INSERT_SECONDS:
             return
         async with self._database.connect() as connection:
             if candidate is not None:
+                # This read also sees uncommitted rows, which must stay above the floor.
                 await connection.execution_options(isolation_level="READ UNCOMMITTED")
                 query = sa.select(outbox.c.id).where(outbox.c.id > self._settled, self._own_pending)
                 query = query.with_hint(outbox, "FORCE INDEX (PRIMARY)").order_by("id").limit(1)
                 first = await connection.scalar(query, {"slots": self._slots})
-                self._settled = candidate[0] if first is None else min(candidate[0], first - 1)
+                if first is None:
+                    self._settled = candidate.row_id
+                else:
+                    self._settled = min(candidate.row_id, first - 1)
             last = await connection.scalar(sa.select(sa.func.max(outbox.c.id))) or 0
         self._seen, self._candidate = last, None
         if last - self._settled > SAMPLE_ROWS:
             if self._database.dialect == "sqlite":  # it has one writer at a time
                 self._settled = last
             else:
-                self._candidate = last, monotonic()
+                self._candidate = _Candidate(last, monotonic())
 
     @unit_of_work
     async def _query(self, statement: Any, **values: Any) -> Any:

@@ -95,7 +95,7 @@ class Wakeups:
         self._watcher: SqliteWatcher | None = None
         self._summary = _Summary()  # as last read
         self._jobs = Jobs(_LOG)
-        self._polls = 0
+        self._polls = 0  # how many have probed a lane
         self._last_poll: tuple[int | None, int] = None, 0  # the first pending id, and the floor
         self._repeats = 0  # how many polls in a row have found the same
 
@@ -165,23 +165,31 @@ class Wakeups:
     async def poll(self) -> None:
         """Make the lanes read if they may have rows."""
         working = [lane for lane in self._lanes if lane.has_slots]
-        spares = [lane for lane in working if lane.is_fallback]
-        if not (probing := [lane for lane in working if not lane.is_fallback] or spares[:1]):
+        routed = [lane for lane in working if not lane.is_fallback]
+        fallbacks = [lane for lane in working if lane.is_fallback]
+        # Fallback lanes rarely have rows, so they probe only if no other lane does.
+        probing = routed or fallbacks[:1]
+        if not probing:
             return
         found = await asyncio.gather(*(lane.probe() for lane in probing))
-        # Spare lanes rarely have rows, so they have no statement of their own. A row of theirs
-        # either stays the first pending one, or is passed by the floor of the other lanes.
         first = min((row_id for row_id in found if row_id is not None), default=None)
         floor = min(lane.floor for lane in probing)
-        floor_moved = floor != self._last_poll[1]
-        self._repeats = self._repeats + 1 if (first, floor) == self._last_poll else 0
+        last_first, last_floor = self._last_poll
         self._last_poll = first, floor
-        stays = first is not None and self._repeats % _FALLBACK_TURN == 1
+        if first == last_first and floor == last_floor:
+            self._repeats += 1
+        else:
+            self._repeats = 0
         self._polls += 1
-        overdue = probing[0].is_fallback and self._polls % _FALLBACK_TURN == 0
-        suspect = stays or floor_moved or overdue
-        for lane in spares if suspect else ():
-            lane.poll()
+
+        # A fallback lane's row either stays the first pending one, or is passed by the floor of
+        # the other lanes. Without other lanes, the fallbacks also read at regular intervals.
+        first_stays = first is not None and self._repeats % _FALLBACK_TURN == 1
+        floor_moved = floor != last_floor
+        is_overdue = not routed and self._polls % _FALLBACK_TURN == 0
+        if first_stays or floor_moved or is_overdue:
+            for lane in fallbacks:
+                lane.poll()
 
     def _on_rows(self, payload: str) -> None:
         self.on_write()
