@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence  # noqa: TC003 - msgspec reads it
 from contextlib import closing
 from datetime import datetime  # noqa: TC003 - msgspec reads it
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import msgspec
 import sqlalchemy as sa
@@ -96,6 +96,21 @@ class OutboxRecord(msgspec.Struct, frozen=True, kw_only=True):
     group: str | None = None
 
 
+class _Group(NamedTuple):
+    """The outbox rows with one status, or the jobs of one subscription."""
+
+    name: str  # the status, or the subscription's id, which starts with "@"
+    size: int
+    first_created_at: datetime
+
+
+class _Source(NamedTuple):
+    """A table, and the conditions that select some of its rows."""
+
+    table: sa.Table
+    conditions: list[Any]
+
+
 class OutboxAdmin:
     """Available as ``OutboxTransport.admin``. Bulk changes run in chunks of 1,000 rows.
 
@@ -127,31 +142,36 @@ class OutboxAdmin:
         outbox, job = self._tables.outbox, self._tables.job
         upgraded = await self.is_upgraded()
         # One statement, because events move between the two tables.
-        counts = [_count(outbox.c.status), *([_count(job.c.handler)] if upgraded else [])]
+        counts = [_count(outbox.c.status)]
+        if upgraded:
+            counts.append(_count(job.c.handler))
         progress = await self._find_progress()
         if progress.read is not None:
             counts.append(self._count_unread(progress))
         async with self._database.connect() as connection:
-            groups = (await connection.execute(sa.union_all(*counts))).all()
-            rows: Counter[str] = Counter()
-            for name, count, *_ in groups:
-                if not name.startswith("@"):
-                    rows[name] += count
-            jobs = {name: count for name, count, *_ in groups if name.startswith("@")}
+            groups = [_Group(*row) for row in await connection.execute(sa.union_all(*counts))]
+            rows: Counter[str] = Counter()  # by status
+            jobs: dict[str, int] = {}  # by subscription
+            for group in groups:
+                if group.name.startswith("@"):
+                    jobs[group.name] = group.size
+                else:
+                    rows[group.name] += group.size  # the log adds a second group of pending rows
             handlers = []
             if upgraded:
                 running = await self._registry.running(connection)
                 handlers = await list_handlers(connection, self._tables, running, jobs)
             active = {handler.id for handler in handlers if handler.state == "active"}
-            waiting = [group for group in groups if group[0] in _WAITING or group[0] in active]
+            waiting = [group for group in groups if group.name in _WAITING or group.name in active]
             queued = sum(jobs.get(handler_id, 0) for handler_id in active)
             now = (await connection.execute(sa.select(self._database.now()))).scalar_one()
+            ages = [(now - group.first_created_at).total_seconds() for group in waiting]
             return OutboxStatus(
                 **rows,
                 queued=queued,
                 unclaimed=sum(jobs.values()) - queued,
-                backlog=sum(group[1] for group in waiting),
-                oldest_seconds=max([0, *((now - group[2]).total_seconds() for group in waiting)]),
+                backlog=sum(group.size for group in waiting),
+                oldest_seconds=max([0, *ages]),
                 relays=_add_readers(await self._list_relays(connection), progress),
                 handlers=handlers,
             )
@@ -173,13 +193,7 @@ class OutboxAdmin:
         """
         if status in _JOBS and not await self.is_upgraded():
             return []
-        sources = [self._filter(status, ids, event_type)]
-        if (progress := await self._find_progress()).read is not None:
-            history, conditions = self._filter("completed", ids, event_type)
-            if status == "completed":
-                sources = [(history, [*conditions, ~self._is_unread(progress)])]
-            elif status in (None, "pending"):
-                sources.append((history, [*conditions, self._is_unread(progress)]))
+        sources = await self._list_sources(status, ids, event_type)
         async with self._database.connect() as connection:
             rows: list[sa.RowMapping] = []
             for table, conditions in sources:
@@ -188,32 +202,30 @@ class OutboxAdmin:
                 query = query.where(table.c.id > after, *conditions).order_by(order).limit(limit)
                 rows += (await connection.execute(query)).mappings()
             rows = sorted(rows, key=lambda row: row["id"], reverse=newest_first)[:limit]
-            owners = [
-                row.get("handler") or next(iter(addressees(row.get("delivered"))), None)
-                for row in rows
-            ]
+            owners = [_find_owner(row) for row in rows]
             handlers: dict[Any, Any] = {}
             if any(owners):
                 found = await connection.execute(sa.select(self._tables.handler))
                 handlers = {handler.id: handler for handler in found}
         return [
-            OutboxRecord(
-                id=row["id"],
-                event_id=row["event_id"],
-                type=row["event_type"],
-                key=row["event_key"] and row["event_key"].decode(errors="replace"),
-                status=row.get("status", status or "pending"),
-                attempts=row.get("attempts", 0),
-                targets=row["targets"].split(),
-                channels=row["channels"].split(),
-                last_error=row.get("last_error") and unescape_error(row["last_error"]),
-                created_at=as_utc(row["created_at"]),
-                due_at=row.get("due_at") and as_utc(row["due_at"]),
-                handler=handlers[owner].name if owner in handlers else None,
-                group=handlers[owner].group_name if owner in handlers else None,
-            )
+            _build_record(row, status or "pending", handlers.get(owner))
             for row, owner in zip(rows, owners, strict=True)
         ]
+
+    async def _list_sources(
+        self, status: str | None, ids: Sequence[int] | None, event_type: str | None
+    ) -> list[_Source]:
+        """Like `_filter`, but the log's unread rows count as pending and not as completed."""
+        source = self._filter(status, ids, event_type)
+        progress = await self._find_progress()
+        if progress.read is None:
+            return [source]
+        history, conditions = self._filter("completed", ids, event_type)
+        if status == "completed":
+            return [_Source(history, [*conditions, ~self._is_unread(progress)])]
+        if status in (None, "pending"):
+            return [source, _Source(history, [*conditions, self._is_unread(progress)])]
+        return [source]
 
     @unit_of_work
     async def frame(self, row_id: int) -> bytes | None:
@@ -248,7 +260,8 @@ class OutboxAdmin:
 
         count = await self._in_chunks(outbox, conditions, change)
         if status == "failed" and ids is None and await self.is_upgraded():
-            count += await self._registry.retry_now(*self._filter("queued", None, event_type)[1])
+            jobs = self._filter("queued", None, event_type)
+            count += await self._registry.retry_now(*jobs.conditions)
         if count:
             await self._notify()
         return count
@@ -258,7 +271,10 @@ class OutboxAdmin:
 
         Its jobs are deleted if a subscription that replaced it has them, and otherwise unclaimed.
         """
-        if ended := await self.is_upgraded() and await self._registry.end(handler_id):
+        if not await self.is_upgraded():
+            return False
+        ended = await self._registry.end(handler_id)
+        if ended:
             await self._registry.drop_inherited(handler_id)
         return ended
 
@@ -366,21 +382,26 @@ class OutboxAdmin:
             relay.c.expires_at > self._database.now()
         )
         rows = (await connection.execute(query)).all()
+        # The number of slots, by relay and claim. Legacy relays have no claims, and no entry.
         held: dict[str, dict[str, int]] = {row.id: {} for row in rows if has_claims(row.id)}
         if held:
             active = claim.c.relay.in_(held), claim.c.role == "member", claim.c.slots != ""
             for stored in await connection.execute(sa.select(claim).where(*active)):
                 held[stored.relay][stored.name] = len(stored.slots.split())
-        return [
-            RelayInfo(row.host, row.pid, row.slots)
-            if (own := held.get(row.id)) is None
-            else RelayInfo(row.host, row.pid, max(own.values(), default=0), sorted(own))
-            for row in rows
-        ]
+        relays = []
+        for row in rows:
+            if row.id in held:
+                claims = held[row.id]
+                most_slots = max(claims.values(), default=0)
+                relays.append(RelayInfo(row.host, row.pid, most_slots, sorted(claims)))
+            else:
+                relays.append(RelayInfo(row.host, row.pid, row.slots))
+        return relays
 
     def _filter(
         self, status: str | None, ids: Sequence[int] | None, event_type: str | None
-    ) -> tuple[sa.Table, list[Any]]:
+    ) -> _Source:
+        """Return the table that has the rows with a status, and the conditions for them."""
         conditions: list[Any]
         if status in _JOBS:
             table, conditions = self._tables.job, [has_job_status(self._tables, status)]
@@ -393,7 +414,7 @@ class OutboxAdmin:
             conditions.append(table.c.id.in_(ids))
         if event_type is not None:
             conditions.append(table.c.event_type == event_type)
-        return table, conditions
+        return _Source(table, conditions)
 
     @unit_of_work
     async def _in_chunks(
@@ -419,6 +440,33 @@ class OutboxAdmin:
             first = chunk[-1] + 1
             total += len(chunk)
         return total
+
+
+def _find_owner(row: sa.RowMapping) -> str | None:
+    """Return the id of a job's subscription, or of the one in which an outbox row has failed."""
+    if handler_id := row.get("handler"):
+        return str(handler_id)
+    return next(iter(addressees(row.get("delivered"))), None)
+
+
+def _build_record(row: sa.RowMapping, default_status: str, handler: Any) -> OutboxRecord:
+    """Convert a row of the outbox, the history or the job table, which differ in their columns."""
+    key, last_error, due_at = row["event_key"], row.get("last_error"), row.get("due_at")
+    return OutboxRecord(
+        id=row["id"],
+        event_id=row["event_id"],
+        type=row["event_type"],
+        key=key and key.decode(errors="replace"),
+        status=row.get("status", default_status),
+        attempts=row.get("attempts", 0),
+        targets=row["targets"].split(),
+        channels=row["channels"].split(),
+        last_error=last_error and unescape_error(last_error),
+        created_at=as_utc(row["created_at"]),
+        due_at=due_at and as_utc(due_at),
+        handler=None if handler is None else handler.name,
+        group=None if handler is None else handler.group_name,
+    )
 
 
 def _add_readers(relays: list[RelayInfo], progress: Progress) -> list[RelayInfo]:

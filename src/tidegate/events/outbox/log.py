@@ -169,11 +169,14 @@ class LogWriter:
             ((last,),) = execute("SELECT last_insert_rowid()", ())
             move_to_outbox(execute, last - count, last)
             return
-        before = last - count
+        before = last - count  # the id that precedes the new rows
         if source != self._source:
             execute(_STORE_LOG_ROW, (self._source, secrets.token_hex(8), before, self._history))
+        # Pruning keeps this transaction's rows and the newest ones, whatever their age.
         first_kept = min(find_first(before + 1), last - _PRUNE_EVERY + 1)
-        if rounds := last // _PRUNE_EVERY - before // _PRUNE_EVERY:
+        rounds = last // _PRUNE_EVERY - before // _PRUNE_EVERY  # the multiples among the new ids
+        if rounds:
+            # It deletes up to twice as many rows as were added, so that a backlog shrinks.
             execute(_PRUNE, (2 * _PRUNE_EVERY * rounds, first_kept, self._age))
 
 
@@ -212,7 +215,7 @@ def find_progress(execute: Execute, database: str) -> Progress:
     if not rows:
         return Progress(None, read_history_file(log))
     ((database_id, floor, relative),) = rows
-    if relative:
+    if relative:  # the history file is that of another database
         log = Log(database, os.path.normpath(Path(database).parent / os.fsdecode(relative)))
     history = read_history_file(log)
     if (position := history.position) is not None:
@@ -222,6 +225,7 @@ def find_progress(execute: Execute, database: str) -> Progress:
         ((end, event_id),) = execute(query, (position.row,))
         if position.fits(database_id, end, event_id):
             return Progress(max(floor, position.row), history)
+    # The history file is new, or the database was restored.
     return Progress(floor, history._replace(position=None))
 
 

@@ -55,7 +55,7 @@ class Notifier:
 
     def __init__(self) -> None:
         self._burst_until = 0.0  # a commit before this time follows another closely
-        self._silent_until = 0.0
+        self._silent_until = 0.0  # commits before this time send no notification
 
     def after_release(self, connection: sa.Connection) -> None:
         """Notify when a connection returns to its pool, as a session's does when it commits."""
@@ -69,12 +69,14 @@ class Notifier:
     def notify(self, connection: Any) -> None:
         """Notify through a DBAPI connection. This never commits an open transaction."""
         now = monotonic()
-        in_burst, self._burst_until = now < self._burst_until, now + QUIET_SECONDS
+        in_burst = now < self._burst_until
+        self._burst_until = now + QUIET_SECONDS
         if now < self._silent_until:
             return
         if in_burst:
             self._silent_until = now + QUIET_SECONDS
-        statement = f"NOTIFY {NOTIFY_CHANNEL}, '{'' if in_burst else SINGLE_COMMIT}'"
+        payload = "" if in_burst else SINGLE_COMMIT
+        statement = f"NOTIFY {NOTIFY_CHANNEL}, '{payload}'"
         if hasattr(getattr(connection, "driver_connection", None), "fetchval"):  # asyncpg
             with contextlib.suppress(Exception):
                 connection.run_async(lambda driver: driver.execute(statement, timeout=_TIMEOUT))

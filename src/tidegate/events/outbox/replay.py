@@ -64,6 +64,7 @@ class Replay:
             if row.created_at >= since:
                 want(row, row.targets)
                 continue
+            # An older row counts only for the targets whose journal shows a send since then.
             for name in set(row.targets) - loaded:
                 await self._load_sent(name, since)
                 loaded.add(name)
@@ -87,7 +88,8 @@ class Replay:
             for planned in page:
                 # A row that was moved or purged since `select` leaves the turn to the next one.
                 if planned in found and (targets := plan.take_targets(planned)):
-                    finished += not plan.is_wanted(planned)
+                    if not plan.is_wanted(planned):
+                        finished += 1
                     columns = {name: getattr(found[planned], name) for name in EVENT_COLUMNS}
                     state = {"targets": " ".join(targets), "status": "pending", "due_at": None}
                     rows.append(columns | state)
@@ -95,21 +97,21 @@ class Replay:
                 yield rows, finished
 
     async def _load(self, page: list[ReplayRow]) -> dict[ReplayRow, Any]:
-        found: dict[ReplayRow, Any] = {}
+        """Return the stored row, with its payload, for each planned row that still exists."""
         outbox, history = self._tables.outbox, self._tables.history
-        for table in outbox, history:
-            if own := {
-                planned.id: planned for planned in page if planned.completed == (table is history)
-            }:
-                rows = await self._fetch(sa.select(table).where(table.c.id.in_(own)))
-                found |= {own[row.id]: row for row in rows}
-        if moved := {
-            planned.event: planned
-            for planned in page
-            if not (planned.completed or planned in found)
-        }:
+        unfinished = [planned for planned in page if not planned.completed]
+        completed = [planned for planned in page if planned.completed]
+        found: dict[ReplayRow, Any] = {}
+        for table, planned_rows in (outbox, unfinished), (history, completed):
+            if by_id := {planned.id: planned for planned in planned_rows}:
+                rows = await self._fetch(sa.select(table).where(table.c.id.in_(by_id)))
+                found |= {by_id[row.id]: row for row in rows}
+
+        # A row that has left the outbox since `select` may be in the history, under another id.
+        if moved := {planned.event: planned for planned in unfinished if planned not in found}:
             ids = [planned.event_id for planned in moved.values()]
-            recent = history.c.completed_at >= min(planned.created_at for planned in moved.values())
+            oldest = min(planned.created_at for planned in moved.values())
+            recent = history.c.completed_at >= oldest
             query = sa.select(history).where(recent, history.c.event_id.in_(ids))
             for row in await self._fetch(query):
                 if planned := moved.get(_describe(row, completed=True).event):
@@ -155,6 +157,14 @@ def _describe(row: Any, *, completed: bool) -> ReplayRow:
         published = created
     targets = row.targets.split() if completed else accepted_targets(row.targets, row.delivered)
     return ReplayRow(
-        *(created, published, row.id, completed, completed and row.targets.endswith(REQUEUED)),
-        *(row.event_id, row.event_type, row.event_key, row.channels, tuple(targets)),
+        created_at=created,
+        published_at=published,
+        id=row.id,
+        completed=completed,
+        requeued=completed and row.targets.endswith(REQUEUED),
+        event_id=row.event_id,
+        event_type=row.event_type,
+        key=row.event_key,
+        channels=row.channels,
+        targets=tuple(targets),
     )

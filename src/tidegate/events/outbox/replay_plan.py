@@ -84,11 +84,12 @@ class Plan:
     def take_targets(self, row: ReplayRow) -> list[str]:
         """Return the targets of a row that still want its event, and mark them as served."""
         delete = "DELETE FROM wanted WHERE event = ? AND target = ?"
-        return [
-            target
-            for target in row.targets
-            if self._db.execute(delete, (row.event, target)).rowcount
-        ]
+        taken = []
+        for target in row.targets:
+            cursor = self._db.execute(delete, (row.event, target))
+            if cursor.rowcount:
+                taken.append(target)
+        return taken
 
     def add_sent(self, target: str, ids: Iterable[int]) -> None:
         """Remember row ids from a target's journal."""
@@ -118,17 +119,19 @@ def _sort_statement(rows: list[ReplayRow]) -> list[ReplayRow]:
     Ids give the order of delivery among the rows in the outbox, and in the history if all rows had
     the same single target. Otherwise they do only for rows that had to wait for each other.
     """
-    one_target = all(row.completed and not row.requeued for row in rows) and (
-        len({name for row in rows for name in row.targets}) == 1
-    )
-    indexes: defaultdict[object, list[int]] = defaultdict(list)
+    all_completed = all(row.completed and not row.requeued for row in rows)
+    targets = {name for row in rows for name in row.targets}
+    has_single_target = all_completed and len(targets) == 1
+
+    # The ids within a group are comparable. Its rows are sorted among the places that they have.
+    groups: defaultdict[object, list[int]] = defaultdict(list)
     for index, row in enumerate(rows):
-        if one_target or not row.completed:
-            indexes[None].append(index)
+        if has_single_target or not row.completed:
+            groups[None].append(index)
         elif not row.requeued and (row.key is not None or len(row.targets) == 1):
-            indexes[row.targets, row.key or row.channels].append(index)
-    for own in indexes.values():
-        by_id = sorted((rows[index] for index in own), key=lambda row: row.id)
-        for index, row in zip(own, by_id, strict=True):
+            groups[row.targets, row.key or row.channels].append(index)
+    for indexes in groups.values():
+        by_id = sorted((rows[index] for index in indexes), key=lambda row: row.id)
+        for index, row in zip(indexes, by_id, strict=True):
             rows[index] = row
     return rows

@@ -63,8 +63,9 @@ class Row(msgspec.Struct, gc=False):
         shared = State(self.status, self.attempts, due)
         states = {name: shared for name in self.targets.split() if name not in words}
         if self.blocked_key != mixed_key(self.id) or self.status == "dead":
-            return states
-        for name, _, text in (word.rpartition("=") for word in words):
+            return states  # the row's own columns hold for all its targets
+        for word in words:
+            name, _, text = word.rpartition("=")
             if name in states:
                 status, attempts, own_due = text.split(":")
                 status = self.status if status == "pending" else status
@@ -81,6 +82,7 @@ class Row(msgspec.Struct, gc=False):
     def changed(self, target: str, state: State, channels: list[str]) -> dict[str, Any] | None:
         """Return the columns with a new state for ``target``; ``None`` if the row is complete."""
         states = self.states() | {target: state}
+        # Drop this target's accepted channels and all states. They are written again below.
         outdated = (f"{target}>", *(f"{name}=" for name in self.targets.split()))
         words = [word for word in (self.delivered or "").split() if not word.startswith(outdated)]
         if state.status == "completed":
@@ -90,10 +92,13 @@ class Row(msgspec.Struct, gc=False):
             words += [f"{target}>{channel}" for channel in channels]
         if not states:
             return None
+
+        # The columns show the state that needs attention first.
         status = min((remaining.status for remaining in states.values()), key=_PRECEDENCE.index)
         blocked_key = self.event_key if status == "blocked" else None
         if status != "dead" and len(set(states.values())) > 1:
-            words += [f"{name}={s.status}:{s.attempts}:{s.due:.3f}" for name, s in states.items()]
+            for name, own in states.items():
+                words.append(f"{name}={own.status}:{own.attempts}:{own.due:.3f}")
             blocked_key = mixed_key(self.id)
         due = _first_due(states)
         return {
@@ -146,6 +151,7 @@ def has_status(outbox: sa.Table, target: str, status: str) -> sa.ColumnElement[b
 
 
 def _has(column: sa.ColumnElement[str], start: str) -> sa.ColumnElement[bool]:
+    """Match a column that has a word with this start. A final space makes it the whole word."""
     padded = " " + sa.func.coalesce(column, "") + " "
     return sa.func.replace(padded, f" {start}", "") != padded  # SQLite's LIKE ignores case
 

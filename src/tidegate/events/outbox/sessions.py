@@ -189,7 +189,8 @@ def _before_commit(connection: sa.Connection, *_: object) -> None:
 
 def _before_statement(connection: sa.Connection, _cursor: object, sql: str, *_: object) -> None:
     if (boundary := _BOUNDARY.match(sql)) and (queue := _find_queue(connection)):
-        if boundary[1]:
+        is_rollback = boundary[1] is not None
+        if is_rollback:
             queue.rows.clear()  # all of them follow the newest savepoint
         else:
             write_delayed(connection)

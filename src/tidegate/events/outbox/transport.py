@@ -106,17 +106,19 @@ class OutboxTransport(PreparesRelay, Monitored):
         self.admin = OutboxAdmin(database, tables, self._writer, self._registry)
         self.admin.on_queued = self._announce
         self.dead_letters = OutboxDeadLetters(self.admin)
-        self._context: BusContext | None = None
         self.standalone = False
+        self._context: BusContext | None = None  # set by `bind`
         self._running = False  # from `start` until `stop`
         self._upgraded = False  # as at the relay's last start; see relay/legacy.py
-        self._queue: HandlerQueue | None = None
-        self._relay: Relay | None = None
+        self._queue: HandlerQueue | None = None  # while it runs, if `runs_relay` is on
+        self._relay: Relay | None = None  # from `_register_relay` until `_stop_relay`
         self._log: Log | None = None  # see `use_log`
         self._reader: LogReader | None = None  # on SQLite, if the broker is the log's history file
         self._jobs, self._upkeep = Jobs(_LOG), Jobs(_LOG)  # the second pauses during sleep
-        self._counts: Counter[tuple[str, str]] = Counter()
-        self._status: OutboxStatus | None = None
+
+        # What `readings` reports.
+        self._counts: Counter[tuple[str, str]] = Counter()  # by metric name and target
+        self._status: OutboxStatus | None = None  # `None` until counted, and after a failure
         self._status_at = 0.0  # when it is due again
         self._status_wanted = False  # `readings` has been called
 
@@ -282,8 +284,9 @@ class OutboxTransport(PreparesRelay, Monitored):
         started = clock()
         while True:
             await asyncio.sleep(_FLUSH_POLL)  # first, so that due delayed rows are queued
-            if (await self.admin.status()).oldest_seconds < clock() - started - _FLUSH_POLL / 2:
-                break
+            status = await self.admin.status()
+            if status.oldest_seconds < clock() - started - _FLUSH_POLL / 2:
+                break  # all rows that still wait were added after this call started
         await self._clean_up()
         if self._relay is not None:
             await self._relay.prune_journals()
@@ -299,7 +302,8 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     def readings(self) -> dict[str, Any]:
         """Return the backlog and repair metrics, for ``gateway.metrics(outbox.readings)``."""
-        status, relay, self._status_wanted = self._status, self._relay, True
+        self._status_wanted = True
+        status, relay = self._status, self._relay
         lanes = set() if relay is None else set(relay.lanes.copy())
         if self._reader is not None:
             lanes.add(TARGET)
@@ -307,7 +311,7 @@ class OutboxTransport(PreparesRelay, Monitored):
             name: {(target,): self._counts[name, target] for target in sorted(lanes)}
             for name in _COUNTERS
         }
-        found["outbox_up"] = int(status is not None)
+        found["outbox_up"] = 0 if status is None else 1
         if status is not None:
             found["outbox_backlog"] = status.backlog
             found["outbox_oldest_age_seconds"] = round(status.oldest_seconds)
@@ -326,8 +330,10 @@ class OutboxTransport(PreparesRelay, Monitored):
     def _rows(self, frames: Sequence[Frame]) -> list[dict[str, Any]]:
         rows = []
         for frame in frames:
-            route = self._context and self._context.router.resolve(frame.envelope.type)
-            rows.append(build_row(frame, (route and route.relayed) or [self.sink]))
+            targets: Sequence[str] = ()
+            if self._context is not None:
+                targets = self._context.router.resolve(frame.envelope.type).relayed
+            rows.append(build_row(frame, targets or [self.sink]))
         return rows
 
     def _announce(self) -> None:
@@ -359,6 +365,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         )
 
     async def _set_running(self, running: bool) -> None:
+        """Start or stop the relay that runs on demand."""
         if self._queue is None or running == (self._relay is not None):
             return
         if not running:
@@ -406,7 +413,8 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     async def _restart(self) -> None:
         """Replace a relay that was stopped or never prepared, or that predates a schema upgrade."""
-        queue, upgraded = self._queue, self._upgraded or await self.admin.is_upgraded()
+        queue = self._queue
+        upgraded = self._upgraded or await self.admin.is_upgraded()
         if queue is None or queue.busy:
             return
         if self._relay is None or queue.closed or upgraded != self._upgraded:
@@ -440,7 +448,10 @@ class OutboxTransport(PreparesRelay, Monitored):
         clock, relay = asyncio.get_running_loop().time, self._relay
         hosts_gateway = self._is_on_demand or (relay is not None and relay.hosts_gateway)
         unwanted = hosts_gateway and not (self.standalone or self._status_wanted)
-        if (started := clock()) < self._status_at or (unwanted and self._status is not None):
+        started = clock()
+        if started < self._status_at:
+            return
+        if unwanted and self._status is not None:
             return
         try:
             self._status = await self.admin.status()

@@ -305,7 +305,9 @@ class Writer:
         visible: dict[str, bool] = dict(pairs)
         seen_by_caller = next((name for name in visible if visible[name]), None)
         query = str(self._database.url.query).lower()
-        if visible.keys() - {"public"} or "search_path" in query or "schema" in query:
+        has_other_schema = bool(visible.keys() - {"public"})
+        if has_other_schema or "search_path" in query or "schema" in query:
+            # The relay's search path may differ from the caller's, so ask as the relay would.
             try:
                 if is_async:
                     visible = await_only(self._read_schemas())
@@ -382,17 +384,23 @@ class Writer:
     ) -> Iterator[tuple[str, list[Any]]]:
         """Yield inserts with positional parameters, which Django's execute wrappers expect."""
         for batch in _split(rows, _SQLITE_ROWS if dialect == "sqlite" else len(rows)):
-            if dialect == "postgresql" and len(batch) > 1 and not any(r["due_at"] for r in batch):
+            # PostgreSQL takes several rows as arrays, which have no column for a due time.
+            is_bulk = dialect == "postgresql" and len(batch) > 1
+            if is_bulk and not any(row["due_at"] for row in batch):
                 sql, names = self._compile(dialect, self._insert_arrays)
                 arrays = _build_arrays(batch)
                 yield sql, [arrays.get(name, default) for name, default in names]
                 continue
             sql, names = self._compile(dialect, insert)
             if dialect == "postgresql":
-                yield from ((sql, [row.get(*name) for name in names]) for row in batch)
+                for row in batch:
+                    yield sql, [row.get(name, default) for name, default in names]
                 continue
+            # MySQL and SQLite get one statement with a list of values for each row.
             start, _, placeholders = sql.partition(" VALUES ")
-            values = [row.get(*name) for row in map(_format_due_at, batch) for name in names]
+            values = []
+            for row in map(_format_due_at, batch):
+                values += [row.get(name, default) for name, default in names]
             yield f"{start} VALUES {', '.join([placeholders] * len(batch))}", values
 
     def _compile(self, dialect: str, insert: sa.Insert) -> tuple[str, list[tuple[str, Any]]]:
@@ -461,7 +469,8 @@ def _format_due_at(row: dict[str, Any]) -> dict[str, Any]:
 
 def _split(rows: list[dict[str, Any]], limit: int) -> Iterator[list[dict[str, Any]]]:
     """Yield batches of at most ``limit`` rows that fit into one statement."""
-    step = min(limit, _STATEMENT_BYTES // (max(len(row["frame"]) for row in rows) + 512)) or 1
+    row_bytes = max(len(row["frame"]) for row in rows) + 512  # with the other columns
+    step = min(limit, _STATEMENT_BYTES // row_bytes) or 1
     return (rows[start : start + step] for start in range(0, len(rows), step))
 
 
@@ -488,7 +497,7 @@ def _describe(tx: Any) -> tuple[str, str | None, bool] | None:
     if hasattr(getattr(tx, "info", None), "dbname"):  # psycopg 2 and 3
         return "postgresql", tx.info.dbname, tx.autocommit and not tx.info.transaction_status
     if hasattr(tx, "get_autocommit"):  # PyMySQL and mysqlclient
-        in_transaction = getattr(tx, "server_status", 0) & 1
+        in_transaction = getattr(tx, "server_status", 0) & 1  # SERVER_STATUS_IN_TRANS
         with closing(tx.cursor()) as cursor:
             cursor.execute("SELECT DATABASE() AS name")
             row = cursor.fetchone()

@@ -70,6 +70,7 @@ class JobStore:
         job, failed, clock = self._job, self._job.alias(), self._database.now()
         now = sa.bindparam("now", type_=job.c.due_at.type)  # SQLite's clock moves between rows
         key = job.c.event_key
+        # A job that waits for its retry holds back the other jobs of its key.
         blocked = sa.exists().where(
             failed.c.handler == self._id, failed.c.failed_key == key, failed.c.due_at > now
         )
@@ -83,7 +84,8 @@ class JobStore:
         async with self._database.connect() as connection:
             due, current = (await connection.execute(retry)).one()
             rows = await connection.execute(query.order_by(job.c.id).limit(limit), {"now": current})
-            return [Job(*row) for row in rows], (due - current).total_seconds() if due else math.inf
+            retry_delay = (due - current).total_seconds() if due else math.inf
+            return [Job(*row) for row in rows], retry_delay
 
     @unit_of_work
     async def load(self, jobs: Sequence[Job]) -> dict[int, bytes]:
@@ -121,10 +123,11 @@ class JobStore:
                 await connection.execute(self._job.delete().where(self._among(finished)))
 
     async def _dead_letter(self, connection: AsyncConnection, job: Job) -> None:
+        """Copy a job to the outbox as a dead row, and queue its notice if that has a handler."""
         query = sa.select(*self._job.c[EVENT_COLUMNS]).where(self._among([job]))
         row = (await connection.execute(query.with_for_update())).mappings().first()
         if row is None:
-            return
+            return  # it was deleted, as by an earlier `save`
         await connection.execute(
             self._tables.outbox.insert().values(
                 **row,

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import sys
-from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -59,27 +58,28 @@ class HandlerQueue:
         registry: Registry,
         router: Router,
     ) -> None:
-        self._storage = database, tables, writer
         self.targets: set[str] = set()
+        self.closed = False  # from `close` until `reopen`
+        self._storage = database, tables, writer  # what each `JobStore` needs
         self._router = router
-        self._polling = False
         self._registry = registry
-        self._workers: dict[Identity, Worker] = {}
-        self._unrouted: set[Identity] = set()
-        self._unregistered: set[Identity] = set()
-        self._ended: set[Identity] = set()
+        self._polling = False  # `start` has been called
+
+        # A subscription passes through these: unrouted, unregistered, running, ended.
+        self._workers: dict[Identity, Worker] = {}  # all that have not been unsubscribed
+        self._unrouted: set[Identity] = set()  # they get no outbox rows so far
+        self._unregistered: set[Identity] = set()  # `_maintain` has yet to store them
         self._running: dict[Identity, tuple[Worker, asyncio.Task[None]]] = {}
-        self._isolation = asyncio.Semaphore()
+        self._ended: set[Identity] = set()  # unsubscribed; `poll` has yet to store that
+
+        self._isolation = asyncio.Semaphore()  # shared by all workers; see `Worker`
         self._wakeup = asyncio.Event()
-        self._maintain_at = self._warn_at = 0.0
-        self.closed = False
+        self._maintain_at = 0.0  # when `_maintain` is due again
+        self._warn_at = 0.0  # no warning about unclaimed events before this time
 
     def add(self, target: str, spec: SubscriptionSpec, deliver: Deliver) -> Worker:
         """Add a subscription."""
-        name = _stable_name(spec.name)
-        names = (name if number == 1 else f"{name}#{number}" for number in count(1))
-        candidates = (Identity(target, numbered, spec.group, spec.pattern) for numbered in names)
-        identity = next(candidate for candidate in candidates if candidate not in self._workers)
+        identity = self._choose_identity(target, spec)
 
         def remove() -> None:
             del self._workers[identity]
@@ -143,12 +143,13 @@ class HandlerQueue:
         while not self.closed:
             self._wakeup.clear()
             await self._remove_ended(lease)
-            if (active := len(self._workers) > len(self._unrouted)) and lease.usable:
+            has_routed = len(self._workers) > len(self._unrouted)
+            if has_routed and lease.usable:
                 if self._unregistered or monotonic() >= self._maintain_at:
                     await self._maintain()
                 self._notify(lease, await self._registry.revisions())
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_POLL if active else _MAINTENANCE_INTERVAL):
+                async with asyncio.timeout(_POLL if has_routed else _MAINTENANCE_INTERVAL):
                     await self._wakeup.wait()
 
     def close(self) -> None:
@@ -192,7 +193,18 @@ class HandlerQueue:
                 task.cancel()
                 worker.leave()
 
+    def _choose_identity(self, target: str, spec: SubscriptionSpec) -> Identity:
+        """Return an unused identity. Repeats of a subscription are named ``NAME#2`` and so on."""
+        name = _stable_name(spec.name)
+        identity = Identity(target, name, spec.group, spec.pattern)
+        number = 1
+        while identity in self._workers:
+            number += 1
+            identity = identity._replace(name=f"{name}#{number}")
+        return identity
+
     def _local(self) -> list[Identity]:
+        """Return this process's subscriptions that get jobs."""
         return [identity for identity in self._workers if identity not in self._unrouted]
 
     def _activate(self, identity: Identity) -> None:
@@ -202,6 +214,7 @@ class HandlerQueue:
         self.wake()
 
     async def _maintain(self) -> None:
+        """Renew the registrations, and collect jobs that are unclaimed or a predecessor's."""
         local = self._local()
         new = self._unregistered.copy()
         await self._registry.register(local)
@@ -213,9 +226,11 @@ class HandlerQueue:
         self._maintain_at = monotonic() + _MAINTENANCE_INTERVAL
 
     def _notify(self, lease: Lease, revisions: dict[str, str]) -> None:
+        """Start the workers of registered subscriptions, and give each worker its revision."""
         for identity in self._local():
             worker = self._workers[identity]
-            if not (self.closed or identity in self._running or identity in self._unregistered):
+            is_ready = not self.closed and identity not in self._unregistered
+            if is_ready and identity not in self._running:
                 worker.join(lease, identity.id)
                 task = asyncio.create_task(worker.run(), name=f"tidegate jobs of {identity.name}")
                 self._running[identity] = worker, task
@@ -237,5 +252,7 @@ def _stable_name(name: str) -> str:
     if module in ("__main__", "__mp_main__"):
         main = sys.modules.get(module)
         spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", None)
-        return f"{spec.name if spec else Path(path or '__main__').stem}.{rest}"
+        # Only `python -m` gives the main module a spec.
+        importable = spec.name if spec else Path(path or "__main__").stem
+        return f"{importable}.{rest}"
     return name

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections import deque
 from datetime import timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -90,24 +91,15 @@ class Registry:
         last, now = (await connection.execute(lock.where(self._handler.c.id == _LOCK.id))).one()
         for number, (row, frame) in enumerate(events, last + 1):
             envelope = frame.envelope
-            owners = [
-                handler_id for handler_id in addressees(row.delivered) if handler_id in handlers
-            ]
-            for owner in owners:  # grows to include the successors of successors
-                successors = handlers[owner].successors.split()
-                owners += [
-                    successor
-                    for successor in successors
-                    if successor in handlers and successor not in owners
-                ]
+            # A row that has failed in one subscription is only for that one, or its successors.
+            owners = _add_successors(addressees(row.delivered), handlers)
             owners = owners or matching(handlers.values(), target, envelope.type)
             if not owners:
                 unclaimed.add(envelope.type)
+                owners = [Identity(target).id]
             columns = build_row(frame, [target])  # middleware may have changed the event
             job = {name: columns[name] for name in EVENT_COLUMNS} | {"id": number}
-            jobs += [
-                job | {"handler": handler_id} for handler_id in owners or [Identity(target).id]
-            ]
+            jobs += [job | {"handler": handler_id} for handler_id in owners]
         await connection.execute(self._job.insert().values(created_at=now), jobs)
         await self._update(connection, [_LOCK.id], last_job=last + len(events))
         await self._update(connection, {job["handler"] for job in jobs}, revision=uuid4().hex)
@@ -188,9 +180,8 @@ class Registry:
             async with self._database.connect() as connection:
                 handlers = (await connection.execute(self._all)).all()
                 query = sa.select(job.c.event_type).where(unclaimed).distinct()
-                types = [
-                    t for t in await connection.scalars(query) if matching(handlers, target, t)
-                ]
+                stored = await connection.scalars(query)
+                types = [name for name in stored if matching(handlers, target, name)]
             last = 0
             while types:
                 async with self._database.begin() as connection:
@@ -212,11 +203,12 @@ class Registry:
             handlers = (await connection.execute(self._all)).all()
             present = {*local, *await self.running(connection)}
         for old in handlers:
-            if old.id not in present and (
-                heirs := [new for new in handlers if new.id in local and _succeeds(new, old)]
-            ):
-                while await self._inherit_chunk(old.id, heirs):
-                    pass
+            if old.id in present:
+                continue
+            heirs = [new for new in handlers if new.id in local and _succeeds(new, old)]
+            has_more = bool(heirs)
+            while has_more:
+                has_more = await self._inherit_chunk(old.id, heirs)
 
     @unit_of_work
     async def expire(self) -> None:
@@ -237,6 +229,7 @@ class Registry:
         if count := await self.purge(expired, job.c.created_at < limit):
             _LOG.error("Deleted %d events that no handler claimed within unclaimed_ttl.", count)
         if absent:
+            # Delete ended subscriptions that no job and no dead row refers to.
             used = sa.union(
                 sa.select(job.c.handler),
                 sa.select(outbox.c.delivered).where(outbox.c.delivered.startswith("@")),
@@ -255,6 +248,7 @@ class Registry:
                 rows = await self._chunk(connection, *conditions)
             if not rows:
                 return total
+            # Subscriptions share job ids, so each statement deletes the jobs of only one.
             ids = [row.id for row in rows if row.handler == rows[0].handler]
             delete = job.delete().where(job.c.handler == rows[0].handler, job.c.id.in_(ids))
             async with self._database.begin() as connection:
@@ -262,11 +256,13 @@ class Registry:
                 total += (await connection.execute(delete.where(*conditions))).rowcount
 
     async def _inherit_chunk(self, old_id: str, heirs: Sequence[Any]) -> bool:
+        """Copy some jobs to the heirs, or else record the succession. Return whether to go on."""
         job, newest = self._job, max(heir.created_at for heir in heirs)
         async with self._database.begin() as connection:
             old = (await self._lock(connection)).get(old_id)
             if old is None or not _succeeds(heirs[0], old):
                 return False  # another process has done it
+            # `last_job` is how far the copying has come. Heirs have the jobs since their creation.
             earlier = job.c.id > old.last_job, job.c.created_at <= newest
             if rows := await self._chunk(connection, job.c.handler == old_id, *earlier):
                 for heir in heirs:
@@ -321,6 +317,7 @@ class Registry:
     async def _register(
         self, connection: AsyncConnection, known: Collection[str], local: Collection[Identity]
     ) -> dict[str, Any]:
+        """Store subscriptions as active, and return all by id. The caller holds the lock."""
         handler, ids = self._handler, [identity.id for identity in local]
         for identity in local:
             if identity.id not in known:
@@ -329,6 +326,7 @@ class Registry:
             connection, ids, state="active", successors="", seen_at=self._database.now()
         )
         rows = {row.id: row for row in await connection.execute(self._all)}
+        # These run side by side, so `_succeeds` must not take one for the successor of another.
         newest = max(rows[handler_id].created_at for handler_id in ids)
         older = handler.update().where(handler.c.id.in_(ids), handler.c.newest_peer_at < newest)
         await connection.execute(older.values(newest_peer_at=newest))
@@ -361,6 +359,18 @@ def matching(handlers: Collection[Any], target: str, event_type: str) -> list[st
     ]
 
 
+def _add_successors(handler_ids: list[str], handlers: dict[str, Any]) -> list[str]:
+    """Return the ids that are still in ``handlers``, followed by those of all their successors."""
+    found = [handler_id for handler_id in handler_ids if handler_id in handlers]
+    unvisited = deque(found)
+    while unvisited:
+        for successor in handlers[unvisited.popleft()].successors.split():
+            if successor in handlers and successor not in found:
+                found.append(successor)
+                unvisited.append(successor)
+    return found
+
+
 def _succeeds(new: Any, old: Any) -> bool:
     """Whether ``new`` never ran beside ``old``, and looks like an edited version of it."""
     if old.successors or new.target != old.target or new.created_at <= old.newest_peer_at:
@@ -368,5 +378,7 @@ def _succeeds(new: Any, old: Any) -> bool:
     if new.name != old.name and old.seen_at > new.created_at + _MAX_OVERLAP:
         return False
     if new.name == old.name and _compile(new.pattern).overlaps(_compile(old.pattern)):
+        # The same handler, perhaps with an edited pattern or a first group.
         return bool(new.group_name == old.group_name or old.group_name is None)
+    # A renamed handler keeps its group and pattern.
     return (new.group_name, new.pattern) == (old.group_name, old.pattern)
