@@ -89,7 +89,9 @@ def find_event_classes(handler: Handler) -> dict[str, Declaration]:
     found: dict[str, Declaration] = {}
     several: set[str] = set()
     for name, hint in _hints(handler).items():
-        for declared in _events_in(hint) if name != "return" else ():
+        if name == "return":
+            continue
+        for declared in _events_in(hint):
             if found.setdefault(declared.type, declared) is not declared:
                 several.add(declared.type)
     return {

@@ -220,11 +220,11 @@ def _in_turn(routed: Sequence[_Routed]) -> Iterator[tuple[str, Sequence[_Routed]
             order.add(name, *names[:index])
     try:
         for name in [*order.static_order()]:
-            yield name, [entry for entry in routed if name in entry[2]]
+            yield name, [(index, frame, names) for index, frame, names in routed if name in names]
     except CycleError:  # the routes conflict, so send events one by one
-        for entry in routed:
-            for name in entry[2]:
-                yield name, [entry]
+        for index, frame, names in routed:
+            for name in names:
+                yield name, [(index, frame, names)]
 
 
 def _raise_first(results: Iterable[SendResult], all_results: Sequence[Any]) -> None:

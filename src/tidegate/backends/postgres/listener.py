@@ -6,7 +6,7 @@ also shows that the connection still works. It is only a saving: if the combined
 is slow, each caller runs its own on the pool. So they must be idempotent, and none of them, such as
 a lease's renewal, waits long for another.
 
-The read that a notification calls for can run here too, alone and at once. That spares it the pool.
+The read that a notification calls for can run here too, alone and at once. That avoids the pool.
 """
 
 from __future__ import annotations

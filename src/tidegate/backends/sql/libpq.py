@@ -97,10 +97,8 @@ def _describes_host(defaults: Mapping[str, str], host: str) -> bool:
 def _read_service(name: str, file: str | None) -> dict[str, str]:
     configured = os.environ.get("PGSYSCONFDIR")
     paths = [Path(file) if file else _find_in_home(".pg_service.conf")]
-    paths += [
-        Path(folder, "pg_service.conf")
-        for folder in ([configured] if configured else _SYSTEM_FOLDERS)
-    ]
+    folders = [configured] if configured else _SYSTEM_FOLDERS
+    paths += [Path(folder, "pg_service.conf") for folder in folders]
     for path in paths:
         if (options := _parse_service(path, name)) is not None:
             return options

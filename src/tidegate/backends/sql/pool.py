@@ -122,9 +122,8 @@ def _connect_in_time(dialect: Any, _record: object, args: Any, options: dict[str
 
 
 def _create_watch(watchdog: Watchdog, dialect: sa.Dialect, driver: Any) -> ConnectionWatch:
-    return ConnectionWatch(
-        watchdog, driver, asyncio.get_running_loop() if dialect.is_async else None
-    )
+    loop = asyncio.get_running_loop() if dialect.is_async else None
+    return ConnectionWatch(watchdog, driver, loop)
 
 
 def _listen(engine: sa.Engine) -> None:

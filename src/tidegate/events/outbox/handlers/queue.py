@@ -252,7 +252,7 @@ def _stable_name(name: str) -> str:
     if module in ("__main__", "__mp_main__"):
         main = sys.modules.get(module)
         spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", None)
-        # Only `python -m` gives the main module a spec.
+        # `python -m` gives the main module a spec. A script has only its path.
         importable = spec.name if spec else Path(path or "__main__").stem
         return f"{importable}.{rest}"
     return name

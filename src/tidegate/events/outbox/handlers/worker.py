@@ -55,6 +55,13 @@ class _Ownership(NamedTuple):
     slots: frozenset[int]
 
 
+class _Usage(NamedTuple):
+    """How much of the window the held jobs take."""
+
+    size: int  # in bytes
+    sequences: set[bytes | int]  # see `_get_sequence`; each can keep one concurrent call busy
+
+
 class Worker:
     """One task alternates between storing outcomes and reading; a dispatcher calls the handler.
 
@@ -236,24 +243,20 @@ class Worker:
         if self.dispatcher.closed or not self._owned.slots or self._revision is None:
             return False
 
-        held_bytes = sum(job.size for job in self._held.values())
-        sequences = {_get_sequence(job) for job in self._held.values()}
-        skipped_keys = self._paused_keys()
-        is_half_full = len(self._held) > _WINDOW // 2 or held_bytes > _WINDOW_BYTES // 2
-        if is_half_full:
-            if len(sequences) >= self._spec.concurrency:
-                return False  # every concurrent call has work
-            # Slow keys fill the window. Look past them, for work for the idle calls.
-            skipped_keys |= {job.key for job in self._held.values() if job.key}
-        if self._unread is not None and self._unread <= skipped_keys:
-            return False  # the query would find nothing
+        usage = _Usage(
+            size=sum(job.size for job in self._held.values()),
+            sequences={_get_sequence(job) for job in self._held.values()},
+        )
+        skipped_keys = self._plan_read(usage)
+        if skipped_keys is None:
+            return False
 
         owned_before, rescans_before = self._owned, self._rescans
         found, retry_delay = await self._store.scan(
             owned_before.slots, list(self._held), skipped_keys, _WINDOW
         )
         self._retry_at = monotonic() + retry_delay
-        chosen = self._choose_jobs(found, sequences, held_bytes)
+        chosen = self._choose_jobs(found, usage)
         events = await self._store.load(chosen) if chosen else {}
         # By identity: slots that were lost and regained meanwhile also outdate what was read.
         if self._owned is not owned_before or self.dispatcher.closed:
@@ -271,12 +274,23 @@ class Worker:
             self._crash_candidates = min(self._crash_candidates, len(self._held))
         return True
 
-    def _choose_jobs(
-        self, found: list[Job], held_sequences: set[bytes | int], held_bytes: int
-    ) -> list[Job]:
+    def _plan_read(self, usage: _Usage) -> set[bytes] | None:
+        """Return the keys that the next query skips, or ``None`` if no query is needed."""
+        skipped_keys = self._paused_keys()
+        is_half_full = len(self._held) > _WINDOW // 2 or usage.size > _WINDOW_BYTES // 2
+        if is_half_full:
+            if len(usage.sequences) >= self._spec.concurrency:
+                return None  # every concurrent call has work
+            # Slow keys fill the window. Look past them, for work for the idle calls.
+            skipped_keys |= {job.key for job in self._held.values() if job.key}
+        if self._unread is not None and self._unread <= skipped_keys:
+            return None  # it would find nothing
+        return skipped_keys
+
+    def _choose_jobs(self, found: list[Job], usage: _Usage) -> list[Job]:
         """Return the jobs that fit into the window, and beyond it one for each idle call."""
         chosen: list[Job] = []
-        sequences, total_bytes = set(held_sequences), held_bytes
+        sequences, total_bytes = set(usage.sequences), usage.size
         for job in found:
             sequence = _get_sequence(job)
             has_room = len(self._held) + len(chosen) < _WINDOW and total_bytes < _WINDOW_BYTES

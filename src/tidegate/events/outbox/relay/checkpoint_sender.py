@@ -252,13 +252,9 @@ class CheckpointSender(Sender):
 
         results: list[BaseException | None] = [None] * len(items)
         for (item_index, is_own), entry, error in zip(origins, entries, errors, strict=True):
-            item = items[item_index]
-            if error is None:
-                if is_own:
-                    item.accepted.append(entry.channel)
-            else:
-                if is_own:
-                    item.refused.append(entry.channel)
+            if is_own:
+                items[item_index].note_result(entry.channel, error)
+            if error is not None:
                 results[item_index] = _decisive(results[item_index], error)
         return results
 

@@ -72,6 +72,13 @@ class Item(msgspec.Struct, eq=False):
         """Return whether a frame is this row's event, and not a copy or a guess."""
         return frame.envelope.id == self.sent_as
 
+    def note_result(self, channel: str, error: BaseException | None) -> None:
+        """Add a channel to `accepted` or `refused`."""
+        if error is None:
+            self.accepted.append(channel)
+        else:
+            self.refused.append(channel)
+
 
 def decode_row(row: Row) -> Frame:
     """Return a row's event, or raise `UnknownPayload`."""

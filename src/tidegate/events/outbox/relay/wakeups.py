@@ -174,6 +174,12 @@ class Wakeups:
         found = await asyncio.gather(*(lane.probe() for lane in probing))
         first = min((row_id for row_id in found if row_id is not None), default=None)
         floor = min(lane.floor for lane in probing)
+        if self._note_poll(first, floor, only_fallbacks=not routed):
+            for lane in fallbacks:
+                lane.poll()
+
+    def _note_poll(self, first: int | None, floor: int, *, only_fallbacks: bool) -> bool:
+        """Remember a poll's first pending id and floor. Return whether the fallback lanes read."""
         last_first, last_floor = self._last_poll
         self._last_poll = first, floor
         if first == last_first and floor == last_floor:
@@ -186,10 +192,8 @@ class Wakeups:
         # the other lanes. Without other lanes, the fallbacks also read at regular intervals.
         first_stays = first is not None and self._repeats % _FALLBACK_TURN == 1
         floor_moved = floor != last_floor
-        is_overdue = not routed and self._polls % _FALLBACK_TURN == 0
-        if first_stays or floor_moved or is_overdue:
-            for lane in fallbacks:
-                lane.poll()
+        is_overdue = only_fallbacks and self._polls % _FALLBACK_TURN == 0
+        return first_stays or floor_moved or is_overdue
 
     def _on_rows(self, payload: str) -> None:
         self.on_write()

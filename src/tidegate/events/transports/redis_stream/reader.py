@@ -209,10 +209,8 @@ class GroupReader:
         if ready := ready[: self._consumer.free_messages]:
             messages = await self._run("fetch", b" ".join(ready), self._consumer.free_bytes)
             await self._submit(messages, attempts)
-        waiting, now = (
-            [entry_id for entry_id in attempts if entry_id not in self._active],
-            monotonic(),
-        )
+        waiting = [entry_id for entry_id in attempts if entry_id not in self._active]
+        now = monotonic()
         if waiting[:1] != self._waiting[:1]:
             self._waiting_since = now
         self._recheck_at = now + min(_MAX_RECHECK, _MIN_RECHECK + (now - self._waiting_since) / 2)
