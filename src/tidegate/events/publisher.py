@@ -215,9 +215,9 @@ _Routed = tuple[int, "Frame", "Sequence[str]"]
 def _in_turn(routed: Sequence[_Routed]) -> Iterator[tuple[str, Sequence[_Routed]]]:
     """Yield each transport with its batch, in an order that satisfies every route."""
     order: TopologicalSorter[str] = TopologicalSorter()
-    for names in dict.fromkeys(tuple(names) for _, _, names in routed):
-        for index, name in enumerate(names):
-            order.add(name, *names[:index])
+    for route in dict.fromkeys(tuple(names) for _, _, names in routed):
+        for position, name in enumerate(route):
+            order.add(name, *route[:position])
     try:
         for name in [*order.static_order()]:
             yield name, [(index, frame, names) for index, frame, names in routed if name in names]
