@@ -75,16 +75,21 @@ class Senders:
         self._transports = transports
         self._middlewares = middlewares
         self._timeout = timeout
-        self._sends = {name: self._way(name, one.publish) for name, one in transports.items()}
-        for name, one in transports.items():
-            if waiting is not None and type(one) is MemoryTransport:
-                self._sends[name] = self._way(name, partial(one.publish, waiting=waiting))
+        self._sends = {
+            name: self._build_send(name, transport.publish)
+            for name, transport in transports.items()
+        }
+        for name, transport in transports.items():
+            if waiting is not None and type(transport) is MemoryTransport:
+                self._sends[name] = self._build_send(
+                    name, partial(transport.publish, waiting=waiting)
+                )
         # Without send middleware, a memory queue with space can accept a frame synchronously.
         plain = not overriding(middlewares, "around_send")
         self._puts: dict[tuple[str, ...], tuple[Callable[[Frame], bool], SendResult]] = {
-            (name,): (one.put, SendResult(name, accepted=True))
-            for name, one in transports.items()
-            if plain and type(one) is MemoryTransport
+            (name,): (transport.put, SendResult(name, accepted=True))
+            for name, transport in transports.items()
+            if plain and type(transport) is MemoryTransport
         }
 
     def send_now(self, frame: Frame, names: tuple[str, ...]) -> list[SendResult] | None:
@@ -114,7 +119,7 @@ class Senders:
         via: Callable[[Sequence[Frame]], Awaitable[Answers]] | None = None,
     ) -> Awaitable[Answers]:
         """Publish frames to one transport, or to ``via`` in its name, regardless of routes."""
-        return (self._sends[name] if via is None else self._way(name, via))(frames)
+        return (self._sends[name] if via is None else self._build_send(name, via))(frames)
 
     def send_here(self, frame: Frame, names: Sequence[str], tx: Any) -> list[SendResult]:
         """Run `send` without an event loop, in a synchronous transaction.
@@ -143,12 +148,14 @@ class Senders:
         ``None`` item is a dropped event.
         """
         results: list[list[SendResult]] = [[] for _ in frames]
-        routed = [(index, *one) for index, one in enumerate(frames) if one is not None]
+        routed = [
+            (index, *prepared) for index, prepared in enumerate(frames) if prepared is not None
+        ]
         for name, part in _in_turn(routed):
             answers = await self._ask(name, [frame for _, frame, _ in part], tx)
             for (index, _, _), answer in zip(part, answers, strict=True):
                 results[index].append(answer)
-        _raise_first((one for several in results for one in several), results)
+        _raise_first((result for several in results for result in several), results)
         return results
 
     async def _ask(
@@ -157,14 +164,14 @@ class Senders:
         if tx is NO_TX:
             send = self._sends[name]
         else:
-            send = self._way(name, self._within(name, tx), timed=timed)
+            send = self._build_send(name, self._within(name, tx), timed=timed)
         try:
             answers = await send(frames)
         except Exception as error:  # noqa: BLE001 - still try the other transports
             return [SendResult(name, accepted=False, error=error)] * len(frames)
         return [SendResult(name, answer is None, answer) for answer in answers]
 
-    def _way(
+    def _build_send(
         self,
         name: str,
         publish: Callable[[Sequence[Frame]], Awaitable[Answers]],
@@ -208,29 +215,29 @@ _Routed = tuple[int, "Frame", "Sequence[str]"]
 def _in_turn(routed: Sequence[_Routed]) -> Iterator[tuple[str, Sequence[_Routed]]]:
     """Yield each transport with its batch, in an order that satisfies every route."""
     order: TopologicalSorter[str] = TopologicalSorter()
-    for names in dict.fromkeys(tuple(names) for _, _, names in routed):
-        for index, name in enumerate(names):
-            order.add(name, *names[:index])
+    for route in dict.fromkeys(tuple(names) for _, _, names in routed):
+        for position, name in enumerate(route):
+            order.add(name, *route[:position])
     try:
         for name in [*order.static_order()]:
-            yield name, [one for one in routed if name in one[2]]
+            yield name, [(index, frame, names) for index, frame, names in routed if name in names]
     except CycleError:  # the routes conflict, so send events one by one
-        for one in routed:
-            for name in one[2]:
-                yield name, [one]
+        for index, frame, names in routed:
+            for name in names:
+                yield name, [(index, frame, names)]
 
 
 def _raise_first(results: Iterable[SendResult], all_results: Sequence[Any]) -> None:
-    for one in results:
-        if one.error is not None:
-            if not isinstance(one.error, BaseException):
+    for result in results:
+        if result.error is not None:
+            if not isinstance(result.error, BaseException):
                 raise EventBusError(
-                    f"transport {one.transport} or its middleware returned {one.error!r:.80}; "
-                    "each result must be None (accepted) or an exception"
+                    f"transport {result.transport} or its middleware returned "
+                    f"{result.error!r:.80}; each result must be None (accepted) or an exception"
                 )
             with contextlib.suppress(AttributeError):  # it may have slots
-                one.error.results = all_results  # type: ignore[attr-defined]
-            raise one.error
+                result.error.results = all_results  # type: ignore[attr-defined]
+            raise result.error
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -261,8 +268,8 @@ class Preparer:
         self._uuid7 = uuid7
         self._source = source
         self._hooks = [
-            (one.prepare, f"{type(one).__qualname__}.prepare")
-            for one in overriding(middlewares, "prepare")
+            (middleware.prepare, f"{type(middleware).__qualname__}.prepare")
+            for middleware in overriding(middlewares, "prepare")
         ]
 
     def _create_id(self) -> str:

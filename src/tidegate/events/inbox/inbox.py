@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from tidegate._internal.tasks import Jobs
 from tidegate.backends.sql.database import Database
 from tidegate.events.inbox.lease import LeaseInbox
-from tidegate.events.inbox.store import Store
+from tidegate.events.inbox.store import InboxStore
 from tidegate.events.inbox.transactional import TransactionalInbox
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 from tidegate.events.sql.migrations import check_schema
@@ -45,7 +45,7 @@ class Inbox:
             url, config.database.schema, pool_size=16, max_overflow=-1, isolation_level=None
         )
         self._renewal_database = Database(url, config.database.schema, poolclass=sa.NullPool)
-        self._store = Store(self._database, config.inbox.processing_lease)
+        self._store = InboxStore(self._database, config.inbox.processing_lease)
         self.transactional = TransactionalInbox(
             self._handler_database, session_factory, config.inbox.lock_timeout, threads
         )
@@ -84,7 +84,10 @@ class Inbox:
             if self._writers:
                 await asyncio.wait(self._writers, timeout=_FLUSH_TIMEOUT)
         finally:
-            if tasks := [one for one in self._writers if one.cancel()] + self._jobs.cancel():
+            if (
+                tasks := [writer for writer in self._writers if writer.cancel()]
+                + self._jobs.cancel()
+            ):
                 await asyncio.wait(tasks, timeout=_FLUSH_TIMEOUT)
             await asyncio.gather(self.transactional.close(), self._database.close())
 

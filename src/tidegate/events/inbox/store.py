@@ -33,7 +33,7 @@ def storable(name: str) -> str:
     return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
 
 
-class Store:
+class InboxStore:
     """The inbox rows, leased for ``lease`` seconds at a time by the database's clock."""
 
     def __init__(self, database: Database, lease: float) -> None:
@@ -95,7 +95,10 @@ class Store:
         parameters = _parameters(group, lock, ids)
         rows: Any = parameters
         if self.database.dialect != "postgresql":
-            rows = [{"group": group, "lock": lock, "event_id": one} for one in parameters["ids"]]
+            rows = [
+                {"group": group, "lock": lock, "event_id": event_id}
+                for event_id in parameters["ids"]
+            ]
         if connection.execute(self._insert, rows).rowcount == len(ids):
             return dict.fromkeys(ids, "acquired")
         connection.execute(self._take_over, parameters)

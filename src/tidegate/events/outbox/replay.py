@@ -52,62 +52,70 @@ class Replay:
         outbox, history, plan = self._tables.outbox, self._tables.history, self._plan
         start = since  # the earliest publish time of a selected event
 
-        def want(one: ReplayRow, targets: Sequence[str]) -> None:
+        def want(row: ReplayRow, targets: Sequence[str]) -> None:
             nonlocal start
             if chosen := [name for name in targets if transport in (None, name)]:
-                plan.add(one, chosen)
-                start = min(start, one.published_at)
+                plan.add(row, chosen)
+                start = min(start, row.published_at)
 
         loaded: set[str] = set()  # the targets whose journals the plan has
         # The outbox comes first, because rows move to the history meanwhile.
-        async for one in self._scan(outbox, event_type, outbox.c.delivered.is_not(None)):
-            if one.created_at >= since:
-                want(one, one.targets)
+        async for row in self._scan(outbox, event_type, outbox.c.delivered.is_not(None)):
+            if row.created_at >= since:
+                want(row, row.targets)
                 continue
-            for name in set(one.targets) - loaded:
+            # An older row counts only for the targets whose journal shows a send since then.
+            for name in set(row.targets) - loaded:
                 await self._load_sent(name, since)
                 loaded.add(name)
-            want(one, [name for name in one.targets if plan.was_sent(name, one.id)])
-        async for one in self._scan(history, event_type, history.c.completed_at >= since):
-            want(one, one.targets)
+            want(row, [name for name in row.targets if plan.was_sent(name, row.id)])
+        async for row in self._scan(history, event_type, history.c.completed_at >= since):
+            want(row, row.targets)
         # A selected row may be a copy from an earlier replay, whose original has its real place.
         start = max(start, _EPOCH) - _CLOCK_SKEW
         earlier = history.c.completed_at >= start, history.c.completed_at < since
-        async for one in self._scan(history, event_type, *earlier):
-            if plan.is_wanted(one):
-                plan.add(one)
+        async for row in self._scan(history, event_type, *earlier):
+            if plan.is_wanted(row):
+                plan.add(row)
 
     async def read_rows(self) -> AsyncIterator[tuple[list[dict[str, Any]], int]]:
         """Yield pages of new outbox rows, each with the number of events that it finishes."""
         plan = self._plan
         ordered = plan.read()
         while page := list(islice(ordered, _PAGE)):
-            found = await self._load([one for one in page if plan.is_wanted(one)])
+            found = await self._load([planned for planned in page if plan.is_wanted(planned)])
             rows, finished = [], 0
-            for one in page:
+            for planned in page:
                 # A row that was moved or purged since `select` leaves the turn to the next one.
-                if one in found and (targets := plan.take_targets(one)):
-                    finished += not plan.is_wanted(one)
-                    columns = {name: getattr(found[one], name) for name in EVENT_COLUMNS}
+                if planned in found and (targets := plan.take_targets(planned)):
+                    if not plan.is_wanted(planned):
+                        finished += 1
+                    columns = {name: getattr(found[planned], name) for name in EVENT_COLUMNS}
                     state = {"targets": " ".join(targets), "status": "pending", "due_at": None}
                     rows.append(columns | state)
             if rows:
                 yield rows, finished
 
     async def _load(self, page: list[ReplayRow]) -> dict[ReplayRow, Any]:
-        found: dict[ReplayRow, Any] = {}
+        """Return the stored row, with its payload, for each planned row that still exists."""
         outbox, history = self._tables.outbox, self._tables.history
-        for table in outbox, history:
-            if own := {one.id: one for one in page if one.completed == (table is history)}:
-                rows = await self._fetch(sa.select(table).where(table.c.id.in_(own)))
-                found |= {own[row.id]: row for row in rows}
-        if moved := {one.event: one for one in page if not (one.completed or one in found)}:
-            ids = [one.event_id for one in moved.values()]
-            recent = history.c.completed_at >= min(one.created_at for one in moved.values())
+        unfinished = [planned for planned in page if not planned.completed]
+        completed = [planned for planned in page if planned.completed]
+        found: dict[ReplayRow, Any] = {}
+        for table, planned_rows in (outbox, unfinished), (history, completed):
+            if by_id := {planned.id: planned for planned in planned_rows}:
+                rows = await self._fetch(sa.select(table).where(table.c.id.in_(by_id)))
+                found |= {by_id[row.id]: row for row in rows}
+
+        # A row that has left the outbox since `select` may be in the history, under another id.
+        if moved := {planned.event: planned for planned in unfinished if planned not in found}:
+            ids = [planned.event_id for planned in moved.values()]
+            oldest = min(planned.created_at for planned in moved.values())
+            recent = history.c.completed_at >= oldest
             query = sa.select(history).where(recent, history.c.event_id.in_(ids))
             for row in await self._fetch(query):
-                if one := moved.get(_describe(row, completed=True).event):
-                    found[one] = row
+                if planned := moved.get(_describe(row, completed=True).event):
+                    found[planned] = row
         return found
 
     async def _scan(
@@ -133,7 +141,7 @@ class Replay:
             after = rows[-1].batch
             for row in rows:
                 batch = msgspec.msgpack.decode(row.entries, type=Batch)
-                ids = (one.row for entries in batch.entries.values() for one in entries)
+                ids = (entry.row for entries in batch.entries.values() for entry in entries)
                 self._plan.add_sent(target, ids)
 
     async def _fetch(self, query: sa.Select[*tuple[Any, ...]]) -> Sequence[Any]:
@@ -149,6 +157,14 @@ def _describe(row: Any, *, completed: bool) -> ReplayRow:
         published = created
     targets = row.targets.split() if completed else accepted_targets(row.targets, row.delivered)
     return ReplayRow(
-        *(created, published, row.id, completed, completed and row.targets.endswith(REQUEUED)),
-        *(row.event_id, row.event_type, row.event_key, row.channels, tuple(targets)),
+        created_at=created,
+        published_at=published,
+        id=row.id,
+        completed=completed,
+        requeued=completed and row.targets.endswith(REQUEUED),
+        event_id=row.event_id,
+        event_type=row.event_type,
+        key=row.event_key,
+        channels=row.channels,
+        targets=tuple(targets),
     )

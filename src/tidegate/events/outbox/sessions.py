@@ -154,7 +154,7 @@ def write_delayed(connection: sa.Connection) -> None:
     try:
         queue.rows.sort(key=attrgetter("number"))
         for insert, group in groupby(list(queue.rows), attrgetter("insert")):
-            rows = [one.row for one in group]
+            rows = [delayed.row for delayed in group]
             insert(connection, rows)  # they stay queued if it fails, so no commit can omit them
             del queue.rows[: len(rows)]
     finally:
@@ -189,7 +189,8 @@ def _before_commit(connection: sa.Connection, *_: object) -> None:
 
 def _before_statement(connection: sa.Connection, _cursor: object, sql: str, *_: object) -> None:
     if (boundary := _BOUNDARY.match(sql)) and (queue := _find_queue(connection)):
-        if boundary[1]:
+        is_rollback = boundary[1] is not None
+        if is_rollback:
             queue.rows.clear()  # all of them follow the newest savepoint
         else:
             write_delayed(connection)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections import deque
 from datetime import timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -90,16 +91,15 @@ class Registry:
         last, now = (await connection.execute(lock.where(self._handler.c.id == _LOCK.id))).one()
         for number, (row, frame) in enumerate(events, last + 1):
             envelope = frame.envelope
-            owners = [one for one in addressees(row.delivered) if one in handlers]
-            for owner in owners:  # grows to include the successors of successors
-                successors = handlers[owner].successors.split()
-                owners += [one for one in successors if one in handlers and one not in owners]
+            # A row that has failed in one subscription is only for that one, or its successors.
+            owners = _add_successors(addressees(row.delivered), handlers)
             owners = owners or matching(handlers.values(), target, envelope.type)
             if not owners:
                 unclaimed.add(envelope.type)
+                owners = [Identity(target).id]
             columns = build_row(frame, [target])  # middleware may have changed the event
             job = {name: columns[name] for name in EVENT_COLUMNS} | {"id": number}
-            jobs += [job | {"handler": one} for one in owners or [Identity(target).id]]
+            jobs += [job | {"handler": handler_id} for handler_id in owners]
         await connection.execute(self._job.insert().values(created_at=now), jobs)
         await self._update(connection, [_LOCK.id], last_job=last + len(events))
         await self._update(connection, {job["handler"] for job in jobs}, revision=uuid4().hex)
@@ -132,7 +132,7 @@ class Registry:
             handler.c.state == "active", handler.c.seen_at > recently
         )
         async with self._database.connect() as connection:
-            if {one.id for one in local} <= set(await connection.scalars(fresh)):
+            if {identity.id for identity in local} <= set(await connection.scalars(fresh)):
                 return
         async with self._database.begin() as connection:
             await self._register(connection, await self._lock(connection), local)
@@ -157,9 +157,11 @@ class Registry:
         async with self._database.connect() as connection:
             handlers = {row.id: row for row in await connection.execute(self._all)}
             old = handlers[handler_id]
-            heirs = [handlers[one] for one in old.successors.split() if one in handlers]
+            heirs = [
+                handlers[successor] for successor in old.successors.split() if successor in handlers
+            ]
             stored = await connection.scalars(sa.select(job.c.event_type).where(own).distinct())
-            types = [one for one in stored if matching(heirs, old.target, one)]
+            types = [event_type for event_type in stored if matching(heirs, old.target, event_type)]
         await self.purge(own, job.c.event_type.in_(types))
 
     async def running(self, connection: AsyncConnection, except_lease: str = "") -> set[str]:
@@ -178,9 +180,8 @@ class Registry:
             async with self._database.connect() as connection:
                 handlers = (await connection.execute(self._all)).all()
                 query = sa.select(job.c.event_type).where(unclaimed).distinct()
-                types = [
-                    t for t in await connection.scalars(query) if matching(handlers, target, t)
-                ]
+                stored = await connection.scalars(query)
+                types = [name for name in stored if matching(handlers, target, name)]
             last = 0
             while types:
                 async with self._database.begin() as connection:
@@ -191,8 +192,8 @@ class Registry:
                     if not rows:
                         break
                     last, moved = rows[-1].id, set()
-                    for one in current:
-                        moved |= await self._copy(connection, rows, one)
+                    for handler in current:
+                        moved |= await self._copy(connection, rows, handler)
                     await connection.execute(job.delete().where(unclaimed, job.c.id.in_(moved)))
 
     @unit_of_work
@@ -202,11 +203,12 @@ class Registry:
             handlers = (await connection.execute(self._all)).all()
             present = {*local, *await self.running(connection)}
         for old in handlers:
-            if old.id not in present and (
-                heirs := [new for new in handlers if new.id in local and _succeeds(new, old)]
-            ):
-                while await self._inherit_chunk(old.id, heirs):
-                    pass
+            if old.id in present:
+                continue
+            heirs = [new for new in handlers if new.id in local and _succeeds(new, old)]
+            has_more = bool(heirs)
+            while has_more:
+                has_more = await self._inherit_chunk(old.id, heirs)
 
     @unit_of_work
     async def expire(self) -> None:
@@ -216,17 +218,18 @@ class Registry:
             now = (await connection.execute(sa.select(self._database.now()))).scalar_one()
             limit = now - timedelta(seconds=self._ttl)
             absent = (await connection.execute(self._all.where(handler.c.seen_at < limit))).all()
-        for one in absent:
-            if one.state != "ended" and await self.end(one.id):
+        for subscription in absent:
+            if subscription.state != "ended" and await self.end(subscription.id):
                 _LOG.warning(
                     "No process has run handler %s for unclaimed_ttl, so it gets no more events.",
-                    one.name,
+                    subscription.name,
                 )
         gone = sa.and_(handler.c.state == "ended", handler.c.seen_at < limit)
         expired = job.c.handler.not_in(sa.select(handler.c.id).where(~gone))
         if count := await self.purge(expired, job.c.created_at < limit):
             _LOG.error("Deleted %d events that no handler claimed within unclaimed_ttl.", count)
         if absent:
+            # Delete ended subscriptions that no job and no dead row refers to.
             used = sa.union(
                 sa.select(job.c.handler),
                 sa.select(outbox.c.delivered).where(outbox.c.delivered.startswith("@")),
@@ -245,6 +248,7 @@ class Registry:
                 rows = await self._chunk(connection, *conditions)
             if not rows:
                 return total
+            # Subscriptions share job ids, so each statement deletes the jobs of only one.
             ids = [row.id for row in rows if row.handler == rows[0].handler]
             delete = job.delete().where(job.c.handler == rows[0].handler, job.c.id.in_(ids))
             async with self._database.begin() as connection:
@@ -252,23 +256,25 @@ class Registry:
                 total += (await connection.execute(delete.where(*conditions))).rowcount
 
     async def _inherit_chunk(self, old_id: str, heirs: Sequence[Any]) -> bool:
-        job, newest = self._job, max(one.created_at for one in heirs)
+        """Copy some jobs to the heirs, or else record the succession. Return whether to go on."""
+        job, newest = self._job, max(heir.created_at for heir in heirs)
         async with self._database.begin() as connection:
             old = (await self._lock(connection)).get(old_id)
             if old is None or not _succeeds(heirs[0], old):
                 return False  # another process has done it
+            # `last_job` is how far the copying has come. Heirs have the jobs since their creation.
             earlier = job.c.id > old.last_job, job.c.created_at <= newest
             if rows := await self._chunk(connection, job.c.handler == old_id, *earlier):
-                for one in heirs:
-                    missed = [row for row in rows if row.created_at <= one.created_at]
-                    await self._copy(connection, missed, one)
+                for heir in heirs:
+                    missed = [row for row in rows if row.created_at <= heir.created_at]
+                    await self._copy(connection, missed, heir)
                 await self._update(connection, [old_id], last_job=rows[-1].id)
                 return True
             await self._update(
                 connection,
                 [old_id],
                 state="replaced" if old.state == "active" else old.state,
-                successors=" ".join(one.id for one in heirs),
+                successors=" ".join(heir.id for heir in heirs),
                 newest_peer_at=newest,
                 last_job=0,
             )
@@ -311,15 +317,17 @@ class Registry:
     async def _register(
         self, connection: AsyncConnection, known: Collection[str], local: Collection[Identity]
     ) -> dict[str, Any]:
-        handler, ids = self._handler, [one.id for one in local]
-        for one in local:
-            if one.id not in known:
-                await self._insert(connection, one)
+        """Store subscriptions as active, and return all by id. The caller holds the lock."""
+        handler, ids = self._handler, [identity.id for identity in local]
+        for identity in local:
+            if identity.id not in known:
+                await self._insert(connection, identity)
         await self._update(
             connection, ids, state="active", successors="", seen_at=self._database.now()
         )
         rows = {row.id: row for row in await connection.execute(self._all)}
-        newest = max(rows[one].created_at for one in ids)
+        # These run side by side, so `_succeeds` must not take one for the successor of another.
+        newest = max(rows[handler_id].created_at for handler_id in ids)
         older = handler.update().where(handler.c.id.in_(ids), handler.c.newest_peer_at < newest)
         await connection.execute(older.values(newest_peer_at=newest))
         return rows
@@ -343,12 +351,24 @@ def addressees(delivered: str | None) -> list[str]:
 def matching(handlers: Collection[Any], target: str, event_type: str) -> list[str]:
     """Return the ids of the subscription rows that get a job for an event."""
     return [
-        one.id
-        for one in handlers
-        if one.target == target
-        and one.state != "ended"
-        and _compile(one.pattern).matches(event_type)
+        handler.id
+        for handler in handlers
+        if handler.target == target
+        and handler.state != "ended"
+        and _compile(handler.pattern).matches(event_type)
     ]
+
+
+def _add_successors(handler_ids: list[str], handlers: dict[str, Any]) -> list[str]:
+    """Return the ids that are still in ``handlers``, followed by those of all their successors."""
+    found = [handler_id for handler_id in handler_ids if handler_id in handlers]
+    unvisited = deque(found)
+    while unvisited:
+        for successor in handlers[unvisited.popleft()].successors.split():
+            if successor in handlers and successor not in found:
+                found.append(successor)
+                unvisited.append(successor)
+    return found
 
 
 def _succeeds(new: Any, old: Any) -> bool:
@@ -358,5 +378,7 @@ def _succeeds(new: Any, old: Any) -> bool:
     if new.name != old.name and old.seen_at > new.created_at + _MAX_OVERLAP:
         return False
     if new.name == old.name and _compile(new.pattern).overlaps(_compile(old.pattern)):
+        # The same handler, perhaps with an edited pattern or a first group.
         return bool(new.group_name == old.group_name or old.group_name is None)
+    # A renamed handler keeps its group and pattern.
     return (new.group_name, new.pattern) == (old.group_name, old.pattern)

@@ -23,7 +23,7 @@ from tidegate.events.transports.consumer_groups import GroupTransport
 from tidegate.events.transports.jetstream.dead_letters import JetStreamDeadLetters
 from tidegate.events.transports.jetstream.publisher import store_events
 from tidegate.events.transports.jetstream.retention import Retention
-from tidegate.events.transports.jetstream.store import Store, translate_errors
+from tidegate.events.transports.jetstream.store import JetStreamStore, translate_errors
 from tidegate.events.transports.jetstream.subscription import Subscription
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class JetStreamTransport(GroupTransport[Subscription]):
         super().__init__(name)
         self.dead_letters = JetStreamDeadLetters(self._get_store)
         self.attempt_timeout = self._config.handler_timeout + self._config.claim_idle
-        self._store: Store | None = None
+        self._store: JetStreamStore | None = None
 
     @classmethod
     def from_config(cls, config: EventsConfig) -> Self:
@@ -73,7 +73,7 @@ class JetStreamTransport(GroupTransport[Subscription]):
 
     async def start(self) -> None:
         """Connect. Raises `TransportUnavailable`, or `InvalidConfig` for an unsuitable server."""
-        store = Store(self._url, self._config.request_timeout)
+        store = JetStreamStore(self._url, self._config.request_timeout)
         try:
             with translate_errors():
                 await store.open()
@@ -98,9 +98,9 @@ class JetStreamTransport(GroupTransport[Subscription]):
     ) -> list[list[BaseException | None]]:
         """Store events with a checkpoint; see `CheckpointStore.append`."""
         results = []
-        for one in appends:
-            frames = [entry.frame for entry in one.items if entry.frame is not None]
-            results.append(await self._append(source, frames, one.expected, one.value))
+        for append in appends:
+            frames = [entry.frame for entry in append.items if entry.frame is not None]
+            results.append(await self._append(source, frames, append.expected, append.value))
         return results
 
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> Subscription:
@@ -124,20 +124,22 @@ class JetStreamTransport(GroupTransport[Subscription]):
         with translate_errors():
             length = await store.count_events()
             consumers = await store.list_consumers()
-        consumers.sort(key=lambda one: (one["config"].get("filter_subject", ""), one["name"]))
+        consumers.sort(
+            key=lambda consumer: (consumer["config"].get("filter_subject", ""), consumer["name"])
+        )
         groups = [
             GroupInfo(
-                name=one["config"].get("metadata", {}).get("group", one["name"]),
-                consumers=one["num_waiting"],
-                pending=one["num_ack_pending"],
-                lag=one["num_pending"],
-                last_delivered_id=str(one["delivered"]["stream_seq"]),
+                name=consumer["config"].get("metadata", {}).get("group", consumer["name"]),
+                consumers=consumer["num_waiting"],
+                pending=consumer["num_ack_pending"],
+                lag=consumer["num_pending"],
+                last_delivered_id=str(consumer["delivered"]["stream_seq"]),
             )
-            for one in consumers
+            for consumer in consumers
         ]
         return [StreamInfo(stream=store.events.name, length=length, groups=groups)]
 
-    def _get_store(self) -> Store:
+    def _get_store(self) -> JetStreamStore:
         if self._store is None:
             raise BusStopped
         return self._store
@@ -169,7 +171,7 @@ class JetStreamTransport(GroupTransport[Subscription]):
                 await store.connection.close()
             self.healthy = False
 
-    async def _maintain(self, store: Store) -> None:
+    async def _maintain(self, store: JetStreamStore) -> None:
         retention = Retention(store, self._config)
         while True:
             await asyncio.sleep(_CHECK_INTERVAL)

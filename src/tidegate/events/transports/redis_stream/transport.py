@@ -29,7 +29,7 @@ from tidegate.events.codec import encode
 from tidegate.events.transports.base import GroupInfo, StreamInfo
 from tidegate.events.transports.consumer_groups import GroupTransport
 from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
-from tidegate.events.transports.redis_stream.store import RedisFull, Store
+from tidegate.events.transports.redis_stream.store import RedisFull, RedisStreamStore
 from tidegate.events.transports.redis_stream.subscription import Subscription
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class RedisStreamTransport(GroupTransport[Subscription]):
         try:
             overrides = {"events": {"transports": {"redis_stream": settings}}}
             config = load_config(environ={}, overrides=overrides).events.transports.redis_stream
-            self._store = Store(RedisUrl.parse(url), config)
+            self._store = RedisStreamStore(RedisUrl.parse(url), config)
         except ConfigError as error:
             raise InvalidConfig(str(error)) from None
         if 0 < config.idle_group_retention < 3 * config.block_timeout:
@@ -109,9 +109,9 @@ class RedisStreamTransport(GroupTransport[Subscription]):
     ) -> list[list[BaseException | None]]:
         """Append events together with their checkpoint; see `CheckpointStore.append`."""
         results = []
-        for one in appends:
-            frames = cast("list[Frame]", [entry.frame for entry in one.items])
-            results.append(await self._send(frames, source, one.expected, one.value))
+        for append in appends:
+            frames = cast("list[Frame]", [entry.frame for entry in append.items])
+            results.append(await self._send(frames, source, append.expected, append.value))
         return results
 
     async def _send(
@@ -291,7 +291,9 @@ class RedisStreamTransport(GroupTransport[Subscription]):
                 if monotonic() >= trim_at:
                     trim_at = monotonic() + min(config.claim_interval, config.max_age or math.inf)
                     to_trim.update(streams if config.max_age else ())
-                    to_trim.update(*(one.readers for one in self._subscriptions.values()))
+                    to_trim.update(
+                        *(subscription.readers for subscription in self._subscriptions.values())
+                    )
                 await self._trim(to_trim, pressure=pressure)
                 if config.idle_group_retention and monotonic() >= sweep_at:
                     sweep_at = monotonic() + config.idle_group_sweep_interval
@@ -307,7 +309,11 @@ class RedisStreamTransport(GroupTransport[Subscription]):
     async def _sweep(self, streams: list[str]) -> None:
         retention = round(self._config.idle_group_retention * 1000)
         for stream in streams:
-            own = [one.group for one in self._subscriptions.values() if stream in one.readers]
+            own = [
+                subscription.group
+                for subscription in self._subscriptions.values()
+                if stream in subscription.readers
+            ]
             keys = [stream, self._store.stopped]
             for group, unread in await self._store.run("sweep", keys, retention, *own):
                 name = group.decode(errors="replace")
