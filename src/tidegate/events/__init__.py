@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.extras import build_lazy_getattr
 from tidegate.config.events import Route
@@ -35,18 +35,18 @@ from tidegate.errors import (
     TxRequired,
     UnknownPayload,
 )
-from tidegate.events.bus import EventBus
 from tidegate.events.correlation import CorrelationMiddleware, correlation_id
 from tidegate.events.declaration import Declaration, RawEvent, event
-from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.envelope import Envelope
-from tidegate.events.handler_subscription import HandlerSubscription
 from tidegate.events.middleware import Delivery, MetricsRecorder, Middleware
 from tidegate.events.publisher import SendResult
 from tidegate.events.reporting import ErrorSink
 from tidegate.events.retry import Retry
 
 if TYPE_CHECKING:
+    from tidegate.events.bus import EventBus
+    from tidegate.events.dlq_admin import DeadLetter
+    from tidegate.events.handler_subscription import HandlerSubscription
     from tidegate.events.sql import outbox_metadata as outbox_metadata
 
 __all__ = [
@@ -95,5 +95,14 @@ __all__ = [
     "event",
 ]
 
-if not TYPE_CHECKING:  # imported on first use, because it needs SQLAlchemy
-    __getattr__ = build_lazy_getattr(__name__, {"outbox_metadata": "tidegate.events.sql"})
+# Imported on first use. A process that only writes to the outbox needs no bus, and the bus needs no
+# SQLAlchemy.
+_MODULES: Final = {
+    "DeadLetter": "tidegate.events.dlq_admin",
+    "EventBus": "tidegate.events.bus",
+    "HandlerSubscription": "tidegate.events.handler_subscription",
+    "outbox_metadata": "tidegate.events.sql",
+}
+
+if not TYPE_CHECKING:
+    __getattr__ = build_lazy_getattr(__name__, _MODULES)

@@ -9,13 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
-from tidegate.config.live import read_outbox_config
+from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
 from tidegate.gateway.reauthorization import note_request_start
+from tidegate.live.default_broker import choose_log
 from tidegate.live.engines import MEMORY, build_engine_url, describe_engine
-from tidegate.live.operations import check_broker_is_shared, submit_in_test, submit_to_runtime
 from tidegate.live.outbox import Outbox
 from tidegate.live.runtime import Runtime
-from tidegate.live.service import LiveService, choose_log
 from tidegate.live.sqlite import protect_database
 
 if TYPE_CHECKING:
@@ -25,10 +24,14 @@ if TYPE_CHECKING:
 
     from tidegate.capture.sqlalchemy.graph import Declaration
     from tidegate.gateway.hosted import Operation
+    from tidegate.live.service import LiveService
 
 
 class Binding:
     """An engine's outbox and service. Creating it does no I/O.
+
+    With the default settings, the service is created on first use. A process that only writes, such
+    as a worker or a migration, then never imports the gateway.
 
     Args:
         engine: the application's engine.
@@ -52,18 +55,32 @@ class Binding:
         self._watches = watches
         self._options = options
         self._runtime: Runtime[LiveService] | None = None  # from the first poll or operation
-        self._lock = threading.Lock()
+        self._service: LiveService | None = None
+        self._lock = threading.RLock()  # for both
+        # Only the service can check these, and a mistake must show at once.
+        chosen = {name for name, value in options.items() if (name, value) != ("broker", None)}
+        self._has_service_options = url is not None or not chosen <= OUTBOX_SETTINGS
         log = choose_log(self._url, broker=options.get("broker"), routes=options.get("routes"))
         self.outbox = Outbox(engine, self._url, read_outbox_config(options), log)
         self.use_schema(schema)
         protect_database(engine)
+
+    @property
+    def service(self) -> LiveService:
+        """The bus, relay and gateway of this engine."""
+        if self._service is not None:
+            return self._service
+        with self._lock:
+            return self._service or self._assemble()
 
     def use_schema(self, schema: str | None) -> None:
         """Replace the service with one for the tables in `schema`."""
         renamed = self._engine.get_execution_options().get("schema_translate_map") or {}
         is_postgres = self._engine.dialect.name == "postgresql"
         self.outbox.use_schema(renamed.get(schema, schema) if is_postgres else None)
-        self._assemble()
+        self._service = None
+        if self._has_service_options:
+            self._assemble()
 
     def get_runtime(self, *, for_clients: bool = True) -> Runtime[LiveService]:
         """Return this process's thread for the service, and start it if necessary."""
@@ -82,17 +99,23 @@ class Binding:
         if self._runtime is not None:
             self._runtime.stop()
 
-    def _assemble(self) -> None:
-        self.service = LiveService(self._url, schema=self.outbox.schema, **self._options)
-        self.service.check_database = self._check_database
-        self.service.gateway.start_elsewhere = self._submit
+    def _assemble(self) -> LiveService:
+        from tidegate.live.service import LiveService  # noqa: PLC0415 - see the class
+
+        service = LiveService(self._url, schema=self.outbox.schema, **self._options)
+        service.check_database = self._check_database
+        service.gateway.start_elsewhere = self._submit
+        self._service = service
+        return service
 
     def _submit(self, operation: Operation[Any]) -> Future[Any]:
+        from tidegate.live import operations  # noqa: PLC0415 - imports the gateway
+
         if describe_engine(self._engine).database == MEMORY:
-            return submit_in_test(self.service.gateway, operation)
+            return operations.submit_in_test(self.service.gateway, operation)
         if not ((flask := sys.modules.get("flask")) and flask.has_request_context()):
-            check_broker_is_shared(self.service.gateway)
-        return submit_to_runtime(lambda: self.get_runtime(for_clients=False), operation)
+            operations.check_broker_is_shared(self.service.gateway)
+        return operations.submit_to_runtime(lambda: self.get_runtime(for_clients=False), operation)
 
     def _check_database(self, connection: sa.Connection) -> None:
         for declaration in self._watches:

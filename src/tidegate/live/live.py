@@ -25,7 +25,6 @@ from tidegate.capture.sqlalchemy.warnings import warn_about_collisions
 from tidegate.capture.unwatched import parse_tables
 from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.binding import Binding
-from tidegate.live.routes import add_routes, find_router
 from tidegate.live.schema import add_tables, create_with_any_metadata
 from tidegate.live.sqlite import listen_to_sqlite
 from tidegate.queries.declaration import Query, query
@@ -288,7 +287,11 @@ class Live:
             router = cast("LitestarRouter", app)
             add = partial(litestar.add_routes, router, get_service=self._get_service)
         else:
-            add = partial(add_routes, find_router(app, path), get_service=self._get_service)
+            from tidegate.live import routes  # noqa: PLC0415 - only servers need the gateway
+
+            add = partial(
+                routes.add_routes, routes.find_router(app, path), get_service=self._get_service
+            )
 
         def decorate(function: _Function) -> _Function:
             add(path, function, renew_sessions=self._renew_sessions)

@@ -7,15 +7,14 @@ import contextvars
 import difflib
 import inspect
 import logging
+import sys
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from tidegate.backends.sql.database import DIALECTS, IN_MEMORY, Database
-from tidegate.backends.sql.drivers import parse_url
 from tidegate.backends.sql.missing_tables import TablesMissing
 from tidegate.capture import misses
 from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
@@ -29,12 +28,11 @@ from tidegate.errors import (
 from tidegate.events.bus import EventBus
 from tidegate.events.envelope import MAX_BODY_BYTES
 from tidegate.events.outbox import OutboxTransport
-from tidegate.events.outbox.log import Log
 from tidegate.events.transports.live import LiveTransport
 from tidegate.gateway import Gateway, Grant
-from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.limits import StreamLimits
+from tidegate.live.default_broker import choose_broker, choose_log
 from tidegate.live.grants import IDLE_CHANNEL, IDLE_NAMESPACE
 from tidegate.live.logs import enable_loggers
 from tidegate.live.outbox import MIGRATION_ADVICE
@@ -55,6 +53,7 @@ if TYPE_CHECKING:
     from tidegate.events.router import Route
     from tidegate.events.transports.base import Transport
     from tidegate.gateway.brokers.base import Broker
+    from tidegate.gateway.brokers.postgres import PostgresBroker
     from tidegate.live.runtime import Runtime
     from tidegate.runs import Runs
 
@@ -126,7 +125,7 @@ class LiveService:
             "authorize": None if "access" in options else _deny,
         }
         options = defaults | options
-        chosen = broker or _choose_broker(url, schema)
+        chosen = broker or choose_broker(url, schema)
         self.gateway = _create_gateway(
             chosen, start_host=self.start, host_readings=misses.read_metrics, **options
         )
@@ -156,13 +155,26 @@ class LiveService:
         self.gateway.namespaces.extend_default_keys(self._outbox.retry_window + 60)
         limit = self._choose_connection_limit(bus)
         self._outbox.limit_connections(limit)
-        if isinstance(broker := self.gateway.node.broker, PostgresBroker):
+        if (broker := self._find_postgres_broker()) is not None:
             broker.limit_connections(limit)
         return bus
 
     def _choose_connection_limit(self, bus: EventBus) -> int:
+        if self._max_connections:
+            return self._max_connections
         targets = {name for route in bus.inspector.routes for name in route.relayed} - {"live"}
-        return self._max_connections or _USUAL_CONNECTIONS + len(targets) + ("memory" in targets)
+        limit = _USUAL_CONNECTIONS + len(targets)
+        if "memory" in targets:
+            limit += 1  # handlers need two connections
+        return limit
+
+    def _find_postgres_broker(self) -> PostgresBroker | None:
+        # Importing the class would load asyncpg. Unless its module is loaded, it has no instance.
+        module = sys.modules.get("tidegate.gateway.brokers.postgres")
+        broker = self.gateway.node.broker
+        if module is not None and isinstance(broker, module.PostgresBroker):
+            return cast("PostgresBroker", broker)
+        return None
 
     @cached_property
     def _outbox(self) -> OutboxTransport:
@@ -223,7 +235,7 @@ class LiveService:
                 return  # a running server process has the outbox, and wakes every hour
             async with self.gateway.subscribe(IDLE_CHANNEL):  # keeps this process awake
                 await self._flush_outboxes()
-                if isinstance(broker := self.gateway.node.broker, PostgresBroker):
+                if (broker := self._find_postgres_broker()) is not None:
                     await broker.sweep()
 
     async def _flush_outboxes(self) -> None:
@@ -342,13 +354,6 @@ class LiveService:
             _LOG.error("Live updates are not running: %s", problem, exc_info=trace)
 
 
-def choose_log(url: str, *, broker: object, routes: object) -> Log | None:
-    """Return the log of a SQLite file, which takes the events if the settings are the defaults."""
-    if broker or routes or not isinstance(database := _choose_broker(url, None), Path):
-        return None
-    return Log.beside(str(database))
-
-
 def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
     """Remove the outbox's settings from ``options``, and check them and the remaining names."""
     known = {*OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters}
@@ -389,19 +394,6 @@ def _create_gateway(broker: str | Broker | Path, **options: Any) -> HostedGatewa
     from tidegate.live.history_file import HistoryFileGateway  # noqa: PLC0415 - needs sqlite3
 
     return HistoryFileGateway(broker, **options)
-
-
-def _choose_broker(url: str, schema: str | None) -> str | Path:
-    """Return a broker's URL, or the SQLite database beside which the history is kept."""
-    parsed = parse_url(url)
-    if parsed.get_backend_name() == "sqlite":
-        name = Database(url, allow_memory=True).name
-        return "memory:" if name == IN_MEMORY else Path(name)
-    if DIALECTS.get(parsed.get_backend_name()) != "postgresql":
-        return "memory:"
-    if schema is not None:
-        parsed = parsed.update_query_dict({"schema": schema})
-    return parsed.render_as_string(hide_password=False)
 
 
 async def _deny(*_: object) -> None:

@@ -24,8 +24,6 @@ from tidegate.events.outbox.log import LOGGED_TARGETS, MIN_RETENTION, TARGET, Pr
 from tidegate.events.outbox.notifier import NOTIFY_CHANNEL
 from tidegate.events.outbox.relay.slot_lease import has_claims
 from tidegate.events.outbox.relay.store import CHUNK
-from tidegate.events.outbox.replay import Replay
-from tidegate.events.outbox.replay_plan import Plan
 from tidegate.events.outbox.row import REQUEUED, accepted_targets, unescape_error
 from tidegate.events.outbox.writer import EVENT_COLUMNS, SLOTS
 from tidegate.events.sql.database import unit_of_work
@@ -312,6 +310,9 @@ class OutboxAdmin:
         Each transport that accepted an event, or only ``transport``, gets it once, in the order of
         its key and channels. That includes rows which another transport has not accepted.
         """
+        from tidegate.events.outbox.replay import Replay  # noqa: PLC0415 - only operators replay
+        from tidegate.events.outbox.replay_plan import Plan  # noqa: PLC0415
+
         total = 0
         with closing(Plan()) as plan:
             replay = Replay(self._database, self._tables, plan, journaled=await self.is_upgraded())

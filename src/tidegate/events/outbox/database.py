@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from tidegate._internal.tasks import is_periodic
-from tidegate.backends.postgres.shared import SharedPostgres
 from tidegate.backends.sql import database as sql
 from tidegate.events.outbox.log import find_progress
 from tidegate.events.sql.database import BackgroundDatabase
@@ -20,6 +19,7 @@ if TYPE_CHECKING:
     import sqlalchemy as sa
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
+    from tidegate.backends.postgres.shared import SharedPostgres
     from tidegate.errors import DatabaseUnavailable, SchemaMismatch
     from tidegate.events.outbox.log import Execute, Progress
 
@@ -41,6 +41,8 @@ class OutboxDatabase(BackgroundDatabase):
     def share(self) -> None:
         """Use the event loop's shared connections, if this is PostgreSQL."""
         if self.dialect == "postgresql" and self.shared is None:
+            from tidegate.backends.postgres.shared import SharedPostgres  # noqa: PLC0415
+
             self.shared = SharedPostgres.acquire(self, self)
 
     def set_awake(self, *, awake: bool) -> None:

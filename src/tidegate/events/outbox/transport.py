@@ -29,9 +29,8 @@ from tidegate.events.outbox.handlers.registry import Registry
 from tidegate.events.outbox.log import TARGET, Log, LogWriter, claim_cleanup
 from tidegate.events.outbox.notifier import announce_write
 from tidegate.events.outbox.relay import legacy
-from tidegate.events.outbox.relay.lane import retry_policy
+from tidegate.events.outbox.relay.durations import lease_seconds, retry_policy
 from tidegate.events.outbox.relay.log_reader import LogReader, RelayControl
-from tidegate.events.outbox.relay.relay import Relay, lease_seconds
 from tidegate.events.outbox.writer import Writer, build_row
 from tidegate.events.sql.database import unit_of_work
 from tidegate.events.sql.migrations import check_schema, is_upgraded
@@ -44,6 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from tidegate.config.events import EventsConfig
+    from tidegate.events.outbox.relay.relay import Relay
     from tidegate.events.transports.base import (
         BusContext,
         Deliver,
@@ -178,6 +178,9 @@ class OutboxTransport(PreparesRelay, Monitored):
             await self._register_relay()
 
     async def _register_relay(self) -> None:
+        # Writers never need it, nor do most applications on SQLite.
+        from tidegate.events.outbox.relay.relay import Relay  # noqa: PLC0415
+
         if self._queue is None or self._context is None:
             return
         if self._upgraded:

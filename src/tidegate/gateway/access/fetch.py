@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import codecs
 import ipaddress
-from http.cookiejar import CookieJar, DefaultCookiePolicy
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
-from urllib.request import proxy_bypass
 
 from tidegate._internal.extras import needs_extra
 
@@ -81,6 +79,8 @@ class Fetcher:
             raise FetchFailed(f"no response: {type(error).__name__}") from None
 
     def _create_client(self) -> httpx.AsyncClient:
+        from http.cookiejar import CookieJar, DefaultCookiePolicy  # noqa: PLC0415 - slow to import
+
         try:
             # An explicit transport disables the proxy variables but still honours SSL_CERT_FILE.
             direct = _bypasses_proxy(urlsplit(self._url).hostname or "")
@@ -105,6 +105,8 @@ class Fetcher:
 
 
 def _bypasses_proxy(host: str) -> bool:
+    from urllib.request import proxy_bypass  # noqa: PLC0415 - slow to import
+
     try:
         address = ipaddress.ip_address(host)
         local = address.is_loopback or address.is_unspecified

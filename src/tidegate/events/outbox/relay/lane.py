@@ -29,6 +29,7 @@ from tidegate._internal.tasks import wait_for_event
 from tidegate.errors import Permanent, TidegateError, UnknownPayload
 from tidegate.events.dlq import dead_letter, format_error, is_dead_letter, scrub
 from tidegate.events.outbox.notifier import QUIET_SECONDS
+from tidegate.events.outbox.relay.durations import retry_policy
 from tidegate.events.outbox.relay.holds import Holds
 from tidegate.events.outbox.relay.lease import LeaseLost
 from tidegate.events.outbox.relay.lookahead import Lookahead
@@ -47,7 +48,6 @@ from tidegate.events.outbox.relay.sizing import (
     is_full,
 )
 from tidegate.events.outbox.writer import build_row
-from tidegate.events.retry import Retry
 from tidegate.events.transports.base import Frame
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     _Outcome = Literal["busy", "drained", "idle", "stalled"]
 
 
-__all__ = ["BASE_ROWS", "MAX_APPEND_ROWS", "Lane", "retry_policy"]
+__all__ = ["BASE_ROWS", "MAX_APPEND_ROWS", "Lane"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _MIN_POLL: Final = 0.005
@@ -87,11 +87,6 @@ _MAX_PAUSE: Final = 2.0
 _STUCK_SECONDS: Final = 60.0
 _LONG_OUTAGE: Final = 10.0
 """After this many seconds, other rows and other relays get a turn."""
-
-
-def retry_policy(config: OutboxTransportConfig) -> Retry:
-    """Return the relay's backoff: 2, 4, 8 ... seconds with jitter, up to one hour."""
-    return Retry(attempts=config.max_retries, base=2.0, on=BaseException)
 
 
 class _Read(NamedTuple):

@@ -17,11 +17,11 @@ from tidegate.errors import DatabaseUnavailable, SchemaMismatch, TidegateError
 from tidegate.events.outbox.log import TARGET
 from tidegate.events.outbox.relay.adoption import Adoption
 from tidegate.events.outbox.relay.delayed import DelayedRows
+from tidegate.events.outbox.relay.durations import lease_seconds
 from tidegate.events.outbox.relay.journal import Journal
 from tidegate.events.outbox.relay.lane import BASE_ROWS, MAX_APPEND_ROWS, Lane
 from tidegate.events.outbox.relay.lease import LeaseLost
 from tidegate.events.outbox.relay.legacy import LegacyLease
-from tidegate.events.outbox.relay.postgres import PostgresStore
 from tidegate.events.outbox.relay.sender import QueueSender, Sender
 from tidegate.events.outbox.relay.slot_lease import SlotLease
 from tidegate.events.outbox.relay.staging import StagingSender
@@ -57,11 +57,6 @@ _STANDBY: Final = (
     "This one refuses streams until the other stops. To run both, give them the same broker, "
     'as in broker="redis://..." or --broker redis://...'
 )
-
-
-def lease_seconds(config: OutboxTransportConfig) -> float:
-    """Return how long a silent relay keeps its slots."""
-    return max(config.min_lease, config.relay_interval * config.lease_multiplier)
 
 
 class _Delivery(NamedTuple):
@@ -201,7 +196,11 @@ class Relay(activity.Sleeper):
         return _Delivery(sender, max_rows)
 
     def _create_store(self, target: str) -> OutboxStore:
-        store_type = PostgresStore if self._database.dialect == "postgresql" else OutboxStore
+        store_type = OutboxStore
+        if self._database.dialect == "postgresql":
+            from tidegate.events.outbox.relay.postgres import PostgresStore  # noqa: PLC0415
+
+            store_type = PostgresStore
         return store_type(
             self._database,
             self._tables,
