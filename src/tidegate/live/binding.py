@@ -68,10 +68,11 @@ class Binding:
     @property
     def service(self) -> LiveService:
         """The bus, relay and gateway of this engine."""
-        if self._service is not None:
-            return self._service
+        service = self._service
+        if service is not None:
+            return service
         with self._lock:
-            return self._service or self._assemble()
+            return self._service or self._assemble()  # another thread may have been faster
 
     def use_schema(self, schema: str | None) -> None:
         """Replace the service with one for the tables in `schema`."""
