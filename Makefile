@@ -89,7 +89,7 @@ test-minimum: venv-databases
 .PHONY: docs
 docs: venv-docs ## build the manual into build/site and check its links
 	@rm -rf build/site docs/api
-	$(PY) -m sphinx --quiet --fail-on-warning --conf-dir docs . build/site
+	.venv/docs/bin/python -m sphinx --quiet --fail-on-warning --conf-dir docs . build/site
 	@cp -R docs/images build/site/docs/  # Sphinx does not copy the images of a <picture>
 	@echo '<meta http-equiv="refresh" content="0; url=docs/index.html">' >build/site/index.html
 	@echo "Open build/site/index.html"

@@ -13,6 +13,10 @@ from types import ModuleType
 
 from msgspec import StructMeta
 from sphinx.application import Sphinx
+from sphinx.environment import BuildEnvironment
+from sphinx.util.logging import getLogger
+
+logger = getLogger(__name__)
 
 DOCS = Path(__file__).parent
 NAVIGATION = {
@@ -45,6 +49,27 @@ NAVIGATION = {
     """,
     "Internals": "architecture benchmarks /bench/streams/README /CONTRIBUTING",
 }
+
+# These were released without an underscore, so they keep working. They are not meant for users,
+# and the API reference leaves them out.
+INTERNAL_MEMBERS = {
+    "ChannelEvent": "claim_report",
+    "ChannelSubscription": "arm fork put_back set_caps",
+    "DetachProtocol": """
+        begun completed connection_lost connection_made data_received end_with flush head_came
+        hold is_patient leave on_headers_complete on_message_begin on_message_complete
+        on_response_complete parser pause_writing reset send_400_response takes_offer wait_no_longer
+    """,
+    "EventStream": "open_now write_to",
+    "Gateway": "appender stream_now subscription_of",
+}
+INTERNAL_NAMES = {
+    "tidegate.testing": """
+        Appended At BadRelay FaultyBroker FaultySink FaultyStore ManualClock MessageFaults
+        RecordingSink Resync SimulatedClock SimulatedLoop StoreFaults StreamWatch run_simulated
+    """,
+}
+METHOD_WRAPPERS = (classmethod, staticmethod, property)
 
 project = html_title = "Tidegate"
 root_doc = "docs/index"
@@ -79,16 +104,43 @@ def run_typing_imports(module: ModuleType) -> None:
             exec(ast.unparse(node.body), vars(module))  # noqa: S102
 
 
-def write_api_pages() -> None:
-    """Write docs/api/, with a page for each import path in the table of reference/api.md."""
+def list_public_modules() -> list[str]:
+    """Return the import paths in the table of reference/api.md."""
     table = (DOCS / "reference/api.md").read_text("utf-8")
+    return re.findall(r"^\| `(tidegate[\w.]*)`", table, re.MULTILINE)
+
+
+def is_ours(cls: type) -> bool:
+    return cls.__module__.partition(".")[0] == "tidegate"
+
+
+def build_class_directive(name: str, cls: type) -> str:
+    """Document a class with what it inherits from Tidegate, but not from other libraries."""
+    foreign_bases = [base.__name__ for base in cls.__mro__ if not is_ours(base)]
+    directive = "autoexception" if issubclass(cls, BaseException) else "autoclass"
+    lines = [
+        f".. {directive}:: {name}",
+        "   :members:",
+        "   :undoc-members:",
+        "   :show-inheritance:",
+        f"   :inherited-members: {', '.join(foreign_bases)}",  # the option names those to omit
+    ]
+    if name in INTERNAL_MEMBERS:
+        lines.append(f"   :exclude-members: {', '.join(INTERNAL_MEMBERS[name].split())}")
+    return "\n".join(lines)
+
+
+def write_api_pages() -> None:
+    """Write docs/api/, with a page for each public module."""
     (DOCS / "api").mkdir(exist_ok=True)
     documented: dict[tuple[str, int], str] = {}
-    for path in re.findall(r"^\| `(tidegate[\w.]*)`", table, re.MULTILINE):
+    for path in list_public_modules():
         module = import_module(path)
         run_typing_imports(module)
-        members, values, links = [], [], []
+        directives, links = [], []
         for name in module.__all__:
+            if name in INTERNAL_NAMES.get(path, "").split():
+                continue
             value = getattr(module, name)
             if isinstance(value, StructMeta):
                 run_typing_imports(import_module(value.__module__))
@@ -96,20 +148,50 @@ def write_api_pages() -> None:
             first = documented.setdefault((name, id(value)), path)
             if first != path:
                 links.append(f":py:obj:`~{first}.{name}`")
-            elif inspect.isclass(value) or inspect.isroutine(value):
-                members.append(name)
+            elif inspect.isclass(value):
+                directives.append(build_class_directive(name, value))
+            elif inspect.isroutine(value):
+                directives.append(f".. autofunction:: {name}")
             else:
-                values.append(name)  # automodule would skip most constants and type aliases
-        page = f"{path}\n{'=' * len(path)}\n\n"
+                directives.append(f".. py:data:: {name}")  # a constant or a type alias
+        parts = [f"{path}\n{'=' * len(path)}"]
         if links:
-            page += f"Also exports {', '.join(links)}.\n\n"
-        page += f".. automodule:: {path}\n"
-        if members:
-            page += (
-                f"   :members: {', '.join(members)}\n   :undoc-members:\n   :show-inheritance:\n"
-            )
-        page += "".join(f"\n.. py:data:: {name}\n" for name in values)
-        (DOCS / f"api/{path}.rst").write_text(page, "utf-8")
+            parts.append(f"Also exports {', '.join(links)}.")
+        parts += [f".. automodule:: {path}", *directives]
+        (DOCS / f"api/{path}.rst").write_text("\n\n".join(parts) + "\n", "utf-8")
+
+
+def list_methods(cls: type) -> set[str]:
+    """Return the methods and properties without an underscore, including inherited ones."""
+    names = set()
+    for base in filter(is_ours, cls.__mro__):
+        for name, member in vars(base).items():
+            is_method = inspect.isfunction(member) or isinstance(member, METHOD_WRAPPERS)
+            if is_method and not name.startswith("_"):
+                names.add(name)
+    return names
+
+
+def check_api_reference(_app: Sphinx, env: BuildEnvironment) -> None:
+    """Warn, which fails the build, if a public method is missing or an internal one is shown."""
+    entries = env.domains.python_domain.objects
+    for path in list_public_modules():
+        module = import_module(path)
+        for name in module.__all__:
+            if f"{path}.{name}" not in entries:
+                continue  # it is internal, or documented under another module
+            if name in INTERNAL_NAMES.get(path, "").split():
+                logger.warning("The API reference shows the internal %s.%s.", path, name)
+            value = getattr(module, name)
+            if not inspect.isclass(value) or entries[f"{path}.{name}"].aliased:
+                continue
+            internal = INTERNAL_MEMBERS.get(name, "").split()
+            for method in sorted(list_methods(value)):
+                entry = f"{path}.{name}.{method}"
+                if method in internal and entry in entries:
+                    logger.warning("The API reference shows the internal %s.", entry)
+                elif method not in internal and entry not in entries:
+                    logger.warning("The API reference lacks %s.", entry)
 
 
 def add_navigation(_app: Sphinx, name: str, source: list[str]) -> None:
@@ -126,3 +208,4 @@ def add_navigation(_app: Sphinx, name: str, source: list[str]) -> None:
 def setup(app: Sphinx) -> None:
     write_api_pages()
     app.connect("source-read", add_navigation)
+    app.connect("env-check-consistency", check_api_reference)

@@ -7,8 +7,11 @@
 #
 #   runtime     only Tidegate and its dependencies
 #   test        also what `make test` needs
-#   docs        also Sphinx
-#   dev         everything; the default if none of these four is named
+#   dev         all other tools too; the default if none of these three is named
+#
+# The manual's tools have an environment of their own, so that a missing dependency shows.
+#
+#   docs        .venv/docs, with Tidegate and Sphinx; if it is the only group, .venv gets nothing
 #
 # Other programs:
 #
@@ -40,6 +43,7 @@ cd "$(dirname "$0")/.."
 
 VENV=.venv
 LOCK=requirements/dev.txt
+DOCS_VENV=$VENV/docs
 ORMS_VENV=$VENV/orms
 ORMS_LOCK=requirements/orms.txt
 STAMPS=$VENV/.tidegate-stamps # a file with the fingerprint for each installed group
@@ -384,6 +388,30 @@ install_orms() {
     orms_fingerprint >"$STAMPS/orms"
 }
 
+# --- the manual --------------------------------------------------------------------------------
+
+docs_fingerprint() {
+    {
+        pwd -P
+        cat pyproject.toml "$LOCK" scripts/bootstrap.sh
+    } | cksum
+}
+
+docs_fresh() {
+    [ -z "$DOCS" ] || { recent "$DOCS_VENV/bin/python" && [ -r "$DOCS_VENV/.tidegate-stamp" ] &&
+        [ "$(cat "$DOCS_VENV/.tidegate-stamp")" = "$(docs_fingerprint)" ]; }
+}
+
+install_docs() {
+    choose_python
+    say "making $DOCS_VENV with $PY"
+    "$PY" -I -m venv --clear "$DOCS_VENV" || die "$PY could not make $DOCS_VENV"
+    pip="$DOCS_VENV/bin/python -m pip --disable-pip-version-check --no-input install -q --no-compile -c $LOCK"
+    $pip pip || die "pip could not update itself (see above)" # for --group
+    $pip --group docs -e '.[all]' || die "pip could not install the group docs (see above)"
+    docs_fingerprint >"$DOCS_VENV/.tidegate-stamp"
+}
+
 # --- JavaScript clients ------------------------------------------------------------------------
 
 npm_fingerprint() {
@@ -405,13 +433,15 @@ install_npm() {
 # --- main --------------------------------------------------------------------------------------
 
 COMPILER=
+DOCS=
 NPM=
 ORMS=
 UWSGI=
 PYTHON_GROUPS=
 for need in "$@"; do
     case "$need" in
-        runtime | test | docs | dev) PYTHON_GROUPS="$PYTHON_GROUPS $need" ;;
+        runtime | test | dev) PYTHON_GROUPS="$PYTHON_GROUPS $need" ;;
+        docs) DOCS=1 ;;
         compiler)
             # Other platforms do not build the extension.
             if [ "$(uname -s)" = Linux ]; then
@@ -437,13 +467,13 @@ for need in "$@"; do
         *) die "unknown group: $need" ;;
     esac
 done
-: "${PYTHON_GROUPS:= dev}"
+[ "$*" = docs ] || : "${PYTHON_GROUPS:= dev}"
 case "$NPM$PYTHON_GROUPS" in
     1*test* | 1*dev*) ;;
     1*) die "the group npm needs Node, which the groups test and dev install; add one of them" ;;
 esac
 
-fresh && uwsgi_fresh && orms_fresh && npm_fresh js && npm_fresh tests/interop && exit 0
+fresh && uwsgi_fresh && orms_fresh && docs_fresh && npm_fresh js && npm_fresh tests/interop && exit 0
 if command -v flock >/dev/null 2>&1; then
     exec 9>.bootstrap.lock
     flock -w 900 9 || die "another bootstrap has held .bootstrap.lock for 15 minutes"
@@ -451,6 +481,7 @@ fi
 fresh || install_python_side
 uwsgi_fresh || install_uwsgi
 orms_fresh || install_orms
+docs_fresh || install_docs
 for folder in js tests/interop; do
     npm_fresh "$folder" || install_npm "$folder"
 done

@@ -12,7 +12,7 @@ trap 'rm -rf "$work"' EXIT INT TERM
 "$python" -I -m venv "$work/venv"
 pip="$work/venv/bin/python -m pip --disable-pip-version-check --no-input"
 $pip install -q --upgrade pip
-$pip install -q --group dev --group uwsgi '.[all]'
+$pip install -q --group dev --group docs --group uwsgi '.[all]'
 {
     echo "# Constraints for the tools and the extras, written by scripts/lock.sh. Do not edit by hand."
     $pip freeze --all --exclude tidegate --exclude setuptools
