@@ -22,7 +22,7 @@ DOCS = Path(__file__).parent
 NAVIGATION = {
     "Get started": """
         "Overview </README>" start/install start/demo start/fastapi start/django start/flask
-        start/quickstart how-it-works choosing
+        start/without-a-database how-it-works choosing
     """,
     "Live updates": """
         guides/watching guides/live-pages guides/browser-client guides/production guides/wsgi
@@ -39,14 +39,16 @@ NAVIGATION = {
     "Operations": """
         operations/deploy operations/brokers operations/history operations/postgres
         operations/cluster operations/nats operations/databases operations/sqlite
-        operations/metrics operations/dashboard operations/doctor upgrading
+        operations/metrics operations/dashboard operations/doctor
     """,
     "Reference": """
         reference/guarantees reference/footprint
-        reference/live reference/config reference/events-config reference/cli
+        reference/live reference/live-blocks reference/connections
+        reference/event-bus reference/events-config reference/config reference/cli
         reference/gateway reference/channel reference/sessions reference/client reference/errors
-        reference/detach reference/api /CHANGELOG
+        reference/detach reference/api
     """,
+    "Releases": "/CHANGELOG upgrading releases/faults-of-0.1.0 releases/0.1.0",
     "Internals": "architecture benchmarks /bench/streams/README /CONTRIBUTING",
 }
 

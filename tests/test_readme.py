@@ -251,7 +251,7 @@ def test_a_server_starts_with_the_configuration_and_the_secrets_of_the_page(tmp_
 def test_tail_shows_what_pipe_published(server, tmp_path):
     command = next(
         line
-        for fence in fences(ROOT / "docs/start/quickstart.md")
+        for fence in fences(ROOT / "docs/start/without-a-database.md")
         if fence.language == "sh"
         for line in fence.text.splitlines()
         if line.startswith("tidegate tail session/")
@@ -285,7 +285,7 @@ def test_tail_shows_what_pipe_published(server, tmp_path):
 def test_tail_shows_what_was_published_to_the_channels_of_the_quickstart(server, tmp_path):
     command = next(
         line
-        for fence in fences(ROOT / "docs/start/quickstart.md")
+        for fence in fences(ROOT / "docs/start/without-a-database.md")
         if fence.language == "sh"
         for line in fence.text.splitlines()
         if line.startswith("tidegate tail chat:1")

@@ -229,19 +229,18 @@ async def test_a_batch_takes_one_commit_and_does_not_overflow_a_reader(url):
     assert query(url, "SELECT count(DISTINCT xmin::text) FROM tidegate_broker_event") == [(1,)]
 
 
-async def test_the_manuals_trigger_reaches_a_client(url, tmp_path):
+async def test_the_manuals_sql_publish_reaches_a_client(url, tmp_path):
     manual = (Path(__file__).parents[3] / "docs/operations/postgres.md").read_text()
     config = tmp_path / "tidegate.toml"
     settings = re.search(r"```toml\n(.*?)```", manual, re.DOTALL)[1]
     config.write_text(re.sub(r'postgresql://[^"]+', url, settings))
-    query(url, "CREATE TABLE orders (id int, user_id int)")
-    query(url, re.search(r"```sql\n(.*?)```", manual, re.DOTALL)[1])
+    publish = re.search(r"```sql\n(.*?)```", manual, re.DOTALL)[1]
     with (
         serve_process("--dev", "--config", str(config)) as node,
         open_stream(node.address, "/v1/stream?channel=user:7") as stream,
     ):
         read_until(stream, b"stream_open")
-        query(url, "INSERT INTO orders VALUES (4711, 7)")
+        query(url, publish)
         assert b"order.placed" in read_until(stream, b'"id" : 4711')
 
 

@@ -42,7 +42,7 @@ def write_each_in_python(
 
 
 COMPILED: bool
-"""Whether `write_each` is the C version, which saves about 10% per delivery."""
+"""Whether `write_each` is the C version, which takes less CPU per delivery."""
 
 try:
     # Imported by name, because import linters resolve an extension module to a parent package.
