@@ -124,38 +124,47 @@ class EventBus:
         routes = resolve_routes(config, routes)
         self._transports = build_transports(config, transports, routes)
         self._relays = [
-            cast("RelayTransport", one)
-            for one in self._transports.values()
-            if one.capabilities.relays
+            cast("RelayTransport", transport)
+            for transport in self._transports.values()
+            if transport.capabilities.relays
         ]
         if relay is not None:
-            for one in self._relays:
-                one.runs_relay = relay
+            for relay_transport in self._relays:
+                relay_transport.runs_relay = relay
         self._router = Router(
             routes,
             config.default_transport,
-            {name: one.capabilities for name, one in self._transports.items()},
-            {one.name: one.sink for one in self._relays},
-            {name for name, one in self._transports.items() if isinstance(one, MemoryTransport)},
+            {name: transport.capabilities for name, transport in self._transports.items()},
+            {relay_transport.name: relay_transport.sink for relay_transport in self._relays},
+            {
+                name
+                for name, transport in self._transports.items()
+                if isinstance(transport, MemoryTransport)
+            },
         )
         for warning in self._router.warnings:
             _LOG.warning("%s", warning)
-        health = Health(*(partial(find_problems, one) for one in self._transports.values()))
+        health = Health(
+            *(partial(find_problems, transport) for transport in self._transports.values())
+        )
         self.inspector = Inspector(self._router, health)
         self.stream_inspector = StreamInspector(self._transports.values())
         self.dlq = DeadLetterQueue(self._transports)
         self._report = Reporter(log_error if error_sink is None else error_sink)
         self._middlewares = build_middlewares(config, middlewares, recorder)
         self._preparer = Preparer(config.source, self._middlewares)
-        ways = self._transports, self._middlewares, config.publish_timeout
-        self._senders = Senders(*ways)
+        sender_arguments = self._transports, self._middlewares, config.publish_timeout
+        self._senders = Senders(*sender_arguments)
         self._background = self._create_background()
-        self._waiting_senders = Senders(*ways, waiting=lambda: self._background.waiting())  # noqa: PLW0108 - replaced on restart
+        self._waiting_senders = Senders(
+            *sender_arguments,
+            waiting=lambda: self._background.waiting(),  # noqa: PLW0108 - replaced on restart
+        )
         self._context = BusContext(
             config=Config(events=config),
             router=self._router,
             transports=self._transports,
-            send=Senders(*ways, waiting=contextlib.nullcontext).send_to,
+            send=Senders(*sender_arguments, waiting=contextlib.nullcontext).send_to,
             report=self._report,
         )
         self._channel_resolvers = {}
@@ -267,8 +276,8 @@ class EventBus:
             raise
         self._state = "running"
         self._attachments.open()
-        for one in self._relays:
-            one.start_relay()
+        for relay in self._relays:
+            relay.start_relay()
 
     async def stop(self, timeout: float = 10.0) -> None:  # noqa: ASYNC109 - a grace period
         """Stop accepting events and finish handling the accepted ones.
@@ -356,7 +365,7 @@ class EventBus:
         if (
             self._state != "running"
             or background
-            # Comparing threads is several times faster than looking up the running loop.
+            # Comparing threads is faster than looking up the running loop.
             or self._thread != get_ident()
             or loop is None
             or not loop.is_running()
@@ -429,9 +438,9 @@ class EventBus:
         )
         prepared = [self._prepare(event, options, tx, deliver_at) for event in events]
         if background:
-            for one in prepared:
-                if one is not None:
-                    await self._background.add(one[0])
+            for prepared_event in prepared:
+                if prepared_event is not None:
+                    await self._background.add(prepared_event[0])
             return [[] for _ in prepared]
         if self._attachments.pending:
             await asyncio.sleep(0)
@@ -564,9 +573,9 @@ class EventBus:
                 begun.append(transport)
                 await transport.start()
             await self._attachments.start()
-            for one in self._relays:
-                if isinstance(one, PreparesRelay):
-                    await one.prepare_relay()
+            for relay in self._relays:
+                if isinstance(relay, PreparesRelay):
+                    await relay.prepare_relay()
         if self._is_stopping():
             raise BusStopped
 
@@ -615,7 +624,7 @@ class EventBus:
         names = self._router.for_publish(envelope.type, transactional=tx is not NO_TX)
         if deliver_at is None and not self._channel_resolvers:
             return encode_frame(envelope), names
-        route = self._router.way(envelope.type)
+        route = self._router.resolve(envelope.type)
         if deliver_at is not None:
             if route.relay is None:
                 raise DelayUnsupported(envelope.type)

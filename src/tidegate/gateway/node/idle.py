@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate.gateway.appending import overrides
 from tidegate.gateway.brokers.base import ChangeLog
-from tidegate.gateway.node.local import CALL_SECONDS, Phase
+from tidegate.gateway.node.reader import CALL_SECONDS
+from tidegate.gateway.node.ring import Phase
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -52,7 +53,9 @@ class IdleChannels:
             self._add(self._rotation[-count:])
             del self._rotation[-count:]
             get = self._hub.get
-            channels = self._candidates = {one for one in self._candidates if get(one.name) is one}
+            channels = self._candidates = {
+                channel for channel in self._candidates if get(channel.name) is channel
+            }
         return [
             channel
             for channel in channels
@@ -88,5 +91,5 @@ def _find_change_log(broker: Broker) -> ChangeLog | None:
     """Ignore an inherited log if the subclass overrides `subscribe`, as it may rename channels."""
     if not isinstance(broker, ChangeLog):
         return None
-    owner = next(one for one in type(broker).__mro__ if "read_changes" in vars(one))
+    owner = next(base for base in type(broker).__mro__ if "read_changes" in vars(base))
     return None if overrides(broker, owner, "subscribe") else broker

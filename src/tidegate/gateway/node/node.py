@@ -23,8 +23,9 @@ from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
 from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.node.hub import BATCH, Hub
 from tidegate.gateway.node.idle import IdleChannels
-from tidegate.gateway.node.local import BURST, CALL_SECONDS, UNKNOWN_EPOCH, Phase
 from tidegate.gateway.node.losses import LossMonitor
+from tidegate.gateway.node.reader import CALL_SECONDS
+from tidegate.gateway.node.ring import BURST, UNKNOWN_EPOCH, Phase
 from tidegate.gateway.node.snapshots import fetch_snapshot
 from tidegate.gateway.subscription.counts import NodeCounts
 from tidegate.gateway.subscription.follower import ChannelFollower, StartMode
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.cursor import CursorSlot, ParsedCursor
     from tidegate.gateway.namespaces import Namespaces
     from tidegate.gateway.node.local import LocalChannel
+    from tidegate.gateway.node.ring import ChannelRing
     from tidegate.gateway.subscription.counts import NodeStatistics
 
 __all__ = ["STANDING_BY", "Node"]
@@ -108,7 +110,7 @@ class Node:
             wake=self.wake,
         )
         self._hub = self._create_hub()
-        self._caching: list[LocalChannel] = []  # those with cached pages, until these expire
+        self._caching: list[ChannelRing] = []  # those with cached pages, until these expire
         self._streams: dict[Subscription, None] = {}  # open subscriptions; see `forget`
         self._sharing = 0  # further streams that share one of them
         # Streams that owe their client a cursor frame. The housekeeper queues it, and the event
@@ -240,10 +242,10 @@ class Node:
         if reason is None or before is not None:
             return
         for stream in list(self._streams):
-            if any(is_channel_name(one.name) for one in stream.channels):
+            if any(is_channel_name(channel.name) for channel in stream.channels):
                 stream.fail_join(BrokerUnavailable(STANDING_BY))
         # Cursors that this node has issued would otherwise resume across the missed events.
-        names = [*list_channels(self.broker), *(one.name for one in self._hub)]
+        names = [*list_channels(self.broker), *(channel.name for channel in self._hub)]
         self.losses.mark(filter(is_channel_name, names))
         self._check_losses()
 
@@ -559,7 +561,7 @@ class Node:
 
     def _check_idle(self) -> None:
         now = self._monotonic()
-        self._caching = [one for one in self._caching if not one.expire_pages(now)]
+        self._caching = [ring for ring in self._caching if not ring.expire_pages(now)]
         if self._checking:
             return
         due = self._idle.select(now)
@@ -587,7 +589,7 @@ class Node:
         """
         for start in range(0, max(len(due), 1), BATCH):
             batch = due[start : start + BATCH]
-            sent = {one.name: (one.chain.epoch, one.chain.head) for one in batch}
+            sent = {channel.name: (channel.chain.epoch, channel.chain.head) for channel in batch}
             try:
                 async with asyncio.timeout(CALL_SECONDS):
                     heads = await self.broker.heads(sent)
@@ -623,9 +625,9 @@ class Node:
         """Note that a channel's last stream has left."""
         self._hub.vacated(channel)
 
-    def track_pages(self, channel: LocalChannel) -> None:
+    def track_pages(self, ring: ChannelRing) -> None:
         """Note that a channel has started to cache pages."""
-        self._caching.append(channel)
+        self._caching.append(ring)
 
     async def snapshot_of(self, channel: str) -> Snapshot | None:
         """Fetch a channel's snapshot from its configured source."""

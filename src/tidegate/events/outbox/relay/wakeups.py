@@ -42,8 +42,8 @@ _LISTENING_POLL: Final = 1.0
 _ONLY_POLL: Final = 0.5
 _WATCHED_POLL: Final = 5.0
 _WATCH: Final = 0.07
-_SPARE_TURN: Final = 15
-"""Polls between the reads of spare lanes, if nothing else would show a row of theirs."""
+_FALLBACK_TURN: Final = 15
+"""Polls between the reads of fallback lanes, if nothing else would show a row of theirs."""
 
 _SELECT_SUMMARY: Final = f"""
 SELECT (SELECT max(id) FROM tidegate_outbox WHERE status = 'pending'),
@@ -95,7 +95,7 @@ class Wakeups:
         self._watcher: SqliteWatcher | None = None
         self._summary = _Summary()  # as last read
         self._jobs = Jobs(_LOG)
-        self._polls = 0
+        self._polls = 0  # how many have probed a lane
         self._last_poll: tuple[int | None, int] = None, 0  # the first pending id, and the floor
         self._repeats = 0  # how many polls in a row have found the same
 
@@ -115,7 +115,7 @@ class Wakeups:
 
     def update(self) -> None:
         """Listen for rows only if they matter here: each notification costs every listener CPU."""
-        relaying = any(lane.has_slots and not lane.spare for lane in self._lanes)
+        relaying = any(lane.has_slots and not lane.is_fallback for lane in self._lanes)
         if self._watcher is not None:
             self._watcher.set_paused(paused=self.asleep)
         if self._listener is None:
@@ -165,23 +165,35 @@ class Wakeups:
     async def poll(self) -> None:
         """Make the lanes read if they may have rows."""
         working = [lane for lane in self._lanes if lane.has_slots]
-        spares = [lane for lane in working if lane.spare]
-        if not (probing := [lane for lane in working if not lane.spare] or spares[:1]):
+        routed = [lane for lane in working if not lane.is_fallback]
+        fallbacks = [lane for lane in working if lane.is_fallback]
+        # Fallback lanes rarely have rows, so they probe only if no other lane does.
+        probing = routed or fallbacks[:1]
+        if not probing:
             return
         found = await asyncio.gather(*(lane.probe() for lane in probing))
-        # Spare lanes rarely have rows, so they have no statement of their own. A row of theirs
-        # either stays the first pending one, or is passed by the floor of the other lanes.
-        first = min((one for one in found if one is not None), default=None)
+        first = min((row_id for row_id in found if row_id is not None), default=None)
         floor = min(lane.floor for lane in probing)
-        floor_moved = floor != self._last_poll[1]
-        self._repeats = self._repeats + 1 if (first, floor) == self._last_poll else 0
+        if self._note_poll(first, floor, only_fallbacks=not routed):
+            for lane in fallbacks:
+                lane.poll()
+
+    def _note_poll(self, first: int | None, floor: int, *, only_fallbacks: bool) -> bool:
+        """Remember a poll's first pending id and floor. Return whether the fallback lanes read."""
+        last_first, last_floor = self._last_poll
         self._last_poll = first, floor
-        stays = first is not None and self._repeats % _SPARE_TURN == 1
+        if first == last_first and floor == last_floor:
+            self._repeats += 1
+        else:
+            self._repeats = 0
         self._polls += 1
-        overdue = probing[0].spare and self._polls % _SPARE_TURN == 0
-        suspect = stays or floor_moved or overdue
-        for lane in spares if suspect else ():
-            lane.poll()
+
+        # A fallback lane's row either stays the first pending one, or is passed by the floor of
+        # the other lanes. Without other lanes, the fallbacks also read at regular intervals.
+        first_stays = first is not None and self._repeats % _FALLBACK_TURN == 1
+        floor_moved = floor != last_floor
+        is_overdue = only_fallbacks and self._polls % _FALLBACK_TURN == 0
+        return first_stays or floor_moved or is_overdue
 
     def _on_rows(self, payload: str) -> None:
         self.on_write()
@@ -189,7 +201,8 @@ class Wakeups:
 
     def _on_claims(self, payload: str) -> None:
         self.on_claims()
-        if payload == WAKE_UP:  # a relay has stopped and may have left rows, or a rival has started
+        if payload == WAKE_UP:
+            # A relay has stopped and may have left rows, or one for another broker has started.
             self.on_write()
 
     async def _read_summary(self) -> None:
