@@ -28,24 +28,30 @@ class Lock(Enum):
 def choose_lock(write: Write) -> Lock:
     """Return the lock to take before a statement on PostgreSQL."""
     database, facts = write.database, write.database.get_facts(write.table)
-    if write.verb != "update" or write.has_joins() or not facts.is_plain:
+    if write.verb != "update":
         return Lock.NONE
+    if write.has_joins() or not facts.is_plain:
+        return Lock.NONE  # the query might lock rows of other tables
     named = write.find_keys()
-    if named is None or not write.is_repeatable() or not database.holds_locks():
-        return Lock.NONE
+    if named is None or not write.is_repeatable():
+        return Lock.NONE  # it might lock other rows than the statement does
+    if not database.holds_locks():
+        return Lock.NONE  # the lock would end with the query
     if not write.assigned_unique:
         return Lock.WEAK
     if "update" in facts.before_triggers:
         return Lock.STRONG  # PostgreSQL locks for the trigger, before it compares any value
-    keys, is_exact = named
-    if len(keys) == 1 and is_exact and find_unique_values(write) is not None:
+    if len(named.keys) == 1 and named.is_exact and find_unique_values(write) is not None:
         return Lock.BY_VALUE
     is_flush = not write.is_bulk  # which assigns only what has changed
-    return Lock.STRONG if is_flush or is_assigned(write.table.key, write.assigned) else Lock.NONE
+    if is_flush or is_assigned(write.table.key, write.assigned):
+        return Lock.STRONG
+    return Lock.NONE  # the unique values may or may not change, so either lock could be wrong
 
 
 def find_unique_values(write: Write) -> dict[str, Any] | None:
     """Return what an update of one row assigns to unique columns, if a query can compare it."""
     given = (write.list_values() or [{}])[0]
     values = {name: given.get(name, COMPUTED) for name in sorted(write.assigned_unique)}
-    return values if is_plain_key(tuple(v for v in values.values() if v is not None)) else None
+    not_null = tuple(value for value in values.values() if value is not None)
+    return values if is_plain_key(not_null) else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from datetime import date
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 from uuid import UUID
 
 from tidegate.capture.graph import is_assigned
@@ -44,6 +44,13 @@ class Conflict(Enum):
     SKIP = auto()
     UPDATE = auto()
     REPLACE = auto()
+
+
+class NamedKeys(NamedTuple):
+    """The primary keys that a condition names. The statement writes no other row."""
+
+    keys: list[Key]
+    is_exact: bool  # whether the condition requires nothing else of those rows
 
 
 class Write(ABC):
@@ -113,8 +120,8 @@ class Write(ABC):
         """Return whether a locking read with its condition would lock rows of other tables."""
 
     @abstractmethod
-    def find_keys(self) -> tuple[list[Key], bool] | None:
-        """Return any primary keys that its condition names, and whether it requires no more."""
+    def find_keys(self) -> NamedKeys | None:
+        """Return the primary keys that its condition names, if it limits the write to them."""
 
     @abstractmethod
     def select(self, values: Sequence[str], suffix: str = "") -> list[Row]:
@@ -134,9 +141,10 @@ class Write(ABC):
 
 def is_plain_key(key: Key) -> bool:
     """Return whether a condition's values can be converted to their columns' types safely."""
-    return all(
-        abs(one) <= _MAX_BIGINT
-        if isinstance(one, int)
-        else isinstance(one, str | bytes | memoryview | UUID | date)
-        for one in key
-    )
+    return all(map(_is_plain_value, key))
+
+
+def _is_plain_value(value: object) -> bool:
+    if isinstance(value, int):
+        return abs(value) <= _MAX_BIGINT
+    return isinstance(value, str | bytes | memoryview | UUID | date)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from django.db.models import expressions, functions
 from django.db.models.lookups import Lookup
@@ -30,6 +30,13 @@ _MODULES: Final = (
     *(f"django.contrib.postgres.{name}" for name in ("fields", "lookups", "search")),
 )
 _TABLES: Final = (datastructures.BaseTable, datastructures.Join)
+
+
+class Comparison(NamedTuple):
+    """An ``exact`` or ``in`` lookup of columns with constants."""
+
+    columns: list[str]
+    alternatives: list[tuple[Any, ...]]  # each with a value for each column
 
 
 def is_repeatable(node: Any) -> bool:
@@ -67,8 +74,8 @@ def list_own_columns(term: Any, alias: str) -> list[Any]:
     return [left.target] if isinstance(left, expressions.Col) and left.alias == alias else []
 
 
-def find_comparison(term: Any, alias: str, connection: Any) -> tuple[list[str], list[Any]] | None:
-    """Return the columns of ``=`` or ``IN`` with constants, and each alternative's values."""
+def find_comparison(term: Any, alias: str, connection: Any) -> Comparison | None:
+    """Return a term's parts if it compares one table's columns to constants."""
     fields = list_own_columns(term, alias)
     if not fields or term.lookup_name not in ("exact", "in") or not _is_allowed(term):
         return None
@@ -76,7 +83,7 @@ def find_comparison(term: Any, alias: str, connection: Any) -> tuple[list[str], 
         return None
     is_tuple = isinstance(term.lhs, expressions.ColPairs)
     alternatives = term.rhs if term.lookup_name == "in" else [term.rhs]
-    rows = [one if is_tuple else (one,) for one in alternatives]
+    rows = [alternative if is_tuple else (alternative,) for alternative in alternatives]
     if any(hasattr(value, "resolve_expression") for row in rows for value in row):
         return None
     targets = [getattr(field, "target_field", field) for field in fields]
@@ -87,7 +94,7 @@ def find_comparison(term: Any, alias: str, connection: Any) -> tuple[list[str], 
         )
         for row in rows
     ]
-    return [field.column for field in fields], values
+    return Comparison([field.column for field in fields], values)
 
 
 def _is_allowed(node: Any) -> bool:
@@ -103,7 +110,7 @@ def _is_allowed(node: Any) -> bool:
 def _is_plain_query(query: Any) -> bool:
     is_builtin = type(query).__module__.startswith("django.")
     has_raw_sql = query.extra or query.extra_tables or query.extra_order_by
-    is_random = any(isinstance(one, str) and one == "?" for one in query.order_by)
+    is_random = any(isinstance(ordering, str) and ordering == "?" for ordering in query.order_by)
     has_plain_tables = all(
         type(table) in _TABLES and table.filtered_relation is None
         for table in query.alias_map.values()
@@ -116,8 +123,8 @@ def _is_plain_query(query: Any) -> bool:
 
 
 def _list_query_parts(query: Any) -> list[Any]:
-    def is_expression(one: Any) -> bool:
-        named = getattr(one, "expression", one)  # F("name").desc()
+    def is_expression(term: Any) -> bool:
+        named = getattr(term, "expression", term)  # F("name").desc()
         return not isinstance(named, str) and type(named) is not expressions.F
 
     ordering = filter(is_expression, query.order_by)

@@ -19,11 +19,12 @@ from tidegate.capture.django.conditions import (
     split_conjunction,
 )
 from tidegate.capture.graph import Role, is_assigned
-from tidegate.capture.writes import COMPUTED, Conflict, Write, is_plain_key
+from tidegate.capture.writes import COMPUTED, Conflict, NamedKeys, Write, is_plain_key
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from tidegate.capture.django.conditions import Comparison
     from tidegate.capture.django.database import DjangoDatabase
     from tidegate.capture.django.internals import Origin
     from tidegate.capture.graph import Key, Link, Row, Table
@@ -67,11 +68,12 @@ class DjangoWrite(Write):
                 link for link in self.links if link.watch.bulk or self._is_object(link, origin)
             ]
         # save() writes every column, so only the stored values tell what it has changed.
-        self.compared = [
-            link
-            for link in (self.links if self.assigned else ())
-            if link.watch.ignored and link.role in (Role.OWN, Role.BASE, Role.SUBCLASS)
-        ]
+        own_roles = Role.OWN, Role.BASE, Role.SUBCLASS
+        self.compared = []
+        if self.assigned:
+            self.compared = [
+                link for link in self.links if link.watch.ignored and link.role in own_roles
+            ]
 
     @cached_property
     def qualifier(self) -> str:  # type: ignore[override]
@@ -101,7 +103,7 @@ class DjangoWrite(Write):
         """Return false, because Django moves joins into a subquery."""
         return False
 
-    def find_keys(self) -> tuple[list[Key], bool] | None:
+    def find_keys(self) -> NamedKeys | None:
         """Return the keys in ``exact`` and ``in`` lookups."""
         return self._named_keys
 
@@ -125,8 +127,14 @@ class DjangoWrite(Write):
         """Return ``unique_fields``, or else all the model's unique fields and constraints."""
         meta, groups = self._meta, [self._query.unique_fields]
         if not self._query.unique_fields:
-            names = [*meta.unique_together, *(one.fields for one in meta.total_unique_constraints)]
-            groups = [meta.pk_fields, *([one] for one in meta.local_concrete_fields if one.unique)]
+            names = [
+                *meta.unique_together,
+                *(constraint.fields for constraint in meta.total_unique_constraints),
+            ]
+            groups = [
+                meta.pk_fields,
+                *([field] for field in meta.local_concrete_fields if field.unique),
+            ]
             groups += [[meta.get_field(name) for name in group] for group in names]
         return [*dict.fromkeys(tuple(field.column for field in group) for group in groups)]
 
@@ -134,7 +142,9 @@ class DjangoWrite(Write):
         """Add the generated columns that choose a channel or lead to another table."""
         self.assigned = {field.column for field in fields}
         if self.assigned:
-            generated = {one.column for one in self._meta.local_concrete_fields if one.generated}
+            generated = {
+                field.column for field in self._meta.local_concrete_fields if field.generated
+            }
             self.assigned |= generated & {column.name for column in self.table.routing}
 
     def _is_relevant(self, link: Link) -> bool:
@@ -176,29 +186,34 @@ class DjangoWrite(Write):
         return [*split_conjunction(self._where)]
 
     @cached_property
-    def _named_keys(self) -> tuple[list[Key], bool] | None:
-        wanted = [column.name for column in self.table.primary_key]
-        names: list[str] = []
-        choices = []
-        for term in self._terms if self.verb != "insert" else ():
-            own = {field.column for field in list_own_columns(term, self._meta.db_table)}
-            is_key = own <= set(wanted) - set(names)
-            if is_key and (found := find_comparison(term, self._meta.db_table, self._connection)):
-                names += found[0]
-                choices.append(found[1])
-        if len(names) < len(wanted):
+    def _named_keys(self) -> NamedKeys | None:
+        if self.verb == "insert":
             return None
-        order = [names.index(name) for name in wanted]
-        joined = ([value for part in parts for value in part] for parts in product(*choices))
-        keys = [tuple([values[index] for index in order]) for values in joined]
-        return (keys, len(choices) == len(self._terms)) if all(map(is_plain_key, keys)) else None
+        alias = self._meta.db_table
+        key_names = [column.name for column in self.table.primary_key]
+        unrestricted = set(key_names)
+        comparisons = []
+        for term in self._terms:
+            # A second comparison of a column is a further condition, like any other term.
+            is_on_key = {field.column for field in list_own_columns(term, alias)} <= unrestricted
+            if is_on_key and (comparison := find_comparison(term, alias, self._connection)):
+                comparisons.append(comparison)
+                unrestricted.difference_update(comparison.columns)
+        if unrestricted:
+            return None  # it may write rows with any key
+        keys = _combine_comparisons(comparisons, key_names)
+        if not all(map(is_plain_key, keys)):
+            return None
+        return NamedKeys(keys, is_exact=len(comparisons) == len(self._terms))
 
     @cached_property
     def _values(self) -> list[dict[str, Any]]:
         if self.verb == "update":
             names = {column.name for column in self.table.key} | self.assigned_unique
-            values = [(field, one) for field, _, one in self._query.values if field.column in names]
-            return [{field.column: self._prepare(field, one) for field, one in values}]
+            values = [
+                (field, value) for field, _, value in self._query.values if field.column in names
+            ]
+            return [{field.column: self._prepare(field, value) for field, value in values}]
         return [
             {
                 field.column: COMPUTED if _is_computed(field, value) else value
@@ -214,6 +229,17 @@ class DjangoWrite(Write):
         if _is_computed(field, value):
             return COMPUTED
         return field.get_db_prep_save(value, self._connection)
+
+
+def _combine_comparisons(comparisons: list[Comparison], key_names: list[str]) -> list[Key]:
+    """Return the keys that all of them allow. ``b__in=[1, 2], a=7`` gives (7, 1) and (7, 2)."""
+    names = [name for comparison in comparisons for name in comparison.columns]
+    order = [names.index(name) for name in key_names]
+    keys = []
+    for parts in product(*[comparison.alternatives for comparison in comparisons]):
+        values = [value for part in parts for value in part]
+        keys.append(tuple([values[index] for index in order]))
+    return keys
 
 
 def _is_computed(field: Any, value: Any) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy.sql import operators
@@ -36,6 +36,14 @@ _CONSTANT: Final = re.compile(r"\d+|:\w+|'[^'\\]*'")
 _TOKEN: Final = re.compile(r"'[^']*'|[\w.:]+|[<>=!]+|\S")
 
 
+class Comparison(NamedTuple):
+    """``column = :value``, ``column IN :values`` or ``(a, b) IN :values``."""
+
+    columns: list[Any]
+    parameter: sa.BindParameter[Any]
+    is_list: bool
+
+
 def is_repeatable(conditions: Iterable[Any], table: sa.Table) -> bool:
     """Return whether conditions on a table consist only of constructs without side effects."""
     pending, seen = list(conditions), set()
@@ -43,11 +51,14 @@ def is_repeatable(conditions: Iterable[Any], table: sa.Table) -> bool:
         if id(element := pending.pop()) in seen:
             continue
         seen.add(id(element))
-        is_text = isinstance(element, sa.TextClause)
-        if not (_only_compares(element.text, table) if is_text else _is_allowed(element)):
+        if isinstance(element, sa.TextClause):
+            is_harmless = _only_compares(element.text, table)
+        else:
+            is_harmless = _is_allowed(element)
+        if not is_harmless:
             return False
         if isinstance(element, sa.ColumnClause) and element.table is not None:
-            pending.append(element.table)
+            pending.append(element.table)  # which may be a subquery
         elif not isinstance(element, sa.TableClause):
             pending += element.get_children()
     return True
@@ -55,13 +66,13 @@ def is_repeatable(conditions: Iterable[Any], table: sa.Table) -> bool:
 
 def split_conjunction(conditions: Iterable[Any]) -> Iterator[Any]:
     """Yield the terms that ``AND`` joins."""
-    for one in conditions:
-        if isinstance(one, Grouping):
-            yield from split_conjunction([one.element])
-        elif isinstance(one, BooleanClauseList) and one.operator is operators.and_:
-            yield from split_conjunction(one.clauses)
+    for condition in conditions:
+        if isinstance(condition, Grouping):
+            yield from split_conjunction([condition.element])
+        elif isinstance(condition, BooleanClauseList) and condition.operator is operators.and_:
+            yield from split_conjunction(condition.clauses)
         else:
-            yield one
+            yield condition
 
 
 def may_hide_disjunction(term: Any) -> bool:
@@ -70,28 +81,27 @@ def may_hide_disjunction(term: Any) -> bool:
     return is_text and not {"or", "xor", "|"}.isdisjoint(_TOKEN.findall(str(term).lower()))
 
 
-def find_comparison(term: Any) -> tuple[list[Any], sa.BindParameter[Any], bool] | None:
-    """Return the columns and the parameter of ``=`` or ``IN``, and whether it is ``IN``."""
+def find_comparison(term: Any) -> Comparison | None:
+    """Return a term's parts if it compares plain columns to a parameter with ``=`` or ``IN``."""
     if not isinstance(term, sa.BinaryExpression) or not isinstance(term.right, sa.BindParameter):
         return None
     is_list = term.operator is operators.in_op
+    if not is_list and term.operator is not operators.eq:
+        return None
     columns = [*term.left.clauses] if is_list and isinstance(term.left, sa.Tuple) else [term.left]
-    is_plain = all(isinstance(column, sa.ColumnClause) for column in columns)
-    return (
-        (columns, term.right, is_list)
-        if is_plain and (is_list or term.operator is operators.eq)
-        else None
-    )
+    if not all(isinstance(column, sa.ColumnClause) for column in columns):
+        return None
+    return Comparison(columns, term.right, is_list)
 
 
 def _only_compares(text: str, table: sa.Table) -> bool:
     """Return whether SQL only compares a table's columns and constants, as in ``lane = :lane``."""
     columns = {
-        f"{prefix}{one.name}".lower() for one in table.c for prefix in ("", f"{table.name}.")
+        f"{prefix}{column.name}".lower() for column in table.c for prefix in ("", f"{table.name}.")
     }
     tokens, allowed = _TOKEN.findall(text.lower()), columns | _KEYWORDS | _COMPARISONS
-    has_call = any(one in columns and after == "(" for one, after in pairwise(tokens))
-    return not has_call and all(one in allowed or _CONSTANT.fullmatch(one) for one in tokens)
+    has_call = any(token in columns and after == "(" for token, after in pairwise(tokens))
+    return not has_call and all(token in allowed or _CONSTANT.fullmatch(token) for token in tokens)
 
 
 def _is_allowed(element: Any) -> bool:
@@ -99,7 +109,7 @@ def _is_allowed(element: Any) -> bool:
     is_builtin = type(element).__module__.startswith("sqlalchemy.") or kind == "table"
     if kind not in _CONSTRUCTS or not is_builtin:
         return False
-    if kind == "column":
+    if kind == "column":  # a literal one may hold any SQL
         return not element.is_literal or element.name == "*" or element.name.isdigit()
     if kind == "function":
         return not element.packagenames and element.name.lower() in PURE_FUNCTIONS

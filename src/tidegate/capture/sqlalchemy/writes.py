@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from functools import cached_property
 from itertools import chain, product
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
@@ -22,12 +22,13 @@ from tidegate.capture.sqlalchemy.conditions import (
     may_hide_disjunction,
     split_conjunction,
 )
-from tidegate.capture.writes import COMPUTED, Conflict, Write, is_plain_key
+from tidegate.capture.writes import COMPUTED, Conflict, NamedKeys, Write, is_plain_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from tidegate.capture.graph import Key, Link, Row, Table
+    from tidegate.capture.sqlalchemy.conditions import Comparison
     from tidegate.capture.sqlalchemy.database import SqlalchemyDatabase
 
     _Parameters = dict[str, Any]
@@ -36,6 +37,17 @@ if TYPE_CHECKING:
 _queries: Final[WeakKeyDictionary[Any, sa.util.LRUCache[Any, Any]]] = WeakKeyDictionary()
 """For a compiled statement, SQLAlchemy's cache of the queries that repeat its condition. They share
 its parameter objects, so another statement's values could not be passed to them."""
+
+
+class _KeyTerm(NamedTuple):
+    """A comparison that restricts some columns of the primary key.
+
+    Attributes:
+        alternatives: for each set of parameters, the values that it allows in those columns.
+    """
+
+    names: list[str]
+    alternatives: list[list[Key]]
 
 
 class _Concatenated(sa.FunctionElement[Any]):
@@ -78,21 +90,25 @@ class SqlalchemyWrite(Write):
         self._statement, self._target = self._state.statement, target
         self._stored: sa.Table = remove_alias(target)
         self.table, self.is_bulk = table, not is_flush
-        self.verb = "insert" if context.isinsert else "update" if context.isupdate else "delete"
         self.is_many = context.execute_style is not ExecuteStyle.EXECUTE
-        if self.verb == "insert":
+        if context.isinsert:
+            self.verb = "insert"
             self._read_conflict()
             counter = self._stored.autoincrement_column
             self.counter = None if counter is None else counter.name
-        elif self.verb == "update":
+        elif context.isupdate:
+            self.verb = "update"
             self._set_assigned(self._list_set_columns())
+        else:
+            self.verb = "delete"
         self.links = [link for link in table.links if self._is_relevant(link)]
         # A flush sets only what has changed, but a statement may repeat a row's other values.
-        self.compared = [
-            link
-            for link in (self.links if self.is_bulk else ())
-            if any((table, name) in link.watch.ignored for name in self.assigned)
-        ]
+        if self.is_bulk:
+            self.compared = [
+                link
+                for link in self.links
+                if any((table, name) in link.watch.ignored for name in self.assigned)
+            ]
 
     @cached_property
     def qualifier(self) -> str:  # type: ignore[override]
@@ -118,6 +134,8 @@ class SqlalchemyWrite(Write):
             return False  # the adapter would lose lastrowid
         if context.execute_style is not ExecuteStyle.EXECUTEMANY:
             return True
+        # The cursor would execute each set of parameters by itself. That must not replace
+        # psycopg2's batches, or asyncpg's, which is atomic even under autocommit.
         is_paged = getattr(dialect, "executemany_mode", None) and dialect.executemany_mode.value
         is_atomic_batch = dialect.driver == "asyncpg" and not self.database.holds_locks()
         return not (has_own or is_paged or is_atomic_batch)
@@ -140,7 +158,7 @@ class SqlalchemyWrite(Write):
         is_join = isinstance(self._statement.table, sa.Join)
         return is_join or bool(internals.list_joined_tables(self._state))
 
-    def find_keys(self) -> tuple[list[Key], bool] | None:
+    def find_keys(self) -> NamedKeys | None:
         """Return the keys in comparisons with ``=`` and ``IN``."""
         return self._named_keys
 
@@ -149,7 +167,8 @@ class SqlalchemyWrite(Write):
         database, source = self.database, self._statement.table
         labelled = [self._build_value(value).label(f"v{n}") for n, value in enumerate(values)]
         query = sa.select(*labelled).select_from(source).where(*self._conditions)
-        query = query.suffix_with(suffix) if suffix else query
+        if suffix:
+            query = query.suffix_with(suffix)
         options = database.options | {
             "compiled_cache": _queries.setdefault(self._compiled, sa.util.LRUCache(4)),
             "schema_translate_map": database.schemas or None,
@@ -159,7 +178,7 @@ class SqlalchemyWrite(Write):
             names = self._compiled.bind_names.items()
             given = {bind.key: parameters[name] for bind, name in names if name in parameters}
             rows += map(tuple, database.connection.execute(query, given, execution_options=options))
-        if self.has_joins() and self.table.primary_key:
+        if self.has_joins() and self.table.primary_key:  # a join may repeat a row
             return [*{row[: len(self.table.key)]: row for row in rows}.values()]
         return rows
 
@@ -169,16 +188,15 @@ class SqlalchemyWrite(Write):
 
     def list_unique(self) -> list[tuple[str, ...]] | None:
         """Return the conflict target, or else all unique indexes that the table declares."""
-        table, clause = self._stored, internals.get_conflict_clause(self._statement)
+        clause = internals.get_conflict_clause(self._statement)
         indexes: list[list[Any]]
         if elements := getattr(clause, "inferred_target_elements", None):
-            indexes = [[self._find_column(one, by_name=True) for one in elements]]
+            indexes = [[self._find_column(element, by_name=True) for element in elements]]
         else:
-            kinds = sa.PrimaryKeyConstraint | sa.UniqueConstraint
-            indexes = [[*one.columns] for one in table.constraints if isinstance(one, kinds)]
-            indexes += [[*index.expressions] for index in table.indexes if index.unique]
+            indexes = _list_unique_indexes(self._stored)
         if not all(isinstance(column, sa.Column) for index in indexes for column in index):
-            return None if self.conflict is not Conflict.FAIL else []
+            # We cannot look up conflicts on an expression. A plain insert would fail on them.
+            return [] if self.conflict is Conflict.FAIL else None
         return [tuple(column.name for column in index) for index in indexes if index]
 
     @cached_property
@@ -188,7 +206,7 @@ class SqlalchemyWrite(Write):
     @cached_property
     def _is_repeatable(self) -> bool:
         if any(name.endswith("_limit") for name in self._statement.dialect_kwargs):
-            return False
+            return False  # as with mysql_limit, a query might choose other rows
         return is_repeatable([self._statement.table, *self._conditions], self._stored)
 
     @cached_property
@@ -205,10 +223,10 @@ class SqlalchemyWrite(Write):
             return sa.literal_column(sql.replace("%%", "%"))
         columns = {self.database.quote(column.name): column for column in self._target.c}
         pattern = re.escape(f"{self.qualifier}.") + f"({'|'.join(map(re.escape, columns))})"
-        parts: list[Any] = [
-            columns[part] if index % 2 else sa.literal_column(part.replace("%%", "%"))
-            for index, part in enumerate(re.split(pattern, sql))
-        ]
+        parts: list[Any] = []
+        for index, part in enumerate(re.split(pattern, sql)):
+            is_column = index % 2 == 1  # `split` puts each match's group between the texts
+            parts.append(columns[part] if is_column else sa.literal_column(part.replace("%%", "%")))
         return _Concatenated(*parts)
 
     def _is_relevant(self, link: Link) -> bool:
@@ -222,41 +240,49 @@ class SqlalchemyWrite(Write):
         return source is not None and internals.strip_annotations(source) is self._target
 
     def _mentions_target(self, elements: Sequence[Any]) -> bool:
-        found = (one for element in elements for one in visitors.iterate(element))
+        parts = (part for element in elements for part in visitors.iterate(element))
+        # An element may also be a whole table, as in `returning(table)`.
+        columns = (column for element in elements for column in getattr(element, "c", ()))
         return any(
-            isinstance(one, sa.ColumnClause) and (self._is_target(one.table) or one.name == "*")
-            for one in chain(found, (c for one in elements for c in getattr(one, "c", ())))
+            isinstance(part, sa.ColumnClause) and (self._is_target(part.table) or part.name == "*")
+            for part in chain(parts, columns)
         )
 
     def _find_column(self, key: Any, *, by_name: bool = False) -> sa.Column[Any] | None:
-        """Return the table's column that a key of ``values()`` or ``set_`` stands for."""
+        """Return the table's column that a key of ``values()`` or ``set_`` stands for.
+
+        With ``by_name``, a string may also be the column's name in the database.
+        """
         columns = self._stored.c
         if isinstance(key, str):
             found = columns.get(key)
-            return (
-                next((c for c in columns if c.name == key), None)
-                if found is None and by_name
-                else found
-            )
+            if found is None and by_name:
+                return next((column for column in columns if column.name == key), None)
+            return found
         while isinstance(key, sa.BinaryExpression):  # an element of an array or a JSON value
             key = key.left
         if not isinstance(key, sa.ColumnClause):
             return None
-        is_own = key.table is None or self._is_target(key.table)
-        is_own = is_own or (
-            internals.strip_annotations(key.table) is self._stored and not self.has_joins()
-        )
-        return columns.get(key.key) if is_own else None
+        if key.table is None or self._is_target(key.table):
+            return columns.get(key.key)
+        # The table's column stands for that of its alias, unless a join may have both.
+        if internals.strip_annotations(key.table) is self._stored and not self.has_joins():
+            return columns.get(key.key)
+        return None
 
     def _list_set_columns(self) -> list[sa.Column[Any] | None]:
+        """Return the columns that an update sets, with ``None`` for those of other tables."""
         keys = [*internals.list_value_rows(self._state)[0], *(self._compiled.column_keys or ())]
         if not self._is_target(list_targets(self._compiled)[0]):
-            keys = [key for key in keys if not isinstance(key, str)]
-        parts = (
-            part for key in keys for part in (key.clauses if isinstance(key, sa.Tuple) else [key])
-        )
-        columns = [*map(self._find_column, parts)]
-        if any(column is not None for column in columns) or not self.has_joins():
+            keys = [key for key in keys if not isinstance(key, str)]  # those name the first table's
+        columns: list[sa.Column[Any] | None] = []
+        for key in keys:
+            if isinstance(key, sa.Tuple):  # SET (a, b) = ...
+                columns += map(self._find_column, key.clauses)
+            else:
+                columns.append(self._find_column(key))
+        is_written = any(column is not None for column in columns) or not self.has_joins()
+        if is_written:
             columns += [column for column in self._stored.c if column.onupdate is not None]
         return columns
 
@@ -297,56 +323,70 @@ class SqlalchemyWrite(Write):
         return compiled.bind_names.get(compiled.binds.get(bind.key))  # type: ignore[no-any-return]
 
     @cached_property
-    def _named_keys(self) -> tuple[list[Key], bool] | None:
+    def _named_keys(self) -> NamedKeys | None:
         if self.verb == "insert" or not self.table.primary_key:
             return None
-        wanted = [column.name for column in self.table.primary_key]
-        names: list[str] = []
-        terms, choices = [*split_conjunction(self._conditions)], []
-        for columns, bind, is_list in filter(None, map(find_comparison, terms)):
-            own = [column.name for column in columns if self._is_target(column.table)]
-            name = self._find_parameter_name(bind)
-            if name is None or len(own) < len(columns) or not set(own) <= set(wanted) - set(names):
-                continue
-            kinds = getattr(bind.type, "types", None) or [bind.type]
-            encoders = [self._get_encoder(kind) for kind in kinds]
-            names += own
-            choices.append([_encode(one[name], encoders, is_list) for one in self._parameters])
-        if len(names) < len(wanted) or any(map(may_hide_disjunction, terms)):
+        terms = [*split_conjunction(self._conditions)]
+        key_names = [column.name for column in self.table.primary_key]
+        unrestricted = set(key_names)
+        key_terms = []
+        for comparison in filter(None, map(find_comparison, terms)):
+            # A second comparison of a column is a further condition, like any other term.
+            if (key_term := self._read_key_term(comparison, unrestricted)) is not None:
+                key_terms.append(key_term)
+                unrestricted.difference_update(key_term.names)
+        if unrestricted or any(map(may_hide_disjunction, terms)):
+            return None  # it may write rows with any key
+        keys = _combine_key_terms(key_terms, key_names)
+        is_exact = len(key_terms) == len(terms) and not self.has_joins() and self.is_repeatable()
+        return NamedKeys(keys, is_exact) if all(map(is_plain_key, keys)) else None
+
+    def _read_key_term(self, comparison: Comparison, wanted: set[str]) -> _KeyTerm | None:
+        """Return the values that a comparison allows, if it has only ``wanted`` columns of ours."""
+        columns, parameter, is_list = comparison
+        if not all(self._is_target(column.table) and column.name in wanted for column in columns):
             return None
-        order, keys = [names.index(name) for name in wanted], []
-        for alternatives in zip(*choices, strict=True):
-            for parts in product(*alternatives):
-                values = [value for part in parts for value in part]
-                keys.append(tuple([values[index] for index in order]))
-        is_exact = len(choices) == len(terms) and not self.has_joins() and self.is_repeatable()
-        return (keys, is_exact) if all(map(is_plain_key, keys)) else None
+        if (name := self._find_parameter_name(parameter)) is None:
+            return None
+        types = getattr(parameter.type, "types", None) or [parameter.type]  # a tuple has several
+        encoders = [self._get_encoder(kind) for kind in types]
+        alternatives = [
+            _encode_alternatives(parameters[name], encoders, is_list=is_list)
+            for parameters in self._parameters
+        ]
+        return _KeyTerm([column.name for column in columns], alternatives)
 
     @cached_property
     def _values(self) -> list[dict[str, Any]] | None:
         if getattr(self._statement, "select", None) is not None:
             return None
-        names = {column.name for column in self.table.key}
-        names.update(
-            *(self.list_unique() or ()) if self.verb == "insert" else [self.assigned_unique]
-        )
-        columns = [column for column in self._stored.c if column.name in names]
+        columns = self._list_identifying_columns()
         encoders = {column: self._get_encoder(column.type) for column in columns}
-        given_rows, rows = internals.list_value_rows(self._state), []
-        for index, given in enumerate(given_rows):
+        rows = []
+        for index, given in enumerate(internals.list_value_rows(self._state)):
             elements = {self._find_column(key): value for key, value in given.items()}
-            sources = {c: self._locate_value(c, elements.get(c), index) for c in columns}
-            rows += [
-                {
-                    column.name: COMPUTED
-                    if name is COMPUTED
-                    else encoders[column](parameters[name])
-                    for column, name in sources.items()
-                    if name is not None
-                }
-                for parameters in self._parameters
-            ]
+            sources = {
+                column: self._locate_value(column, elements.get(column), index)
+                for column in columns
+            }
+            for parameters in self._parameters:
+                row = {}
+                for column, source in sources.items():
+                    if source is COMPUTED:
+                        row[column.name] = COMPUTED
+                    elif source is not None:
+                        row[column.name] = encoders[column](parameters[source])
+                rows.append(row)
         return rows
+
+    def _list_identifying_columns(self) -> list[sa.Column[Any]]:
+        """Return the key, and the unique columns that decide a conflict or an update's lock."""
+        names = {column.name for column in self.table.key}
+        if self.verb == "insert":
+            names.update(*(self.list_unique() or ()))
+        else:
+            names.update(self.assigned_unique)
+        return [column for column in self._stored.c if column.name in names]
 
     def _locate_value(self, column: sa.Column[Any], element: Any, index: int) -> Any:
         """Return the name of a column's parameter, `COMPUTED`, or ``None`` if it has no value."""
@@ -356,14 +396,44 @@ class SqlalchemyWrite(Write):
             return None
         if isinstance(element, sa.ClauseElement) and not isinstance(element, sa.BindParameter):
             return COMPUTED
-        names = f"{column.key}_m{index}", column.key
+        names = f"{column.key}_m{index}", column.key  # the first is for VALUES with several rows
         return next((name for name in names if name in self._parameters[0]), None)
 
 
-def _encode(value: Any, encoders: Sequence[Callable[[Any], Any]], is_list: bool) -> list[Key]:
+def _list_unique_indexes(table: sa.Table) -> list[list[Any]]:
+    """Return the columns or expressions of each unique constraint and index."""
+    kinds = sa.PrimaryKeyConstraint | sa.UniqueConstraint
+    indexes: list[list[Any]] = [
+        [*constraint.columns] for constraint in table.constraints if isinstance(constraint, kinds)
+    ]
+    return indexes + [[*index.expressions] for index in table.indexes if index.unique]
+
+
+def _encode_alternatives(
+    given: Any, encoders: Sequence[Callable[[Any], Any]], *, is_list: bool
+) -> list[Key]:
     """Return the alternatives that a comparison allows, each with a value for each column."""
-    rows = [one if len(encoders) > 1 else (one,) for one in (value if is_list else [value])]
-    return [tuple([encode(one) for encode, one in zip(encoders, row, strict=True)]) for row in rows]
+    alternatives = given if is_list else [given]
+    if len(encoders) == 1:
+        (encode,) = encoders
+        return [(encode(value),) for value in alternatives]
+    return [
+        tuple([encode(value) for encode, value in zip(encoders, values, strict=True)])
+        for values in alternatives
+    ]
+
+
+def _combine_key_terms(terms: list[_KeyTerm], key_names: list[str]) -> list[Key]:
+    """Return the keys that all terms allow. ``b IN (1, 2) AND a = 7`` gives (7, 1) and (7, 2)."""
+    names = [name for term in terms for name in term.names]
+    order = [names.index(name) for name in key_names]
+    keys = []
+    # Each set of parameters has its own alternatives.
+    for alternatives in zip(*[term.alternatives for term in terms], strict=True):
+        for parts in product(*alternatives):
+            values = [value for part in parts for value in part]
+            keys.append(tuple([values[index] for index in order]))
+    return keys
 
 
 def _list_conflict_updates(clause: Any) -> list[Any]:
@@ -371,5 +441,5 @@ def _list_conflict_updates(clause: Any) -> list[Any]:
     if clause is None:
         return []
     if hasattr(clause, "clauses"):  # SQLite allows several
-        return [key for one in clause.clauses for key in _list_conflict_updates(one)]
+        return [key for part in clause.clauses for key in _list_conflict_updates(part)]
     return [*dict(getattr(clause, "update_values_to_set", None) or vars(clause).get("update", ()))]
