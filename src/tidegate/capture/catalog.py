@@ -153,7 +153,9 @@ class Facts:
     def can_read(self, columns: Iterable[Column]) -> bool:
         """Return whether a query for these columns would succeed."""
         names = (name for column in columns for name in column.inputs)
-        return all((n.lower() if self.ignores_case else n) in self.readable for n in names)
+        if self.ignores_case:
+            return all(name.lower() in self.readable for name in names)
+        return all(name in self.readable for name in names)
 
 
 _MISSING: Final = Facts()
@@ -170,7 +172,7 @@ class Catalog:
         self._entries: _Entries = {}
         # A migration's changes are private until it commits, so each transaction has its own.
         self._migration_entries: WeakKeyDictionary[Any, _Entries] = WeakKeyDictionary()
-        # Set for good once the application has used SET ROLE. Its effect may end with any
+        # Stays set once the application has used SET ROLE. Its effect may end with any
         # transaction or savepoint, so from then on each write asks for the current role.
         self.switches_roles = False
         # Stays set once a name without a schema may mean different tables. From then on each
@@ -182,27 +184,31 @@ class Catalog:
     def get_facts(self, database: _Connection, table: Table, *, fresh: bool = False) -> Facts:
         """Return a table's facts. Unless they must be ``fresh``, recent ones are reused."""
         schema, now = database.find_schema(table), monotonic()
+        # The server finds a name without a schema on the search path, or in the current database.
         is_searched = schema is None and database.vendor != "sqlite"
         if is_searched and (self._switches_paths or table.is_per_schema):
             schema = database.search_schema(table)
             if schema is None:
                 return _MISSING
-        key = database.role if self.switches_roles else None, schema, table.name
+        role = database.role if self.switches_roles else None
+        key = role, schema, table.name
         entries = self._choose_entries(database)
         expiry, facts = entries.get(key, (now, None))
-        if facts is None or expiry <= now or fresh:
-            facts = read_facts(database, schema, table.name)
-            if is_searched and facts.has_namesakes:  # `notice_sql` cannot see a driver's cursor
-                self._switches_paths = True
-            is_off_path = database.vendor == "postgresql" and schema is None and facts is _MISSING
-            if is_off_path and database.search_schema(table):  # a hook has now set the path
-                self._switches_paths = True
-                return self.get_facts(database, table, fresh=fresh)
-            if len(entries) >= _MAX_ENTRIES:
-                entries.clear()
-            # A migration in another process may add a missing column at any moment.
-            if facts.can_read(table.columns) or not database.has_stable_schema:
-                entries[key] = now + _MAX_AGE, facts
+        if facts is not None and now < expiry and not fresh:
+            return facts
+
+        facts = read_facts(database, schema, table.name)
+        if is_searched and facts.has_namesakes:  # `notice_sql` cannot see a driver's cursor
+            self._switches_paths = True
+        is_off_path = database.vendor == "postgresql" and schema is None and facts is _MISSING
+        if is_off_path and database.search_schema(table):  # a hook has now set the path
+            self._switches_paths = True
+            return self.get_facts(database, table, fresh=fresh)
+        if len(entries) >= _MAX_ENTRIES:
+            entries.clear()
+        # A migration in another process may add a missing column at any moment.
+        if facts.can_read(table.columns) or not database.has_stable_schema:
+            entries[key] = now + _MAX_AGE, facts
         return facts
 
     def has_outbox(self, database: _Connection, schema: str | None) -> bool:
@@ -261,13 +267,9 @@ def _read_postgresql(database: _Connection, schema: str | None, name: str) -> Fa
     if not (rows := database.fetch_unlogged(_POSTGRESQL, [name, schema])):
         return _MISSING
     found = json.loads(rows[0][0])
-    is_plain = found["kind"] in ("r", "p") and not found["rules"]
+    is_plain = found["kind"] in ("r", "p") and not found["rules"]  # ordinary or partitioned
     is_inherited = found["children"] and found["kind"] == "r"  # no index spans its children
-    types = found["triggers"] or ()
-
-    def list_verbs(types: Iterable[int]) -> frozenset[str]:
-        return frozenset(verb for one in types for verb, bit in _VERBS.items() if one & bit)
-
+    triggers = found["triggers"] or ()
     return Facts(
         schema=found["schema"],
         has_namesakes=bool(found["namesakes"]),
@@ -276,15 +278,20 @@ def _read_postgresql(database: _Connection, schema: str | None, name: str) -> Fa
         is_plain=is_plain,
         can_return=is_plain,
         has_row_security=found["row_security"],
-        triggers=list_verbs(types),
-        after_triggers=list_verbs(one for one in types if not one & _BEFORE),
-        before_triggers=list_verbs(one for one in types if one & _BEFORE and one & _ROW),
+        triggers=_list_verbs(triggers),
+        after_triggers=_list_verbs(bits for bits in triggers if not bits & _BEFORE),
+        before_triggers=_list_verbs(bits for bits in triggers if bits & _BEFORE and bits & _ROW),
         unique=() if is_inherited else tuple(map(frozenset, found["unique"] or ())),
         has_index={} if is_inherited else _classify_columns(found),
         has_row_versions=found["readable"] and found["kind"] == "r" and not is_inherited,
         has_old=found["version"] >= 180_000,
         ignores_case=False,
     )
+
+
+def _list_verbs(triggers: Iterable[int]) -> frozenset[str]:
+    """Return the verbs that fire any of these triggers, given as values of ``tgtype``."""
+    return frozenset(verb for bits in triggers for verb, bit in _VERBS.items() if bits & bit)
 
 
 def _classify_columns(found: Mapping[str, Any]) -> dict[str, bool]:
@@ -310,6 +317,7 @@ def _read_mysql(database: _Connection, schema: str | None, name: str) -> Facts:
             raise
         return _MISSING  # these errors leave the transaction intact
     verbs = database.fetch_unlogged(_MYSQL_TRIGGERS, [schema, name])
+    # SHOW FULL COLUMNS has the name first, and the user's privileges in the eighth place.
     return Facts(
         schema=schema or database.fetch_unlogged("SELECT DATABASE()")[0][0],
         readable={_decode(row[0]).lower(): "" for row in columns if "select" in _decode(row[7])},

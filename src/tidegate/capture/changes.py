@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from tidegate.capture.database import Database
     from tidegate.capture.frames import LiveEvent
-    from tidegate.capture.graph import Key, Link, Row, Source, Table, Watch
+    from tidegate.capture.graph import Column, Columns, Key, Link, Row, Source, Table, Watch
     from tidegate.capture.writes import Write
     from tidegate.events.transports.base import Frame
 
@@ -34,9 +34,18 @@ class Event(NamedTuple):
 
 
 class _Affected(NamedTuple):
+    """A watched row's versions. One is ``None`` if the row did not exist then."""
+
     old: Row | None
     new: Row | None
     is_written: bool  # if false, it has an event only where it enters or leaves a channel
+
+
+class _Postponed(NamedTuple):
+    """A statement whose rows are known by key, and have not been read yet."""
+
+    write: Write
+    keys: list[Key]
 
 
 class _Unread(NamedTuple):
@@ -69,7 +78,7 @@ class Changes:
         self._versions = Versions(database)
         # Since the last `take_events`: the keys of each link's rows, and whether they were written.
         self._pending: defaultdict[Link, dict[Key, bool]] = defaultdict(dict)
-        self._unread: dict[Table, list[tuple[Write, list[Key]]]] = {}
+        self._postponed: dict[Table, list[_Postponed]] = {}  # until `read_recorded`
 
     def record(
         self,
@@ -90,39 +99,46 @@ class Changes:
         """
         self._versions.add(table, old, new)
         size = len(table.key)
-        keys = [row[:size] for row in (new if old is new else (*old, *new))]
+        rows = new if old is new else (*old, *new)
+        keys = [row[:size] for row in rows]
         for link in links:
-            pending, quiet = self._pending[link], (unchanged or {}).get(link)
-            # A row of a base class may be inserted after that of its subclass, as in a fixture.
+            pending, quiet = self._pending[link], (unchanged or {}).get(link, ())
+            # These rows only move watched rows: a parent on a channel's path, and a base class's
+            # row that is inserted after that of its subclass, as in a fixture.
             is_indirect = link.role is Role.PATH or (link.role is Role.BASE and not old)
             if is_indirect or quiet:
                 for key in keys:
-                    is_written = not is_indirect and key not in (quiet or ())
+                    is_written = not is_indirect and key not in quiet
                     pending[key] = is_written or pending.get(key, False)
-            else:
+            else:  # the usual case, without a loop
                 pending.update(dict.fromkeys(keys, True))
 
     def record_later(self, write: Write, keys: list[Key]) -> None:
         """Note new or unmoved rows by key, so that one query reads those of many statements."""
-        self._unread.setdefault(write.table, []).append((write, keys))
+        self._postponed.setdefault(write.table, []).append(_Postponed(write, keys))
 
     def read_recorded(self) -> None:
         """Read the rows of `record_later`. Call this before a statement that may move them."""
-        unread, self._unread, database = self._unread, {}, self.database
-        for table, statements in unread.items():
-            with database.fail_open(table):
-                keys = [key for _, own in statements for key in own]
-                is_wide = database.get_facts(table).can_read(table.columns)
-                columns = table.columns if is_wide else table.routing
-                found = database.read_written(table, columns, keys)
-                by_key = {row[: len(table.key)]: row for row in found}
-                for write, own in statements:
-                    rows = [by_key[key] for key in own if key in by_key]
-                    if len(rows) < len(own):  # the database may spell them differently
-                        rows = database.read_written(table, columns, own)
-                    if len(rows) < len(set(own)):
-                        database.report(table, Cause.UNKNOWN_KEYS)
-                    self.record(table, write.links, rows if write.verb == "update" else [], rows)
+        postponed, self._postponed = self._postponed, {}
+        for table, statements in postponed.items():
+            with self.database.fail_open(table):
+                self._read_postponed(table, statements)
+
+    def _read_postponed(self, table: Table, statements: list[_Postponed]) -> None:
+        database = self.database
+        all_keys = [key for statement in statements for key in statement.keys]
+        is_wide = database.get_facts(table).can_read(table.columns)
+        columns = table.columns if is_wide else table.routing
+        found = database.read_written(table, columns, all_keys)
+        by_key = {row[: len(table.key)]: row for row in found}
+        for write, keys in statements:
+            rows = [by_key[key] for key in keys if key in by_key]
+            if len(rows) < len(keys):  # the database may spell them differently
+                rows = database.read_written(table, columns, keys)
+            if len(rows) < len(set(keys)):
+                database.report(table, Cause.UNKNOWN_KEYS)
+            old = rows if write.verb == "update" else []  # such an update has moved no row
+            self.record(table, write.links, old, rows)
 
     def take_events(self, skips: Callable[[Watch, Key], bool] | None = None) -> list[Event]:
         """Return the events since the last call. ``skips`` names rows that need no update event."""
@@ -151,28 +167,47 @@ class Changes:
 
     def _find_affected(self, watch: Watch, links: dict[Link, dict[Key, bool]]) -> list[_Affected]:
         """Lead each link's rows back to the watched rows."""
-        versions, size = self._versions, len(watch.table.key)
-        affected: dict[Key, bool] = {}
-        unwritten: dict[Key, list[Row | None]] = {}
-        for link, keys in sorted(links.items(), key=lambda item: item[0].role is not Role.OWN):
+        size = len(watch.table.key)
+        is_written_by_key: dict[Key, bool] = {}  # in the order of the events
+        for link, keys in links.items():
             if link.role is Role.OWN:
-                affected |= keys
+                is_written_by_key |= keys
+        reached: dict[Key, list[Row | None]] = {}  # the versions of rows that other tables led to
+        for link, keys in links.items():
+            if link.role is Role.OWN:
                 continue
-            pairs, pick = versions.written[link.table], link.table.pick((*link.moving,))
             for is_written in True, False:
-                chosen = [pairs[key] for key in keys if keys[key] is is_written]
-                if not is_written:  # save() writes every column, but a parent rarely moves
-                    chosen = [p for p in chosen if not (p[0] and p[1] and pick(p[0]) == pick(p[1]))]
-                rows = [row for pair in chosen for row in pair if row is not None]
-                for hop in reversed(link.hops):
-                    is_wide = hop is link.hops[0] and not self.summarizes
-                    rows = versions.find_children(hop, rows, wide=is_wide)
-                for row in rows:
-                    affected[row[:size]] = is_written or affected.get(row[:size], False)
-                    unwritten[row[:size]] = [row, row]
-        own = versions.written[watch.table]
-        found = ((own.get(key) or unwritten[key], flag) for key, flag in affected.items())
-        return [_Affected(old, new, is_written) for (old, new), is_written in found]
+                for row in self._trace_back(link, keys, is_written=is_written):
+                    key = row[:size]
+                    is_written_by_key[key] = is_written or is_written_by_key.get(key, False)
+                    reached[key] = [row, row]
+        written = self._versions.written[watch.table]
+        affected = []
+        for key, is_written in is_written_by_key.items():
+            old, new = written.get(key) or reached[key]
+            affected.append(_Affected(old, new, is_written))
+        return affected
+
+    def _trace_back(self, link: Link, keys: dict[Key, bool], *, is_written: bool) -> list[Row]:
+        """Return the watched rows that lead to those of a link's ``keys`` that have this flag."""
+        versions = self._versions.written[link.table]
+        pick_moving = link.table.pick((*link.moving,))
+        rows = []
+        for key, flag in keys.items():
+            if flag is not is_written:
+                continue
+            old, new = versions[key]
+            if not is_written and old and new and pick_moving(old) == pick_moving(new):
+                continue  # save() writes every column, but a parent rarely moves
+            if old is not None:
+                rows.append(old)
+            if new is not None:
+                rows.append(new)
+        for hop in reversed(link.hops):
+            # The first hop starts at the watched rows. A summary needs none of their fields.
+            is_wide = hop is link.hops[0] and not self.summarizes
+            rows = self._versions.find_children(hop, rows, wide=is_wide)
+        return rows
 
     def _build_events(
         self,
@@ -186,30 +221,46 @@ class Changes:
             return iter(())
         warn_about_shared_channels(self.database, watch)
         location = locate_rows(self.database, watch)
-        changes = models.ChangeSet(watch.events, summarize=self.summarizes)
-        sources = watch.sources
-        if not with_fields:
-            routing = {*watch.events.keys, *watch.events.channel_fields}
-            sources = {name: source for name, source in sources.items() if name in routing}
-        affected, surplus = self._set_surplus_aside(watch, affected)
-        for version in OLD, NEW:
-            self._load_paths(watch, [row for one in affected if (row := one[version])], version)  # type: ignore[misc]
-        for index, (old_row, new_row, is_written) in enumerate(affected):
-            old = old_row and self._read_values(watch, sources, old_row, OLD, location)
-            new = new_row and self._read_values(watch, sources, new_row, NEW, location)
-            if not (values := new or old):
-                continue
-            key = tuple(values[name] for name in watch.events.keys)
-            if old and new and skips is not None and skips(watch, key):
-                continue
-            is_move = bool(old and new and not is_written)
-            (changes.add_move if is_move else changes.add)(old or None, new or None, key)  # type: ignore[arg-type]
-            if index in surplus:
-                changes.count(old or None, new or None, surplus[index], moved=is_move)
+        sources = watch.sources if with_fields else _select_routing_sources(watch)
+        changes = self._collect_changes(watch, affected, sources, location, skips)
         if with_fields:
             self._read_fields(watch, changes.list_sent_rows())
         frames = changes.build_frames(with_fields=with_fields)
         return (Event(watch, *built) for built in frames)
+
+    def _collect_changes(
+        self,
+        watch: Watch,
+        affected: list[_Affected],
+        sources: Mapping[str, Source],
+        location: _Values,
+        skips: Callable[[Watch, Key], bool] | None,
+    ) -> models.ChangeSet:
+        """Decode both versions of each row, and assign them to their channels."""
+        changes = models.ChangeSet(watch.events, summarize=self.summarizes)
+        affected, surplus = self._set_surplus_aside(watch, affected)
+        self._load_paths(watch, [row.old for row in affected if row.old], OLD)
+        self._load_paths(watch, [row.new for row in affected if row.new], NEW)
+        for index, (old_row, new_row, is_written) in enumerate(affected):
+            old = self._read_values(watch, sources, old_row, OLD, location) if old_row else None
+            new = self._read_values(watch, sources, new_row, NEW, location) if new_row else None
+            if not (values := new or old):  # neither version is a row of this model
+                continue
+            key = tuple(values[name] for name in watch.events.keys)
+            if old is None or new is None:  # created or deleted
+                is_move = False
+                changes.add(old, new, key)
+            elif skips is not None and skips(watch, key):
+                continue
+            elif is_written:
+                is_move = False
+                changes.add(old, new, key)
+            else:  # only a related row was written, which may have changed its channels
+                is_move = True
+                changes.add_move(old, new, key)
+            if index in surplus:
+                changes.count(old, new, surplus[index], moved=is_move)
+        return changes
 
     def _set_surplus_aside(
         self, watch: Watch, affected: list[_Affected]
@@ -221,16 +272,12 @@ class Changes:
         limit = models.MAX_ROW_EVENTS + 1
         if not self.summarizes or len(affected) <= limit:
             return affected, {}
-        starts = [
-            (*one.hops[0].columns, *one.hops[0].source_guards) if one.hops else (one.column,)
-            for one in watch.channel_sources
-        ]
-        pick = watch.table.pick(tuple(column for columns in starts for column in columns))
+        pick = watch.table.pick(_list_channel_columns(watch))
         groups: defaultdict[object, list[_Affected]] = defaultdict(list)
         try:
-            for one in affected:
-                old, new, is_written = one
-                groups[old and pick(old), new and pick(new), is_written].append(one)
+            for row in affected:
+                old, new, is_written = row
+                groups[old and pick(old), new and pick(new), is_written].append(row)
         except TypeError:  # a value such as an array cannot be hashed
             return affected, {}
         kept: list[_Affected] = []
@@ -242,6 +289,7 @@ class Changes:
         return kept, surplus
 
     def _load_paths(self, watch: Watch, rows: list[Row], version: int) -> None:
+        """Read the related rows that `_read_value` will need, one hop at a time for all rows."""
         sent = {watch.sources[name].hops for name in watch.events.sent}
         reached: dict[tuple[Any, ...], list[Row]] = {(): rows}
         for source in *watch.sources.values(), *watch.channel_sources:
@@ -286,7 +334,7 @@ class Changes:
 
     def _read_fields(self, watch: Watch, rows: Iterable[Any]) -> None:
         """Replace each `_Unread` in these rows."""
-        wanted = defaultdict(list)
+        wanted = defaultdict(list)  # by table: a row's values, a field's name and its row's key
         for values in rows:
             for name, value in values.items():
                 if type(value) is _Unread:
@@ -302,3 +350,20 @@ class Changes:
                     continue
                 stored = table.pick((source.column,))(row or ())
                 values[name] = self._decode(source, stored[0]) if stored else _Unreadable("")
+
+
+def _select_routing_sources(watch: Watch) -> dict[str, Source]:
+    """Return the sources that an event without fields needs."""
+    names = {*watch.events.keys, *watch.events.channel_fields}
+    return {name: source for name, source in watch.sources.items() if name in names}
+
+
+def _list_channel_columns(watch: Watch) -> Columns:
+    """Return the watched table's own columns that decide a row's channels."""
+    columns: list[Column] = []
+    for source in watch.channel_sources:
+        if source.hops:
+            columns += (*source.hops[0].columns, *source.hops[0].source_guards)
+        else:
+            columns.append(source.column)
+    return tuple(columns)

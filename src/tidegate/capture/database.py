@@ -253,34 +253,46 @@ class Database(ABC):
         self, table: Table, columns: Sequence[Column], keys: list[Key]
     ) -> Iterator[_Condition]:
         """Yield conditions that together select these keys. A null matches a null."""
+        # `=` never matches a null, so keys are grouped by the columns in which they have one.
         by_nulls = defaultdict(list)
         for key in keys:
             nulls = tuple([value is None for value in key])
             by_nulls[nulls].append([value for value in key if value is not None])
         qualifier = self.quote(table.name)
         for nulls, group in by_nulls.items():
-            pairs = list(zip(columns, nulls, strict=True))
-            missing = [f"{self.format_column(c, qualifier)} IS NULL" for c, null in pairs if null]
-            if not (given := [column for column, null in pairs if not null]):
-                yield " AND ".join(missing), []
+            null_tests, given = [], []
+            for column, is_null in zip(columns, nulls, strict=True):
+                if is_null:
+                    null_tests.append(f"{self.format_column(column, qualifier)} IS NULL")
+                else:
+                    given.append(column)
+            if not given:
+                yield " AND ".join(null_tests), []
                 continue
-            names = [self.format_column(column, qualifier) for column in given]
-            if self.vendor == "postgresql":
-                facts = self.get_facts(table)
-                types = [facts.readable.get(column.name) for column in given]
-                has_index = facts.has_index.get(given[0].name)
-                conditions = _match_arrays(names, types, group, has_index=has_index)
-            else:
-                conditions = _match_lists(names, group)
-            for condition, parameters in conditions:
-                yield " AND ".join([*missing, condition]), parameters
+            for condition, parameters in self._match_values(table, given, group):
+                yield " AND ".join([*null_tests, condition]), parameters
+
+    def _match_values(
+        self, table: Table, columns: list[Column], keys: list[list[Any]]
+    ) -> Iterator[_Condition]:
+        """Like `_match`, for keys without a null."""
+        qualifier = self.quote(table.name)
+        names = [self.format_column(column, qualifier) for column in columns]
+        if self.vendor != "postgresql":
+            return _match_lists(names, keys)
+        facts = self.get_facts(table)
+        types = [facts.readable.get(column.name) for column in columns]
+        return _match_arrays(names, types, keys, has_index=facts.has_index.get(columns[0].name))
 
 
 def freeze(rows: list[Row]) -> list[Row]:
     """Replace psycopg2's memory views, which cannot be compared with bytes or sent back."""
     if not any(memoryview in map(type, row) for row in rows[:100]):
         return rows
-    return [tuple([bytes(v) if type(v) is memoryview else v for v in row]) for row in rows]
+    return [
+        tuple([bytes(value) if type(value) is memoryview else value for value in row])
+        for row in rows
+    ]
 
 
 def is_out_of_range(value: object) -> bool:
@@ -295,8 +307,8 @@ def _match_lists(names: list[str], keys: list[list[Any]]) -> Iterator[_Condition
         if len(names) == 1:
             condition = f"{names[0]} IN ({', '.join(['%s'] * len(chunk))})"
         else:  # SQLite uses no index for a list of tuples
-            one = " AND ".join(f"{name} = %s" for name in names)
-            condition = f"({' OR '.join([one] * len(chunk))})"
+            same_key = " AND ".join(f"{name} = %s" for name in names)
+            condition = f"({' OR '.join([same_key] * len(chunk))})"
         yield condition, [value for key in chunk for value in key]
 
 
@@ -308,10 +320,11 @@ def _match_arrays(
     With a plain ``= ANY``, a table scan parses that text again for every row, and then compares
     the row with each key. So only a few keys may take that form.
     """
-    # A computed column has no known type, and a foreign key may be wider than its target.
-    names = [n if kind else f"CAST({n} AS text)" for n, kind in zip(names, types, strict=True)]
-    kinds = ["bigint" if kind in ("smallint", "integer") else kind or "text" for kind in types]
-    arrays = [f"CAST(CAST(%s AS text) AS {kind.replace('%', '%%')}[])" for kind in kinds]
+    # A computed column has no known type, so it is compared as text.
+    names = [
+        name if kind else f"CAST({name} AS text)" for name, kind in zip(names, types, strict=True)
+    ]
+    arrays = [_format_array_parameter(kind or "text") for kind in types]
     texts = [_format_array(values) for values in zip(*keys, strict=True)]
     if len(names) > 1:
         yield f"({', '.join(names)}) IN (SELECT * FROM unnest({', '.join(arrays)}))", texts
@@ -331,8 +344,14 @@ def _match_arrays(
             yield hashed, texts
 
 
+def _format_array_parameter(kind: str) -> str:
+    if kind in ("smallint", "integer"):
+        kind = "bigint"  # a foreign key may be wider than its target
+    return f"CAST(CAST(%s AS text) AS {kind.replace('%', '%%')}[])"
+
+
 def _format_array(values: Iterable[Any]) -> str:
-    texts = (_format_text(one).replace("\\", "\\\\").replace('"', '\\"') for one in values)
+    texts = (_format_text(value).replace("\\", "\\\\").replace('"', '\\"') for value in values)
     return '{"' + '","'.join(texts) + '"}'
 
 

@@ -87,7 +87,7 @@ class Table:
     @cached_property
     def is_per_schema(self) -> bool:
         """Whether its writes can reach a channel that is named after a schema."""
-        templates = (one for link in self.links for one in link.watch.events.templates)
+        templates = (template for link in self.links for template in link.watch.events.templates)
         return any(SCHEMA in template.fields for template in templates)
 
     @property
@@ -99,8 +99,12 @@ class Table:
         """Return a function that takes these columns out of a row."""
         if (picker := self._pickers.get(columns)) is None:
             indexes = [self.columns.index(column) for column in columns]
-            span = slice(indexes[0], indexes[0] + 1) if indexes else slice(0)
-            picker = itemgetter(*indexes) if len(indexes) > 1 else itemgetter(span)
+            if len(indexes) > 1:
+                picker = itemgetter(*indexes)
+            elif indexes:  # a slice gives a tuple, which is empty if a narrow row lacks the column
+                picker = itemgetter(slice(indexes[0], indexes[0] + 1))
+            else:
+                picker = itemgetter(slice(0))
             self._pickers[columns] = picker
         return picker
 
@@ -185,7 +189,7 @@ class Role(Enum):
 
 @dataclass(eq=False)
 class Link:
-    """The way from a watched row to the rows of a table.
+    """The path from a watched row to the rows of a table.
 
     Attributes:
         moving: the table's columns whose change can alter which channels are notified.
@@ -198,15 +202,17 @@ class Link:
 
     @property
     def table(self) -> Table:
-        """Where the way ends."""
+        """Where the path ends."""
         return self.hops[-1].table if self.hops else self.watch.table
 
     def is_affected_by(self, assigned: Set[str]) -> bool:
         """Return whether an update of these columns can cause an event."""
         if is_assigned(self.moving, assigned):
             return True
+        if self.role is Role.PATH:  # such a row matters only by moving the watched ones
+            return False
         table, ignored = self.table, self.watch.ignored
-        return self.role is not Role.PATH and any((table, n) not in ignored for n in assigned)
+        return any((table, name) not in ignored for name in assigned)
 
 
 class Cascade(NamedTuple):
@@ -230,7 +236,8 @@ def add_watch(watch: Watch, parts: Iterable[tuple[Role, tuple[Hop, ...]]]) -> No
             link = links.setdefault(hops, Link(watch, Role.PATH, hops))
             link.moving |= dict.fromkeys(columns)
     for link in links.values():
-        link.moving |= dict.fromkeys(link.hops[-1].target if link.hops else ())
+        if link.hops:  # a change of these columns attaches the row to other watched rows
+            link.moving |= dict.fromkeys(link.hops[-1].target)
         link.table.links.append(link)
         link.table.routing_columns |= link.moving
         for hop in link.hops:
@@ -239,8 +246,10 @@ def add_watch(watch: Watch, parts: Iterable[tuple[Role, tuple[Hop, ...]]]) -> No
         for hop in source.hops:
             _add_hop(hop)
         table = source.hops[-1].table if source.hops else watch.table
-        is_key = name in watch.events.keys
-        (table.routing_columns if is_key else table.sent_columns)[source.column] = None
+        if name in watch.events.keys:
+            table.routing_columns[source.column] = None
+        else:
+            table.sent_columns[source.column] = None
 
 
 def add_cascade(cascade: Cascade) -> None:
@@ -255,7 +264,7 @@ def _add_hop(hop: Hop) -> None:
 
 
 def _list_steps(source: Source) -> Iterator[tuple[tuple[Hop, ...], Columns]]:
-    """Yield the way to each table on a source's path, with the columns that it reads there."""
+    """Yield the hops to each table on a source's path, with the columns that it reads there."""
     for depth, hop in enumerate(source.hops):
         yield source.hops[:depth], (*hop.columns, *hop.source_guards)
         yield source.hops[: depth + 1], hop.guards

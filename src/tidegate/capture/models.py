@@ -79,7 +79,8 @@ class ModelEvents:
         self.keys = tuple(keys)
         self.sent = tuple(dict.fromkeys([*keys, *_list_names(fields)]))
         self.ignored = _list_names(ignore)
-        self.channel_fields = tuple(dict.fromkeys(f for one in self.templates for f in one.paths))
+        paths = (path for template in self.templates for path in template.paths)
+        self.channel_fields = tuple(dict.fromkeys(paths))
         self.needed = tuple(dict.fromkeys([*self.sent, *self.channel_fields]))
         own_fields = [field for field in self.channel_fields if "." not in field]
         for field in *self.sent, *own_fields, *self.ignored:
@@ -120,9 +121,8 @@ class ModelEvents:
         from tidegate.capture.frames import build_frame, build_outbox_row  # noqa: PLC0415
 
         frame = build_frame(event, reauthorize=self.reauthorize)
-        build_outbox_row(
-            frame
-        )  # an error here is a miss, but in the insert it would fail the write
+        # An error here is a miss, but in the insert it would fail the write.
+        build_outbox_row(frame)
         return frame
 
 
@@ -156,9 +156,10 @@ class ChangeSet:
         events = self._events
         after = events.list_channels(new)
         before = after if old is new else events.list_channels(old)
-        for channel in after if before == after else {*before, *after}:
+        notified = after if before == after else {*before, *after}
+        for channel in notified:
             self._counts[channel] += 1
-        if old is not None and new is not None and all(old[k] == new[k] for k in events.keys):
+        if old is not None and new is not None and all(old[key] == new[key] for key in events.keys):
             left = [channel for channel in before if channel not in after]
             self._keep(tag, left, "updated", old, events.keys)
             self._keep(tag, after, "updated", new, events.sent)
@@ -183,7 +184,9 @@ class ChangeSet:
     ) -> None:
         """Count more rows like one just added. Together they must exceed `MAX_ROW_EVENTS`."""
         before, after = (set(self._events.list_channels(row)) for row in (old, new))
-        for channel in before ^ after if moved else before | after:
+        # As in `add_move` and `add`: the channels that it leaves or enters, or else all of them.
+        notified = before ^ after if moved else before | after
+        for channel in notified:
             self._counts[channel] += rows
 
     def list_sent_rows(self) -> list[_Values]:

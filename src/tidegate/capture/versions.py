@@ -48,7 +48,7 @@ class Versions:
             pick = table.pick(columns)
             for row in *old, *new:
                 index[pick(row)].append(pairs[row[:size]])
-        self._loaded.clear()
+        self._loaded.clear()  # the statement may have changed those rows
 
     def find_children(self, hop: Hop, parents: Iterable[Row], *, wide: bool) -> list[Row]:
         """Return the rows from which a hop leads to any of these, in either version."""
@@ -56,6 +56,7 @@ class Versions:
         keys = [key for key in map(hop.table.pick(hop.target), parents) if None not in key]
         index = self._get_index(table, hop.columns)
         rows = [row for key in keys for pair in index.get(key, ()) for row in pair if row]
+        # Those are the written children. By primary key, a parent cannot have any other.
         if is_by_key := hop.columns == table.primary_key:
             keys = [key for key in keys if key not in index]
         found = database.read(table, self._choose_columns(table, wide), hop.columns, keys)
@@ -72,27 +73,32 @@ class Versions:
             for key in dict.fromkeys(map(hop.source.pick(hop.columns), children))
             if None not in key and key not in loaded and not self._find_written(hop, key, version)
         ]
-        columns, pick = self._choose_columns(table, wide), table.pick(hop.target)
-
-        def read(keys: list[Key], suffix: str = "") -> list[Key]:
-            """Return the keys that have no row."""
-            found = {
-                pick(row): row for row in database.read(table, columns, hop.target, keys, suffix)
-            }
-            missing = [key for key in keys if key not in found]
-            if found.keys() - keys:  # the database also considers other spellings equal
-                for key in missing:
-                    rows = database.read(table, columns, hop.target, [key], suffix)
-                    found.update((key, row) for row in rows)
-            loaded.update({key: found.get(key) for key in keys})
-            return [key for key in missing if key not in found]
-
-        missing = [key for key in read(keys) if key not in self._get_index(table, hop.target)]
-        if missing and hop.is_constrained and database.reads_snapshots():
+        columns = self._choose_columns(table, wide)
+        absent = self._read_parents(hop, columns, keys)
+        # It is no surprise if a row is absent that these statements have deleted or changed.
+        missing = [key for key in absent if key not in self._get_index(table, hop.target)]
+        if not missing:
+            return
+        if hop.is_constrained and database.reads_snapshots():
             # They are newer than MySQL's snapshot, so only a locking read sees them.
-            read(missing, " LOCK IN SHARE MODE")
-        elif missing and database.get_facts(table).has_row_security:
+            self._read_parents(hop, columns, missing, " LOCK IN SHARE MODE")
+        elif database.get_facts(table).has_row_security:
             database.report(table, Cause.ROW_SECURITY)
+
+    def _read_parents(
+        self, hop: Hop, columns: Columns, keys: list[Key], suffix: str = ""
+    ) -> list[Key]:
+        """Add a hop's rows to `_loaded`, and return the keys that have no row."""
+        table, database, loaded = hop.table, self.database, self._loaded[hop.table, hop.target]
+        pick = table.pick(hop.target)
+        found = {pick(row): row for row in database.read(table, columns, hop.target, keys, suffix)}
+        missing = [key for key in keys if key not in found]
+        if found.keys() - keys:  # the database also considers other spellings equal
+            for key in missing:
+                rows = database.read(table, columns, hop.target, [key], suffix)
+                found.update((key, row) for row in rows)
+        loaded.update({key: found.get(key) for key in keys})
+        return [key for key in missing if key not in found]
 
     def follow(self, hop: Hop, row: Row, version: int) -> Row | None:
         """Return the row to which a hop leads, after `load`."""
@@ -100,12 +106,22 @@ class Versions:
         if None in key or not all(hop.source.pick(hop.source_guards)(row)):
             return None
         found = self._find_written(hop, key, version)
-        if found is None and (found := self._loaded[hop.table, hop.target].get(key)) is not None:
-            pair = self.written[hop.table].get(found[: len(hop.table.key)])
-            if pair is not None and version == OLD:
-                pick, old = hop.table.pick(hop.target), pair[OLD]
-                found = old if old is not None and pick(old) == pick(found) else None
-        return found if found is not None and all(hop.table.pick(hop.guards)(found)) else None
+        if found is None:
+            found = self._find_loaded(hop, key, version)
+        if found is None or not all(hop.table.pick(hop.guards)(found)):
+            return None
+        return found
+
+    def _find_loaded(self, hop: Hop, key: Key, version: int) -> Row | None:
+        if (current := self._loaded[hop.table, hop.target].get(key)) is None:
+            return None
+        pair = self.written[hop.table].get(current[: len(hop.table.key)])
+        if pair is None or version == NEW:
+            return current
+        # The row was written, so the key may not have led to it before. It may also have, under a
+        # spelling that `_find_written` does not match.
+        pick, old = hop.table.pick(hop.target), pair[OLD]
+        return old if old is not None and pick(old) == pick(current) else None
 
     def _find_written(self, hop: Hop, key: Key, version: int) -> Row | None:
         for pair in self._get_index(hop.table, hop.target).get(key, ()):
