@@ -56,7 +56,7 @@ class Recorder:
 
 def record_query(sql: str, find_models: Callable[[], object]) -> None:
     """Pass the tables that one of the application's statements reads to the active recorders."""
-    active = [one for one in list(recorders.values()) if one.applies()]
+    active = [recorder for recorder in list(recorders.values()) if recorder.applies()]
     if active and (tables := find_read_tables(sql)) and not _is_from_framework():
         try:
             models = find_models()
@@ -93,8 +93,10 @@ class _Place(Enum):
 
 def _list_sources(words: list[str]) -> Iterator[str]:
     """Yield the names in all ``FROM`` clauses, except those of functions."""
-    place, outer = _Place.ELSEWHERE, []
+    place = _Place.ELSEWHERE
+    outer = []  # for each open parenthesis, the place after its end
     for before, word, after in zip(["", *words], words, [*words[1:], ""], strict=False):
+        # IS DISTINCT FROM starts no clause.
         starts_from = place is _Place.SELECT_LIST and word == "from" and before != "distinct"
         if word == "(" and place is _Place.BEFORE_TABLE:  # a subquery or a nested join
             outer.append(_Place.AFTER_TABLE)
@@ -106,13 +108,13 @@ def _list_sources(words: list[str]) -> Iterator[str]:
         elif word == "select":
             place = _Place.SELECT_LIST
         elif word in ("with", "values") or (place is _Place.AFTER_TABLE and word in _AFTER_FROM):
-            # WITH ORDINALITY does not end the clause.
-            place = place if after == "ordinality" else _Place.ELSEWHERE
+            if after != "ordinality":  # WITH ORDINALITY does not end the clause
+                place = _Place.ELSEWHERE
         elif starts_from or (place is _Place.AFTER_TABLE and word in ("join", ",")):
             place = _Place.BEFORE_TABLE
         elif place is _Place.BEFORE_TABLE and word not in ("lateral", "only"):
             place = _Place.AFTER_TABLE
-            if after != "(":
+            if after != "(":  # otherwise it is a function
                 yield word
 
 
@@ -122,4 +124,4 @@ def _unquote(name: str) -> str:
 
 def _is_from_framework() -> bool:
     frames = traceback.walk_stack(inspect.currentframe())
-    return any(_FRAMEWORK_MODULE.match(str(one.f_globals.get("__name__"))) for one, _ in frames)
+    return any(_FRAMEWORK_MODULE.match(str(frame.f_globals.get("__name__"))) for frame, _ in frames)

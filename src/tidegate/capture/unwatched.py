@@ -7,6 +7,7 @@ have ``team:{board.team_id}``, it searches the forgotten model's foreign keys fo
 from __future__ import annotations
 
 import logging
+from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -76,11 +77,15 @@ def parse_tables(given: Any) -> set[str]:
         ConfigError: an entry is none of those.
     """
     names = set()
-    for one in given if isinstance(given, list | tuple | set | frozenset) else [given]:
-        table = getattr(one, "__table__", one)
-        name = getattr(getattr(one, "_meta", None), "db_table", getattr(table, "fullname", one))
+    entries = given if isinstance(given, list | tuple | set | frozenset) else [given]
+    for entry in entries:
+        table = getattr(entry, "__table__", entry)  # of a SQLAlchemy model
+        name = getattr(table, "fullname", entry)
+        name = getattr(getattr(entry, "_meta", None), "db_table", name)  # of a Django model
         if not isinstance(name, str):
-            raise ConfigError(f"{one!r:.80} is not a table. Pass a list of models or table names.")
+            raise ConfigError(
+                f"{entry!r:.80} is not a table. Pass a list of models or table names."
+            )
         names |= {name.lower(), strip_schema(name)}
     return names
 
@@ -95,8 +100,8 @@ def list_unwatched(recorder: Recorder, ignored: Set[str]) -> dict[str, str]:
         by_table = models.map_tables()
         # The page most likely follows the channels of the models that it shows.
         read = [by_table[name] for name in tables if name in by_table]
-        watched = [one for one in read if one.templates]
-        watched = watched or [one for one in by_table.values() if one.templates]
+        watched = [model for model in read if model.templates]
+        watched = watched or [model for model in by_table.values() if model.templates]
         for table in sorted(unwatched):
             if (model := by_table.get(table)) is None:
                 found[table] = f"  {table}: it has no model, so publish an event when you write it"
@@ -134,16 +139,11 @@ def log_unwatched(recorder: Recorder, path: str, logged: set[str], setting: str)
 
 def _suggest_watch(models: Models, model: Model, watched: list[Model]) -> str:
     known = [(other, template) for other in watched for template in other.templates]
-    for other, template in sorted(known, key=lambda pair: not pair[1].paths):
-        paths = {path: _translate_path(path, other, model) or "" for path in template.paths}
-        if all(paths.values()):
-            names = [f"{{{paths.get(name, name)}}}" for name in template.fields]
-            line = models.format_watch(model, "{}".join(template.literals).format(*names))
-            if keys := [key for path in paths.values() if (key := _find_nullable(model, path))]:
-                line += (
-                    f"  # rows without {' or '.join(dict.fromkeys(keys))} are not announced; "
-                    "if the page shows them, add a second template"
-                )
+    # A constant channel fits every model, so it is the last choice.
+    with_paths = [(other, template) for other, template in known if template.paths]
+    constant = [(other, template) for other, template in known if not template.paths]
+    for other, template in with_paths + constant:
+        if (line := _reuse_template(models, model, other, template)) is not None:
             return line
     # No foreign key leads to a known channel, as from a tag. The model needs one of its own.
     used = {name for _, template in known for name in template.fields}
@@ -151,6 +151,23 @@ def _suggest_watch(models: Models, model: Model, watched: list[Model]) -> str:
     tenant: list[str] = [name for name in (DATABASE, SCHEMA) if name in used]
     line = models.format_watch(model, prefix + "".join(f":{{{name}}}" for name in tenant))
     return f"{line}  # and {models.format_follow(prefix, tenant)}"
+
+
+def _reuse_template(
+    models: Models, model: Model, watched: Model, template: ChannelTemplate
+) -> str | None:
+    """Return the watch that gives ``model`` the channels of ``watched``, if its keys lead there."""
+    paths = {path: _translate_path(path, watched, model) or "" for path in template.paths}
+    if not all(paths.values()):
+        return None
+    names = [f"{{{paths.get(name, name)}}}" for name in template.fields]
+    line = models.format_watch(model, "{}".join(template.literals).format(*names))
+    if nullable := [key for path in paths.values() if (key := _find_nullable(model, path))]:
+        line += (
+            f"  # rows without {' or '.join(dict.fromkeys(nullable))} are not announced; "
+            "if the page shows them, add a second template"
+        )
+    return line
 
 
 def _find_nullable(model: Model, path: str) -> str | None:
@@ -189,9 +206,11 @@ class _Route(NamedTuple):
 
 
 def _find_routes(start: Model) -> dict[Model, _Route]:
-    """Return the shortest way to each model that foreign keys lead to, nearest first."""
+    """Return the shortest path to each model that foreign keys lead to, nearest first."""
     routes = {start: _Route("", is_optional=False)}
-    for model in (pending := [start]):
+    pending = deque([start])
+    while pending:
+        model = pending.popleft()
         prefix, is_optional = routes[model]
         for name, parent in sorted(model.parents.items(), key=lambda item: item[1].is_optional):
             if parent.model not in routes:
