@@ -126,8 +126,9 @@ class HidingCursor:
     def description(self) -> Any:
         """The columns of the statement's own ``RETURNING``."""
         described = self._cursor.description
-        width = _count_own_columns(described)
-        return described if width is None else described[:width] or None
+        if (width := _count_own_columns(described)) is None:
+            return described
+        return described[:width] or None  # a statement that returns nothing has no description
 
     @property
     def rowcount(self) -> Any:
@@ -466,7 +467,9 @@ def _count_result_columns(result: Any) -> int | None:
     """Like `_count_own_columns`, for a libpq result."""
     if isinstance(result, _ResultView):
         return result.nfields
-    for index in range(0 if result is None else result.nfields):
+    if result is None:
+        return None
+    for index in range(result.nfields):
         if result.fname(index).startswith(LABEL.encode()):
             return index
     return None

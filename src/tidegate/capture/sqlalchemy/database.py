@@ -91,7 +91,7 @@ class SqlalchemyDatabase(Database):
 
     def pin_schemas(self, written: Table) -> None:
         """Locate the tables of a write's events now. A flush reads them only at its end."""
-        tables = {one for link in written.links for one in link.watch.tables}
+        tables = {table for link in written.links for table in link.watch.tables}
         for table in filter(self._depends_on_path, tables):
             self.get_facts(table)
 
@@ -118,7 +118,11 @@ class SqlalchemyDatabase(Database):
         if style in ("format", "pyformat"):
             return sql
         mark = {"qmark": "?", "numeric_dollar": "${}", "numeric": ":{}", "named": ":p{}"}[style]
-        return _PLACEHOLDER.sub(lambda m: "%" if m[0] == "%%" else mark.format(next(numbers)), sql)
+
+        def convert(found: re.Match[str]) -> str:
+            return "%" if found[0] == "%%" else mark.format(next(numbers))
+
+        return _PLACEHOLDER.sub(convert, sql)
 
     def format_from_driver(self, sql: str) -> str:
         """Convert SQL without parameters from the driver's style."""
@@ -126,7 +130,8 @@ class SqlalchemyDatabase(Database):
 
     def _adapt(self, sql: str, parameters: Sequence[Any]) -> tuple[str, Any]:
         if self.dialect.paramstyle == "named":
-            return self.format_for_driver(sql), {f"p{n}": v for n, v in enumerate(parameters, 1)}
+            named = {f"p{number}": value for number, value in enumerate(parameters, 1)}
+            return self.format_for_driver(sql), named
         return self.format_for_driver(sql), tuple(parameters)
 
 

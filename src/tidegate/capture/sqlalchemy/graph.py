@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
@@ -81,7 +82,9 @@ class Declaration:
     def find_outbox(self, connection: sa.Connection) -> Outbox:
         """Return the outbox in the connection's database, or else the first."""
         outboxes = self.outboxes
-        return next((one for one in outboxes if one.is_reached_by(connection)), outboxes[0])
+        return next(
+            (outbox for outbox in outboxes if outbox.is_reached_by(connection)), outboxes[0]
+        )
 
 
 class Graph:
@@ -101,18 +104,21 @@ class Graph:
     def get_tables(self) -> dict[sa.Table, Table]:
         """Return the tables, after building them if the models or declarations have changed."""
         if self._version != (_configurations, len(self.watches)):
-            registries = {one.mapper.registry for one in self.watches}
+            registries = {declaration.mapper.registry for declaration in self.watches}
             # Core statements work without a related class, but configuring fails permanently.
             is_complete = not any(map(_lacks_classes, registries))
-            for registry in registries if is_complete else ():
-                registry.configure(cascade=True)
+            if is_complete:
+                for registry in registries:
+                    registry.configure(cascade=True)
             version = _configurations, len(self.watches)
             builder = _Builder(self, uses_relations=is_complete)
             self._tables, self.failures = builder.build()
             self._version = version
             for table in self._tables:  # a path may lead to the tables of another metadata
                 other = table.metadata.info.setdefault(_GRAPH, self)
-                other.watches += [one for one in self.watches if one not in other.watches]
+                other.watches += [
+                    declaration for declaration in self.watches if declaration not in other.watches
+                ]
         return self._tables
 
 
@@ -126,9 +132,10 @@ def declare(new: Declaration) -> Declaration:
         if _describe(known) == _describe(new):
             return known  # type: ignore[no-any-return]
     graph.watches.append(new)
-    for mapper in new.mapper.self_and_descendants:
-        for table in mapper.tables if new.bulk else ():
-            declarations_by_table[table.name.lower()].add(new)
+    if new.bulk:  # otherwise it expects no event from raw SQL
+        for mapper in new.mapper.self_and_descendants:
+            for table in mapper.tables:
+                declarations_by_table[table.name.lower()].add(new)
     return new
 
 
@@ -163,7 +170,8 @@ def check_declaration(declaration: Declaration) -> None:
 
 def parse_action(action: str | None) -> str | None:
     """Return an ``ON DELETE`` or ``ON UPDATE`` action in upper case if it writes the child."""
-    return next((one for one in _WRITING_ACTIONS if (action or "").upper().startswith(one)), None)
+    text = (action or "").upper()
+    return next((known for known in _WRITING_ACTIONS if text.startswith(known)), None)
 
 
 class _Builder:
@@ -183,7 +191,9 @@ class _Builder:
             except Exception as error:  # noqa: BLE001 - the other declarations still work
                 failures[declaration] = error
         self._add_cascades()
-        tables = {key: one for key, one in self._tables.items() if one.links or one.cascades}
+        tables = {
+            stored: table for stored, table in self._tables.items() if table.links or table.cascades
+        }
         return tables, failures
 
     def _get_table(self, stored: sa.Table) -> Table:
@@ -198,14 +208,15 @@ class _Builder:
         table = self._get_table(stored)
         sources = {name: paths.find_source(mapper, stored, name) for name in events.needed}
         if not table.primary_key:  # only the mapper knows it
-            table.primary_key = tuple(sources[k].column for k in events.keys if not sources[k].hops)
+            keys = [sources[name] for name in events.keys]
+            table.primary_key = tuple(source.column for source in keys if not source.hops)
         ignored = list_columns(*(mapper.columns[name] for name in events.ignored))
         watch = Watch(declaration, events, declaration.bulk, table, sources)
         watch.ignored = {(self._get_table(column.table), column.name) for column in ignored}
         if mapper.single and mapper.polymorphic_on is not None:
             watch.discriminator = paths.locate(mapper, stored, mapper.polymorphic_on)
             watch.identities = list_identities(mapper)
-        family = [one for one in mapper.self_and_descendants if _shares_rows(one, mapper)]
+        family = [member for member in mapper.self_and_descendants if _shares_rows(member, mapper)]
         routes = paths.list_routes(family, stored)
         parts = [
             (Role.BASE if other in mapper.tables else Role.SUBCLASS, hops)
@@ -219,29 +230,29 @@ class _Builder:
     def _list_relations(
         self, family: list[Mapper[Any]], routes: dict[sa.Table, tuple[Hop, ...]]
     ) -> Iterator[tuple[Hop, ...]]:
-        """Yield the way to each many-to-many table."""
-        for relation in (one for mapper in family for one in mapper.relationships):
+        """Yield the hops to each many-to-many table."""
+        for relation in chain.from_iterable(mapper.relationships for mapper in family):
             pairs: Any = relation.synchronize_pairs
             if isinstance(relation.secondary, sa.Table) and pairs and pairs[0][0].table in routes:
                 yield *routes[pairs[0][0].table], self._paths.build_hop(pairs)
 
     def _add_cascades(self) -> None:
+        """Follow the foreign keys upwards from the linked tables, as far as they have actions."""
         pending = [
             stored
             for stored, table in self._tables.items()
             if any(link.watch.bulk for link in table.links)
         ]
-        for child in pending:
+        for child in pending:  # which grows, and so also tells which tables were visited
             for constraint in child.foreign_key_constraints:
                 on_delete, on_update = map(parse_action, (constraint.ondelete, constraint.onupdate))
-                names = set(constraint.column_keys) | {
-                    one.parent.name for one in constraint.elements
-                }
+                names = {*constraint.column_keys, *(key.parent.name for key in constraint.elements)}
                 is_read = any(link.is_affected_by(names) for link in self._tables[child].links)
+                # A deleted row always matters. An updated one does if a link reads these columns.
                 if not (on_delete == "CASCADE" or (is_read and (on_delete or on_update))):
                     continue
                 try:
-                    pairs = [(one.parent, one.column) for one in constraint.elements]
+                    pairs = [(key.parent, key.column) for key in constraint.elements]
                 except sa.exc.NoReferenceError:  # no statement on this metadata writes that table
                     continue
                 add_cascade(Cascade(self._paths.build_hop(pairs), on_delete, on_update))
@@ -257,13 +268,13 @@ def _count_configuration(*_: object) -> None:
 def _lacks_classes(registry: Any) -> bool:
     """Return whether a relationship names a class that is not imported yet."""
     return any(
-        isinstance(one, RelationshipProperty)
-        and isinstance(one.argument, str)
-        and one.argument.isidentifier()
-        and not internals.has_class(registry, one.argument)
+        isinstance(attribute, RelationshipProperty)
+        and isinstance(attribute.argument, str)
+        and attribute.argument.isidentifier()
+        and not internals.has_class(registry, attribute.argument)
         for mapper in registry.mappers
         if not mapper.configured
-        for one in internals.list_properties(mapper)
+        for attribute in internals.list_properties(mapper)
     )
 
 
@@ -278,14 +289,17 @@ def _list_roots(declaration: Declaration) -> Iterator[Mapper[Any]]:
     """Yield the mapper, and its concrete subclasses, which have rows and columns of their own."""
     events = declaration.events
     names = {name.partition(".")[0] for name in (*events.needed, *events.ignored)}
+    own_names = {name for name in events.needed if "." not in name}
     for mapper in declaration.mapper.self_and_descendants:
         has_table = isinstance(mapper.local_table, sa.Table | sa.Join)
         has_names = all(internals.get_property(mapper, name) is not None for name in names)
-        has_columns = {n for n in events.needed if "." not in n} <= {*mapper.columns.keys()}
-        is_base = mapper is declaration.mapper
-        if (is_base and (has_table or len(mapper.self_and_descendants) == 1)) or (
-            not is_base and mapper.concrete and has_table and has_names and has_columns
-        ):
+        has_columns = own_names <= {*mapper.columns.keys()}
+        if mapper is declaration.mapper:
+            # An abstract concrete base has no table, and only its subclasses have rows.
+            is_root = has_table or len(mapper.self_and_descendants) == 1
+        else:
+            is_root = mapper.concrete and has_table and has_names and has_columns
+        if is_root:
             yield mapper
 
 
@@ -298,13 +312,13 @@ def _choose_table(mapper: Mapper[Any]) -> sa.Table:
         return source.left
     tables = [table for table in mapper.tables if isinstance(table, sa.Table)]
     # In a join, that is the table that refers to the others.
-    referring = (
-        t
-        for t in tables
-        if any(k.references(o) for k in t.foreign_keys for o in tables if o is not t)
-    )
-    return next(referring, tables[0])
+    for table in tables:
+        others = [other for other in tables if other is not table]
+        if any(key.references(other) for key in table.foreign_keys for other in others):
+            return table
+    return tables[0]
 
 
 def _shares_rows(mapper: Mapper[Any], root: Mapper[Any]) -> bool:
-    return next(one for one in mapper.iterate_to_root() if one is root or one.concrete) is root
+    """Return whether a subclass has rows in the root's table. A concrete class has its own."""
+    return next(base for base in mapper.iterate_to_root() if base is root or base.concrete) is root

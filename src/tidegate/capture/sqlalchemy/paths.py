@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import deque
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
@@ -32,6 +34,19 @@ _TYPE_CODES: Final = {Decimal: 1700, float: 701}
 """PostgreSQL's numeric types, by which SQLAlchemy chooses a conversion. The default is integer."""
 
 
+class _Side(Enum):
+    """The row to which a column in a relationship's join belongs."""
+
+    NEAR = auto()  # the one that has the relationship
+    FAR = auto()  # the related one
+
+
+class _Join(NamedTuple):
+    hop: Hop
+    near: sa.Table
+    far: sa.Table
+
+
 class Paths:
     """Builds the hops of one graph.
 
@@ -46,8 +61,10 @@ class Paths:
         """Return the step along pairs of equal columns, from the first of each to the second."""
         near, far = zip(*pairs, strict=True)
         is_constrained = all(
-            isinstance(a, sa.Column) and isinstance(b, sa.Column) and a.references(b)
-            for a, b in pairs
+            isinstance(key, sa.Column)
+            and isinstance(referred, sa.Column)
+            and key.references(referred)
+            for key, referred in pairs
         )
         source, table = (self._get_table(_find_table(*side)) for side in (near, far))  # type: ignore[arg-type]
         columns, target = (tuple(map(build_column, side)) for side in (near, far))
@@ -56,11 +73,14 @@ class Paths:
     def list_routes(self, mappers: Iterable[Mapper[Any]], start: sa.Table) -> dict[sa.Table, _Hops]:
         """Return the hops from one table of some related mappers to each of their tables."""
         edges: dict[tuple[Any, Any], dict[tuple[Any, Any], None]] = {}
-        for pair in (pair for mapper in mappers for pair in _list_joined_columns(mapper)):
-            for near, far in pair, pair[::-1]:
-                edges.setdefault((near.table, far.table), {})[near, far] = None
+        for mapper in mappers:
+            for left, right in _list_joined_columns(mapper):
+                for near, far in (left, right), (right, left):
+                    edges.setdefault((near.table, far.table), {})[near, far] = None
         routes: dict[sa.Table, _Hops] = {start: ()}
-        for table in (pending := [start]):
+        pending = deque([start])
+        while pending:
+            table = pending.popleft()
             for (near, far), pairs in edges.items():
                 if near is table and far not in routes:
                     routes[far] = (*routes[table], self.build_hop([*pairs]))
@@ -98,7 +118,11 @@ class Paths:
         routes = self.list_routes([mapper], start)
         if isinstance(value, sa.ColumnClause) and len(value.base_columns) == 1:
             (value,) = value.base_columns  # the class may be mapped to a subquery
-        tables = [table for table in routes if any(c.table is table for c in list_columns(value))]
+        tables = [
+            table
+            for table in routes
+            if any(column.table is table for column in list_columns(value))
+        ]
         if not tables and isinstance(value, sa.ColumnClause):
             raise ConfigError(
                 f"{mapper.class_.__name__}.{value.name} is not in one of the model's tables. "
@@ -113,34 +137,30 @@ class Paths:
             column = hop.columns[hop.target.index(column)]
         return Source((*hops, *route), column, _Decoder(value.type))
 
-    def _split_join(self, relation: RelationshipProperty[Any]) -> tuple[Hop, Any, Any] | None:
+    def _split_join(self, relation: RelationshipProperty[Any]) -> _Join | None:
         """Return a relationship as a hop with both its tables, if it is that simple."""
-        pairs, guards = [], {False: [], True: []}  # type: ignore[var-annotated]
         if relation.entity.is_aliased_class:
             return None
+        pairs = []
+        guards: dict[_Side, list[Any]] = {_Side.NEAR: [], _Side.FAR: []}  # terms about one row only
         for term in split_conjunction([relation.primaryjoin]):
             if len(sides := _list_sides(term)) == 1:
                 guards[sides.pop()].append(term)
-                continue
-            is_equality = isinstance(term, sa.BinaryExpression) and term.operator is operators.eq
-            operands = (
-                {(*_list_sides(one),): one for one in (term.left, term.right)}
-                if is_equality
-                else {}
-            )
-            if operands.keys() != {(False,), (True,)}:
+            elif (pair := _split_equality(term)) is not None:
+                pairs.append(pair)
+            else:
                 return None
-            pairs.append((_strip(operands[False,]), _strip(operands[True,])))
         target = relation.mapper
-        if target.single and target.polymorphic_on is not None:
-            guards[True].append(target.polymorphic_on.in_(list_identities(target)))
-        near = _find_table(*(pair[0] for pair in pairs), *guards[False])
-        far = _find_table(*(pair[1] for pair in pairs), *guards[True])
+        if target.single and target.polymorphic_on is not None:  # its table has other classes too
+            guards[_Side.FAR].append(target.polymorphic_on.in_(list_identities(target)))
+        near = _find_table(*(value for value, _ in pairs), *guards[_Side.NEAR])
+        far = _find_table(*(value for _, value in pairs), *guards[_Side.FAR])
         if not pairs or near is None or far is None:
             return None
-        near_guards, far_guards = (tuple(map(build_column, guards[side])) for side in (False, True))
+        near_guards = tuple(map(build_column, guards[_Side.NEAR]))
+        far_guards = tuple(map(build_column, guards[_Side.FAR]))
         hop = self.build_hop(pairs)._replace(source_guards=near_guards, guards=far_guards)
-        return hop, near, far
+        return _Join(hop, near, far)
 
 
 def build_column(value: Any, table: Any = None, mapper: Mapper[Any] | None = None) -> Column:
@@ -150,10 +170,11 @@ def build_column(value: Any, table: Any = None, mapper: Mapper[Any] | None = Non
         return Column.stored(value.name)
     table = _find_table(value) if table is None else table
     own = {column for column in list_columns(value) if column.table is table}
-    others = [one for one in (mapper.tables if mapper else ()) if one is not table]
-    if any(column.table is one for column in list_columns(value) for one in others):
+    hierarchy = mapper.tables if mapper else ()
+    others = [other for other in hierarchy if other is not table]
+    if any(column.table is other for column in list_columns(value) for other in others):
         # It also reads the tables of other classes in the hierarchy.
-        joins = [a == b for a, b in _list_joined_columns(mapper)]  # type: ignore[arg-type]
+        joins = [left == right for left, right in _list_joined_columns(mapper)]  # type: ignore[arg-type]
         own |= {column for column in list_columns(*joins) if column.table is table}
         value = sa.select(value).select_from(*others).where(*joins).scalar_subquery()
 
@@ -187,7 +208,7 @@ def list_columns(*expressions: Any) -> set[sa.Column[Any]]:
 
 def list_identities(mapper: Mapper[Any]) -> list[Any]:
     """Return the discriminator's values for a class and its subclasses."""
-    return [one.polymorphic_identity for one in mapper.self_and_descendants]
+    return [member.polymorphic_identity for member in mapper.self_and_descendants]
 
 
 def find_python_type(column: Any) -> type | None:
@@ -230,20 +251,40 @@ def _find_table(*expressions: Any) -> sa.Table | None:
     return tables.pop() if len(tables) == 1 else None
 
 
-def _list_sides(expression: Any) -> set[bool]:
-    """Return for a join's columns whether they are in the related row."""
-    found = visitors.iterate(expression)
-    return {internals.is_remote(one) for one in found if isinstance(one, sa.ColumnClause)}
+def _list_sides(expression: Any) -> set[_Side]:
+    """Return the rows whose columns a part of a join reads."""
+    return {
+        _Side.FAR if internals.is_remote(element) else _Side.NEAR
+        for element in visitors.iterate(expression)
+        if isinstance(element, sa.ColumnClause)
+    }
+
+
+def _split_equality(term: Any) -> tuple[Any, Any] | None:
+    """Return the near and the far operand of ``=``, if each reads only its own row."""
+    if not _is_equality(term):
+        return None
+    left, right = _list_sides(term.left), _list_sides(term.right)
+    if (left, right) == ({_Side.NEAR}, {_Side.FAR}):
+        return _strip(term.left), _strip(term.right)
+    if (left, right) == ({_Side.FAR}, {_Side.NEAR}):
+        return _strip(term.right), _strip(term.left)
+    return None
+
+
+def _is_equality(term: Any) -> bool:
+    return isinstance(term, sa.BinaryExpression) and term.operator is operators.eq
 
 
 def _list_joined_columns(mapper: Mapper[Any]) -> Iterator[tuple[Any, Any]]:
     """Yield the pairs of equal columns that join a mapper's tables."""
     for element in visitors.iterate(mapper.persist_selectable):
-        for term in split_conjunction([element.onclause]) if isinstance(element, sa.Join) else ():
-            if isinstance(term, sa.BinaryExpression) and term.operator is operators.eq:
-                pair = _strip(term.left), _strip(term.right)
-                if all(isinstance(one, sa.Column) and _find_table(one) is not None for one in pair):
-                    yield pair
+        if not isinstance(element, sa.Join):
+            continue
+        for term in filter(_is_equality, split_conjunction([element.onclause])):
+            pair = _strip(term.left), _strip(term.right)
+            if all(isinstance(side, sa.Column) and _find_table(side) is not None for side in pair):
+                yield pair
 
 
 def _build_subquery(relations: Sequence[RelationshipProperty[Any]], last: str) -> Any:
@@ -258,5 +299,5 @@ def _build_subquery(relations: Sequence[RelationshipProperty[Any]], last: str) -
             attribute = attribute.of_type(target := orm.aliased(relation.mapper, flat=True))
         steps.append((sa.inspect(target).selectable, orm.join(source, target, attribute).onclause))
         source = target
-    query = sa.select(getattr(source, last).expression).select_from(*(one for one, _ in steps))
+    query = sa.select(getattr(source, last).expression).select_from(*(table for table, _ in steps))
     return query.where(*(condition for _, condition in steps)).scalar_subquery()

@@ -63,6 +63,13 @@ class _Stamp(NamedTuple):
     is_quiet: bool
 
 
+class _StampIndex(NamedTuple):
+    """The stamps that apply to a watch's rows."""
+
+    by_key: dict[Key, _Stamp]
+    default: _Stamp  # for a row that another object's change has affected
+
+
 class Operation:
     """A flush or an ORM bulk operation, whose statements are published together.
 
@@ -141,10 +148,10 @@ def listen_to_sessions() -> None:
 def listen_to_assignments(mapper: Mapper[Any]) -> None:
     """Stamp the objects of a class and its subclasses when an attribute changes. Idempotent."""
     _stamped.add(mapper.class_)
-    for one in mapper.self_and_descendants:
-        for name, attribute in list(one.class_manager.items()):
+    for member in mapper.self_and_descendants:
+        for name, attribute in list(member.class_manager.items()):
             if getattr(attribute, "impl", None) is not None:  # the others are not configured yet
-                _listen_to_attribute(one.class_, name, attribute)
+                _listen_to_attribute(member.class_, name, attribute)
 
 
 @contextlib.contextmanager
@@ -171,7 +178,10 @@ def find_operation(connection: sa.Connection) -> Operation | None:
     """Return the flush or bulk operation that is running on a connection."""
     for session in delayed.list_sessions(connection):
         state: _State | None = session.info.get(_STATE)
-        if state and (operation := state.flush if _is_flushing(state) else state.bulk):
+        if state is None:
+            continue
+        operation = state.flush if _is_flushing(state) else state.bulk
+        if operation is not None:
             return operation
     return None
 
@@ -184,8 +194,9 @@ def group_statements(session: Session, *, is_many: bool) -> Iterator[None]:
     try:
         yield
     except Exception:
-        for changes in operation.changes.values() if is_many else ():
-            publish_after_error(changes)
+        if is_many:
+            for changes in operation.changes.values():
+                publish_after_error(changes)
         raise
     finally:
         state.bulk = outer
@@ -225,18 +236,33 @@ def publish_event(
         return
     transaction = tx.get_nested_transaction() or tx.get_transaction() or tx.begin()
     state, numbered = _get_state(tx), Numbered(delayed.take_number([tx]), outbox, event, frame)
-    connection = next(filter(outbox.is_reached_by, state.connections.get(transaction, ())), None)
-    if connection is None and (bind := outbox.find_bind(tx)) is not None:
-        # A session on its caller's connection may never commit by itself.
-        borrowed = bind if isinstance(bind, sa.Connection) else None
-        if transaction is state.committing or (borrowed and _can_connect(tx, borrowed)):
-            connection = tx.connection(bind_arguments={"bind": bind})
-        elif borrowed and _joins_caller(tx, borrowed):
-            delayed.add_session(tx, connection := borrowed)
-    if connection is None:
+    if (connection := _find_connection(tx, transaction, outbox)) is None:
         state.waiting.setdefault(transaction, []).append(numbered)
     else:
         add_events(connection, [numbered], by_hand=True)
+
+
+def _find_connection(
+    session: Session, transaction: SessionTransaction, outbox: Outbox
+) -> sa.Connection | None:
+    """Return a session's connection to an outbox, or ``None`` if its events must wait for one."""
+    state = _get_state(session)
+    for connection in state.connections.get(transaction, ()):
+        if outbox.is_reached_by(connection):
+            return connection
+    if (bind := outbox.find_bind(session)) is None:
+        return None
+    if transaction is state.committing:  # `_before_commit` has already taken the waiting events
+        return session.connection(bind_arguments={"bind": bind})
+    if not isinstance(bind, sa.Connection):
+        return None
+    # A session on its caller's connection may never commit by itself.
+    if _can_connect(session, bind):
+        return session.connection(bind_arguments={"bind": bind})
+    if _joins_caller(session, bind):
+        delayed.add_session(session, bind)
+        return bind
+    return None
 
 
 def flush_earlier_changes(connection: sa.Connection) -> None:
@@ -335,7 +361,7 @@ def _stamp_deletes(session: Session) -> None:
     """Stamp what was deleted since the last call. SQLAlchemy has no event for ``delete``."""
     if deleted := internals.get_deleted(session):
         state = _get_state(session)
-        unstamped = takewhile(lambda one: one not in state.deleted, reversed(deleted))
+        unstamped = takewhile(lambda instance: instance not in state.deleted, reversed(deleted))
         for instance in reversed([*unstamped]):
             earlier = state.stamps.get(instance)
             is_quiet = is_suppressed() and (earlier is None or earlier.is_quiet)
@@ -355,8 +381,8 @@ def _after_begin(
     delayed.add_session(session, connection)
     note_use(session)
     if waiting := state.waiting.get(transaction):
-        own = [one for one in waiting if one.outbox.is_reached_by(connection)]
-        waiting[:] = [one for one in waiting if not one.outbox.is_reached_by(connection)]
+        own = [event for event in waiting if event.outbox.is_reached_by(connection)]
+        waiting[:] = [event for event in waiting if not event.outbox.is_reached_by(connection)]
         add_events(connection, own, by_hand=bool(own))
 
 
@@ -375,8 +401,9 @@ def _after_flush(session: Session, _flush: object) -> None:
     state = _get_state(session)
     operation, stamps = state.flush, state.stamps
     state.flush, state.stamps, state.deleted, state.predates_suppress = None, {}, set(), False
-    for changes in (*operation.earlier, *operation.changes.values()) if operation else ():
-        _add_flushed_events(changes, stamps)
+    if operation is not None:
+        for changes in (*operation.earlier, *operation.changes.values()):
+            _add_flushed_events(changes, stamps)
 
 
 def _before_rollback(connection: sa.Connection) -> None:
@@ -386,49 +413,48 @@ def _before_rollback(connection: sa.Connection) -> None:
         if has_failed and is_autocommit(connection):
             state = _get_state(session)
             with contextlib.suppress(sa.exc.SQLAlchemyError):  # the flush's own error is raised
-                flush = state.flush
-                for changes in (*flush.earlier, *flush.take_changes(connection)) if flush else ():
-                    if _get_connection(changes) is connection:
-                        _add_flushed_events(changes, state.stamps)
+                if (flush := state.flush) is not None:
+                    for changes in (*flush.earlier, *flush.take_changes(connection)):
+                        if _get_connection(changes) is connection:
+                            _add_flushed_events(changes, state.stamps)
                 delayed.write_delayed(connection)
 
 
 def _add_flushed_events(changes: Changes, stamps: dict[InstanceState[Any], _Stamp]) -> None:
-    connection, events, orders = _get_connection(changes), [], {}
+    """Queue a flush's events, each with the number of the change that has caused it."""
+    connection, events = _get_connection(changes), []
+    indexes: dict[Watch, _StampIndex] = {}
     for watch, key, event, frame in changes.take_events():
         with changes.database.fail_open(watch.table):
-            if watch not in orders:
-                orders[watch] = _index_stamps(watch, stamps)
-            by_key, default = orders[watch]
+            if watch not in indexes:
+                indexes[watch] = _index_stamps(watch, stamps)
+            by_key, default = indexes[watch]
             if not (stamp := by_key.get(key, default)).is_quiet:
                 outbox = watch.declaration.find_outbox(connection)
                 events.append(Numbered(stamp.number, outbox, event, frame))
     add_events(connection, events, by_hand=False)
 
 
-def _index_stamps(
-    watch: Watch, stamps: dict[InstanceState[Any], _Stamp]
-) -> tuple[dict[Key, _Stamp], _Stamp]:
-    """Return the stamps of a watch's rows by key, and one for rows that other changes affect."""
+def _index_stamps(watch: Watch, stamps: dict[InstanceState[Any], _Stamp]) -> _StampIndex:
     by_key: dict[Key, _Stamp] = {}
-    causes = []
+    causes = []  # the changes to stored objects of other models, such as a parent
     names, mapper = watch.events.keys, watch.declaration.mapper
     types = [find_python_type(mapper.columns[name]) for name in names]
     for instance, stamp in stamps.items():
         if instance.mapper.isa(mapper):
+            # Its stored key and its current one, which differ if the flush changes the key.
             for key in {instance.identity, tuple(map(instance.dict.get, names))} - {None}:
                 normal = _normalize(types, key)  # type: ignore[arg-type]
                 other = by_key.get(normal, stamp)  # one object may replace another
                 by_key[normal] = _Stamp(min(stamp, other).number, stamp.is_quiet and other.is_quiet)
-        if not (stamp.is_quiet or instance.pending) and (
-            instance.mapper.base_mapper is not mapper.base_mapper
-        ):
+        is_other_model = instance.mapper.base_mapper is not mapper.base_mapper
+        if is_other_model and not (stamp.is_quiet or instance.pending):
             causes.append(stamp)
     default = min(causes, default=None) or _Stamp(delayed.take_number(()), is_quiet=False)
     if causes and any("." in name for name in watch.events.channel_fields):
         # A quiet change to a row must not hide that its parent has moved or is gone.
         by_key = {key: default if stamp.is_quiet else stamp for key, stamp in by_key.items()}
-    return by_key, default
+    return _StampIndex(by_key, default)
 
 
 def _normalize(types: list[type | None], key: Key) -> Key:
@@ -444,7 +470,7 @@ def _normalize(types: list[type | None], key: Key) -> Key:
 def _before_commit(session: Session) -> None:
     state = _get_state(session)
     transaction = session.get_nested_transaction() or session.get_transaction()
-    for outbox in {one.outbox for events in state.waiting.values() for one in events}:
+    for outbox in {event.outbox for events in state.waiting.values() for event in events}:
         if (bind := outbox.find_bind(session)) is not None:
             connection = session.connection(bind_arguments={"bind": bind})
             _after_begin(session, transaction, connection)  # type: ignore[arg-type]
@@ -460,16 +486,18 @@ def _after_commit(session: Session) -> None:
     transaction = session.get_nested_transaction() or session.get_transaction()
     unwritten = state.waiting.pop(transaction, [])  # type: ignore[arg-type]
     if transaction is not None and transaction.nested:
+        # The savepoint's events now wait in the enclosing savepoint or the outermost transaction.
         parent = transaction.parent
         while parent is not None and parent.parent is not None and not parent.nested:
             parent = parent.parent
         state.waiting.setdefault(parent, []).extend(unwritten)  # type: ignore[arg-type]
         return
-    for one in unwritten:
-        one.outbox.warn_unreached()
+    for event in unwritten:
+        event.outbox.warn_unreached()
     # In a test, the session may be inside a transaction that never commits.
     connections = delayed.list_connections(session)
-    record_events([*unwritten, *(one for each in connections for one in take_captured(each))])
+    captured = [event for connection in connections for event in take_captured(connection)]
+    record_events([*unwritten, *captured])
 
 
 def _after_end(session: Session, transaction: SessionTransaction) -> None:

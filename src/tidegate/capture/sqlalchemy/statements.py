@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy.orm import ORMExecuteState, Session
@@ -37,6 +37,13 @@ if TYPE_CHECKING:
 
 _reported: Final[set[str]] = set()
 """The logged causes of misses whose table is unknown."""
+
+
+class _Target(NamedTuple):
+    """A table that a statement writes."""
+
+    source: Any  # SQLAlchemy's table, or an alias of it
+    table: Table
 
 
 def listen_to_statements() -> None:
@@ -108,11 +115,12 @@ def _observe(context: Any) -> None:
     if not (targets := _find_targets(context)):
         return
     operation = sessions.find_operation(connection)
-    is_alone, operation = operation is None, operation or sessions.Operation()
+    is_alone = operation is None  # then the statement publishes its own events
+    operation = operation or sessions.Operation()
     # A hook of the operation may have entered `suppress` itself.
     if operation.is_quiet or (is_suppressed() and not operation.is_suppressed):
         return
-    changes = operation.get_changes(connection, context.execution_options, targets[0][1])
+    changes = operation.get_changes(connection, context.execution_options, targets[0].table)
     database: Any = changes.database
     observations = []
     for target, table in targets:
@@ -124,23 +132,28 @@ def _observe(context: Any) -> None:
                     database.pin_schemas(table)
                 observations.append(observation := Observation(write, changes))
                 if expressions := observation.prepare():
-                    has_returning = bool(internals.list_returned(context.compiled))
-                    appended = build_returning(expressions, has_returning=has_returning)
-                    appended = database.format_for_driver(appended)
-                    context.statement += appended
-                    context.cursor = observation.wrap_cursor(context.cursor, appended)
+                    _append_returning(context, observation, expressions)
     context.observations = observations
     context.own_changes = changes if is_alone and observations else None
 
 
-def _find_targets(context: Any) -> list[tuple[Any, Table]]:
+def _append_returning(context: Any, observation: Observation, expressions: list[str]) -> None:
+    """Extend the statement, and replace its cursor with one that hides the new columns."""
+    database: Any = observation.changes.database
+    has_returning = bool(internals.list_returned(context.compiled))
+    appended = database.format_for_driver(build_returning(expressions, has_returning=has_returning))
+    context.statement += appended
+    context.cursor = observation.wrap_cursor(context.cursor, appended)
+
+
+def _find_targets(context: Any) -> list[_Target]:
     """Return each table or alias that a statement writes, if a watched row depends on it."""
     found = []
     try:
         for target in list_targets(context.compiled):
             stored = remove_alias(target)
             if (table := find_table(stored)) is not None:
-                found.append((target, table))
+                found.append(_Target(target, table))
             elif (name := getattr(stored, "name", "")).lower() in declarations_by_table:
                 # Such as a reflected copy.
                 transactions.note_unseen_write(context.root_connection, [name])
@@ -185,24 +198,41 @@ def _before_cursor_execute(
         return sql, parameters
     if recorders:
         record_query(sql, partial(find_models, connection, context))
+    _notice_schema_change(connection, sql, context)
+    _keep_event_order(connection, sql, context)
+    _notice_unseen_writes(connection, sql, context)
+    return sql, parameters
+
+
+def _notice_schema_change(connection: sa.Connection, sql: str, context: Any) -> None:
+    """Show the catalog a statement that may change a table, the role or the search path."""
     if context.is_text or context.isddl or "set_config" in sql:
         get_catalog(connection.dialect).notice_sql(sql)
         if may_change_search_path(sql):
             sessions.publish_flushed_so_far(connection)
     elif not context.is_crud and "SAVEPOINT" not in sql:
         get_catalog(connection.dialect).notice_query()
+
+
+def _keep_event_order(connection: sa.Connection, sql: str, context: Any) -> None:
+    """Insert the transaction's earlier events before a statement that may publish in SQL."""
     if not context.isddl and publishes_by_hand(sql):
         transactions.note_function_call(connection)
         sessions.flush_earlier_changes(connection)
         write_if_flushed(connection)
     elif has_delayed(connection) and _may_fire_trigger(context):
         write_if_flushed(connection)  # earlier events must precede the trigger's
+
+
+def _notice_unseen_writes(connection: sa.Connection, sql: str, context: Any) -> None:
+    """Note the tables that raw SQL or a CTE writes. No observation covers those."""
     if context.is_text:
         transactions.note_unseen_write(connection, find_written_tables(sql))
     elif ctes := getattr(context.compiled, "ctes", None):
         written = [cte.element.table for cte in ctes if cte.element.is_dml]
-        transactions.note_unseen_write(connection, {getattr(one, "name", "") for one in written})
-    return sql, parameters
+        transactions.note_unseen_write(
+            connection, {getattr(table, "name", "") for table in written}
+        )
 
 
 def _may_fire_trigger(context: Any) -> bool:

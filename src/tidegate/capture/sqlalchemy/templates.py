@@ -32,7 +32,7 @@ def follow_path(mapper: Mapper[Any], path: str) -> tuple[list[Mapper[Any]], Any]
             raise explain_relation(mapper, name, path)
         if (target := _find_target(relation)) is None:
             return mappers, None
-        if _refers_to(target, mapper) and not _refers_to(mapper, target):
+        if _refers_to(target, mapper) and not _refers_to(mapper, target):  # one-to-many
             raise explain_relation(mapper, name, path)
         mappers.append(mapper := target)
     if last not in mapper.columns:
@@ -43,23 +43,28 @@ def follow_path(mapper: Mapper[Any], path: str) -> tuple[list[Mapper[Any]], Any]
 def _find_target(relation: RelationshipProperty[Any]) -> Mapper[Any] | None:
     argument = relation.argument
     found = [
-        one
-        for one in relation.parent.registry.mappers
-        if argument is one or argument is one.class_ or argument == one.class_.__name__
+        mapper
+        for mapper in relation.parent.registry.mappers
+        if argument is mapper or argument is mapper.class_ or argument == mapper.class_.__name__
     ]
     return found[0] if len(found) == 1 else None
 
 
 def _may_have_backref(mapper: Mapper[Any], name: str) -> bool:
     properties = (
-        one for other in mapper.registry.mappers for one in internals.list_properties(other)
+        attribute
+        for other in mapper.registry.mappers
+        for attribute in internals.list_properties(other)
     )
-    return any(name in sa.util.to_list(getattr(one, "backref", None), []) for one in properties)
+    return any(
+        name in sa.util.to_list(getattr(attribute, "backref", None), []) for attribute in properties
+    )
 
 
 def _refers_to(mapper: Mapper[Any], other: Mapper[Any]) -> bool:
     names = {table.name for table in other.tables}
     keys = (key for table in mapper.tables for key in table.foreign_keys)
+    # A target is "table.column", with or without a schema. Its table may not be defined yet.
     return any(key.target_fullname.split(".")[-2:][0] in names for key in keys)
 
 

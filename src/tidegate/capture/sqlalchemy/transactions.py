@@ -79,9 +79,10 @@ def listen_to_transactions() -> None:
 def add_events(connection: sa.Connection, events: Sequence[Numbered], *, by_hand: bool) -> None:
     """Queue events in the connection's transaction. Does no I/O, except in a migration."""
     if is_migrating(connection):
-        missing = {o for o in {one.outbox for one in events} if not _has_outbox(connection, o)}
-        events = [one for one in events if one.outbox not in missing]
-    rows = [Delayed(one.number, _Insert(one.outbox), one.frame) for one in events]
+        outboxes = {event.outbox for event in events}
+        missing = {outbox for outbox in outboxes if not _has_outbox(connection, outbox)}
+        events = [event for event in events if event.outbox not in missing]
+    rows = [Delayed(event.number, _Insert(event.outbox), event.frame) for event in events]
     delay(connection, rows, by_hand=by_hand)
     if is_capturing():
         _open(connection).captured += events
@@ -100,8 +101,8 @@ def take_captured(connection: sa.Connection) -> list[Numbered]:
 
 def record_events(events: Iterable[Numbered]) -> None:
     """Pass committed events to `capture_published`, in their order."""
-    for one in sorted(events, key=lambda one: one.number):
-        record(one.event, one.frame)
+    for numbered in sorted(events, key=lambda numbered: numbered.number):
+        record(numbered.event, numbered.frame)
 
 
 def note_unseen_write(connection: sa.Connection, tables: Iterable[str]) -> None:
@@ -158,8 +159,10 @@ def _on_release(connection: sa.Connection, *_: object) -> None:
 def _on_rollback(connection: sa.Connection, *_: object) -> None:
     get_catalog(connection.dialect).notice_sql("ROLLBACK TO SAVEPOINT")
     if (transaction := _find(connection)) is not None:
-        # An unknown savepoint is older than all that was captured.
-        del transaction.captured[transaction.savepoints.pop() if transaction.savepoints else 0 :]
+        if transaction.savepoints:
+            del transaction.captured[transaction.savepoints.pop() :]
+        else:  # an unknown savepoint is older than all that was captured
+            transaction.captured.clear()
 
 
 def _on_commit(connection: sa.Connection, *_: object) -> None:

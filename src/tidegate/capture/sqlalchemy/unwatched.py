@@ -35,15 +35,19 @@ def allow_unwatched(metadata: sa.MetaData, tables: set[str]) -> None:
 
 def find_models(connection: sa.Connection, context: Any) -> SqlalchemyModels:
     """Return the models of the application that runs a query. A process may have several."""
-    elements = visitors.iterate(getattr(context.compiled, "statement", None))
-    sources = (one.table if isinstance(one, sa.Column) else one for one in elements)
-    used = {one.metadata for one in sources if isinstance(one, sa.Table)}
-    every = {one: _list_metadata(one.mappers) for one in internals.list_registries()}
-    # Raw SQL and reflected tables lead to no model, so then the database decides.
-    chosen = [one for one in every if every[one] & used] or [
-        one for one in every if _is_watched_on(connection, one.mappers)
-    ]
-    return SqlalchemyModels(frozenset(m for one in chosen or every for m in one.mappers))
+    used = set()
+    for element in visitors.iterate(getattr(context.compiled, "statement", None)):
+        source = element.table if isinstance(element, sa.Column) else element
+        if isinstance(source, sa.Table):
+            used.add(source.metadata)
+    registries = list(internals.list_registries())
+    chosen = [registry for registry in registries if _list_metadata(registry.mappers) & used]
+    if not chosen:  # raw SQL and reflected tables lead to no model, so the database decides
+        chosen = [
+            registry for registry in registries if _is_watched_on(connection, registry.mappers)
+        ]
+    mappers = (mapper for registry in chosen or registries for mapper in registry.mappers)
+    return SqlalchemyModels(frozenset(mappers))
 
 
 @dataclass(frozen=True)
@@ -54,14 +58,15 @@ class SqlalchemyModels:
 
     def map_tables(self) -> dict[str, Model]:
         """Return the model to watch for each table."""
-        ordered = sorted(self.mappers, key=lambda one: one.class_.__name__)
+        ordered = sorted(self.mappers, key=lambda mapper: mapper.class_.__name__)
         described = {mapper: _describe(mapper) for mapper in ordered}
         tables = {}
         for mapper, model in described.items():
             if isinstance(mapper.local_table, sa.Table) and not mapper.single:
                 tables[strip_schema(mapper.local_table.name)] = model
-            # Reading `relationships` would configure the mappers, which can fail permanently.
-            for relation in mapper.relationships if mapper.configured else ():
+            if not mapper.configured:
+                continue  # reading `relationships` would configure it, which can fail permanently
+            for relation in mapper.relationships:
                 if isinstance(relation.secondary, sa.Table):
                     tables.setdefault(strip_schema(relation.secondary.name), model)
                 elif relation.direction is MANYTOONE and relation.mapper in described:
@@ -75,7 +80,9 @@ class SqlalchemyModels:
 
     def list_covered(self) -> set[str]:
         """Return the tables that are watched or exempt."""
-        tables = (t for graph in _list_graphs(self.mappers) for t in graph.get_tables().values())
+        tables = (
+            table for graph in _list_graphs(self.mappers) for table in graph.get_tables().values()
+        )
         watched = {strip_schema(table.name) for table in tables if table.is_watched}
         return watched | self.list_exempt()
 
@@ -100,22 +107,27 @@ class SqlalchemyModels:
 
 def _list_metadata(mappers: Iterable[Mapper[Any]]) -> set[sa.MetaData]:
     return {
-        one.metadata for mapper in mappers for one in mapper.tables if isinstance(one, sa.Table)
+        table.metadata
+        for mapper in mappers
+        for table in mapper.tables
+        if isinstance(table, sa.Table)
     }
 
 
 def _list_graphs(mappers: Iterable[Mapper[Any]]) -> set[Graph]:
-    return {graph for mapper in mappers for one in mapper.tables if (graph := find_graph(one))}
+    return {graph for mapper in mappers for table in mapper.tables if (graph := find_graph(table))}
 
 
 def _is_watched_on(connection: sa.Connection, mappers: Iterable[Mapper[Any]]) -> bool:
     watches = (watch for graph in _list_graphs(mappers) for watch in graph.watches)
-    return any(outbox.is_reached_by(connection) for one in watches for outbox in one.outboxes)
+    return any(outbox.is_reached_by(connection) for watch in watches for outbox in watch.outboxes)
 
 
 def _describe(mapper: Mapper[Any]) -> Model:
     columns = {name: _follow_keys(column) for name, column in mapper.columns.items()}
-    nullable = {name for name, one in mapper.columns.items() if getattr(one, "nullable", False)}
+    nullable = {
+        name for name, column in mapper.columns.items() if getattr(column, "nullable", False)
+    }
     return Model(mapper.class_.__name__, columns, _follow_keys(mapper.primary_key[0]), nullable)
 
 

@@ -47,7 +47,9 @@ def warn_about_cascades(connection: sa.Connection, watches: Sequence[Declaration
             columns = frozenset(key["constrained_columns"])
             action = parse_action(key.get("options", {}).get("ondelete"))
             is_read = any(link.is_affected_by(columns) for link in table.links)
-            if (action == "CASCADE" or (action and is_read)) and (table, columns) not in followed:
+            # A deleted row always matters. An updated one does if a link reads these columns.
+            causes_events = action == "CASCADE" or (action and is_read)
+            if causes_events and (table, columns) not in followed:
                 _LOG.warning(
                     "Deleting from %r makes the database write %r (ON DELETE %s), and no page "
                     "will show that change. Declare it with ForeignKey(..., ondelete=%r), map "
@@ -61,7 +63,7 @@ def _find_collisions(watches: Sequence[Declaration]) -> list[str]:
     for watch in watches:
         types = {}
         for field in watch.events.channel_fields:
-            column = follow_path(watch.mapper, field)[1]
+            _, column = follow_path(watch.mapper, field)
             # A foreign key has no type until its table is defined. Most are integers.
             is_known = column is not None and not isinstance(column.type, sa.types.NullType)
             types[field] = find_python_type(column) if is_known else int
