@@ -54,7 +54,7 @@ def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
     if _is_in_event_loop():  # which must neither query nor wait
         return _ResponseAfterView(lambda: open_stream(build_grant()))
     grant = build_grant()  # now, because lazy channels may depend on the view's tenant
-    if any(one.in_atomic_block for one in connections.all(initialized_only=True)):
+    if any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
         return _ResponseAfterView(lambda: open_stream(grant))  # waiting would hold its locks
     return open_stream(grant)
 

@@ -55,7 +55,9 @@ def broadcasts(
     """
     if isinstance(channel, type):
         raise ConfigError('@broadcasts needs a channel, as in @broadcasts("user:{owner_id}").')
-    sent, ignored = ([one] if isinstance(one, str) else list(one) for one in (fields, ignore))
+    sent, ignored = (
+        [names] if isinstance(names, str) else list(names) for names in (fields, ignore)
+    )
     build = partial(
         Declaration,
         channel=channel,

@@ -41,7 +41,7 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[A
         load_user_id_function()
     except ImproperlyConfigured as error:
         return [checks.Error(str(error), id="tidegate.E001")]
-    models = [one.model for one in list_declarations()]
+    models = [declaration.model for declaration in list_declarations()]
     found = [
         checks.Error(
             f"The model is written to the database {alias!r}, which no relay reads.",
@@ -103,7 +103,7 @@ def _is_session_middleware(path: str) -> bool:
         classes = getattr(import_string(path), "__mro__", ())
     except ImportError:  # Django reports it
         return False
-    return any(one.__name__ == "SessionMiddleware" for one in classes)
+    return any(cls.__name__ == "SessionMiddleware" for cls in classes)
 
 
 def _has_urls() -> bool:

@@ -73,8 +73,12 @@ def find_log(connection: Any) -> Log | None:
     given, first = read_settings(), connections[list_aliases()[0]]
     if given.broker or given.options.get("routes"):
         return None
-    for one in connection, first:
-        if one.vendor != "sqlite" or is_test_database(one) or read_name(one) == IN_MEMORY:
+    for database in connection, first:
+        if (
+            database.vendor != "sqlite"
+            or is_test_database(database)
+            or read_name(database) == IN_MEMORY
+        ):
             return None
     return Log.beside(read_name(connection), read_name(first))
 
@@ -123,8 +127,11 @@ def build_url(connection: Any) -> str:
     if "assume_role" in query:
         query["role"] = query.pop("assume_role")
     host, port = given["HOST"] or None, str(given["PORT"] or "")
+    # A URL's host cannot be a socket's path or a list of servers, so those go into its query.
     if vendor == "postgresql" and host and (host.startswith("/") or "," in host):
-        query |= {"host": host, "port": port} if port else {"host": host}
+        query["host"] = host
+        if port:
+            query["port"] = port
         host, port = None, ""
     elif host and host.startswith("/"):
         query["unix_socket"], host = host, None

@@ -47,8 +47,14 @@ def _list_mounts(root: Any) -> list[Mount]:
 
 
 def _search(resolver: Any, outer: Mount) -> Iterator[Mount]:
-    for one in resolver.url_patterns:
-        if isinstance(one, URLResolver):
-            namespaces = (*outer.namespaces, one.namespace) if one.namespace else outer.namespaces
-            mount = Mount(namespaces, (*outer.parameters, *one.pattern.regex.groupindex))
-            yield from [mount] if one.app_name == "tidegate" else _search(one, mount)
+    for included in resolver.url_patterns:
+        if not isinstance(included, URLResolver):
+            continue
+        namespaces = outer.namespaces
+        if included.namespace:
+            namespaces = (*namespaces, included.namespace)
+        mount = Mount(namespaces, (*outer.parameters, *included.pattern.regex.groupindex))
+        if included.app_name == "tidegate":
+            yield mount
+        else:
+            yield from _search(included, mount)

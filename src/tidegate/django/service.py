@@ -138,9 +138,10 @@ def _log_hazards() -> None:
     """Repeat two system checks, because production servers run none."""
     silenced = conf.settings.SILENCED_SYSTEM_CHECKS
     warnings = [] if "tidegate.W004" in silenced else list_collisions()
-    for alias in () if "tidegate.W005" in silenced else list_aliases():
-        with closing(connections[alias]) as connection:
-            warnings += list_unseen_cascades(connection)
+    if "tidegate.W005" not in silenced:
+        for alias in list_aliases():
+            with closing(connections[alias]) as connection:
+                warnings += list_unseen_cascades(connection)
     for warning in warnings:
         _LOG.warning("%s", warning)
 

@@ -30,7 +30,7 @@ def verify_channels(request: Any, signed: list[str]) -> list[str]:
     """Return the channels in ``NAME.SIGNATURE`` strings. Raises Django's ``BadSignature``."""
     signer = _build_signer(request, signing=False)
     max_age = read_lifetime()
-    return [unquote(signer.unsign(one, max_age=max_age)) for one in signed]
+    return [unquote(signer.unsign(text, max_age=max_age)) for text in signed]
 
 
 def read_lifetime() -> float:

@@ -58,7 +58,7 @@ def open_stream(
     if authorized_at is not None:
         scope[STARTED] = authorized_at
     opening = runtime.service.stream(Request(scope), grant, headers=headers)
-    if not any(one.in_atomic_block for one in connections.all(initialized_only=True)):
+    if not any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
         connections.close_all()  # opening can take a while
     stream = runtime.submit(opening).result(_TIMEOUT)
     if can_defer(request):

@@ -60,8 +60,8 @@ def _is_listed(label: str, *, shared: bool) -> bool:
     settings = conf.settings
     if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False):
         public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
-        kinds = [one for name, one in settings.TENANT_TYPES.items() if (name == public) == shared]
-        listed = [app for one in kinds for app in one["APPS"]]
+        kinds = [kind for name, kind in settings.TENANT_TYPES.items() if (name == public) == shared]
+        listed = [app for kind in kinds for app in kind["APPS"]]
     else:
         listed = getattr(settings, "SHARED_APPS" if shared else "TENANT_APPS", [])
     if (config := apps.app_configs.get(label)) is None:

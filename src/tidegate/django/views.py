@@ -59,7 +59,9 @@ def serve_stream(request: Any, **_: object) -> Any:
 def _authorize_and_respond(request: Any) -> Any:
     if not _can_stream(request):
         return _respond_to_page(request, *_authorize(request))
-    if any(one.connection is not None for one in connections.all(initialized_only=True)):
+    if any(
+        connection.connection is not None for connection in connections.all(initialized_only=True)
+    ):
         return _respond_to_page(
             request, *_authorize(request)
         )  # waiting would only hold it for longer

@@ -64,18 +64,18 @@ class Declaration:
         meta = self.concrete._meta
         self.ignore = set(ignore)
         self.first_aliases: dict[str | None, str | None] = {}  # outlives each rebuilt `Watch`
-        relations = {one.name for one in meta.many_to_many}
-        columns = [name for one in meta.concrete_fields for name in (one.name, one.attname)]
+        relations = {field.name for field in meta.many_to_many}
+        columns = [name for field in meta.concrete_fields for name in (field.name, field.attname)]
         while meta.pk in meta.parents.values():
             meta = meta.pk.target_field.model._meta  # send "id", not "place_ptr_id"
         self.events = ModelEvents(
             model.__name__,
             _use_dots(channel),
-            keys=[one.attname for one in meta.pk_fields],
+            keys=[field.attname for field in meta.pk_fields],
             fields=fields,
             columns=dict.fromkeys([*columns, "pk"]),
             name=name,
-            ignore=[one for one in ignore if one not in relations],
+            ignore=[ignored for ignored in ignore if ignored not in relations],
             reauthorize=reauthorize,
         )
         # An ignored column that chooses the channel, under any of its names, would hide a move.
@@ -88,7 +88,7 @@ class Declaration:
                 )
 
     def find_fields(self) -> dict[str, list[Any]]:
-        """Return the fields on the way to each value that events need.
+        """Return the fields on the path to each value that events need.
 
         Raises:
             ConfigError: a path is invalid, or leads to a model that is not loaded.
@@ -123,7 +123,7 @@ def list_declarations() -> list[Declaration]:
 
 @cache
 def get_graph() -> Graph:
-    """Return the graph. Whoever defines a model must clear this cache."""
+    """Return the graph. Defining a model must clear this cache."""
     return _Builder().build()
 
 
@@ -154,7 +154,9 @@ class _Builder:
             except Exception as error:  # noqa: BLE001 - the other declarations still work
                 failures[declaration] = error
         self._add_cascades()
-        tables = {name: one for name, one in self._tables.items() if one.links or one.cascades}
+        tables = {
+            name: table for name, table in self._tables.items() if table.links or table.cascades
+        }
         return Graph(tables, failures)
 
     def _get_table(self, model: Any) -> Table:
@@ -182,11 +184,13 @@ class _Builder:
         }
         parts = [(Role.BASE, self._find_route(model, base)) for base in model._meta.all_parents]
         subclasses = list(dict.fromkeys(_list_subclasses(model)))
-        parts += [(Role.SUBCLASS, self._find_route(model, one)) for one in subclasses]
-        for member in (model, *model._meta.all_parents, *subclasses) if declaration.bulk else ():
-            for key in _list_relation_keys(member, declaration.ignore):
-                owner = key.foreign_related_fields[0].model
-                parts.append((Role.RELATION, (*self._find_route(model, owner), self._go_back(key))))
+        parts += [(Role.SUBCLASS, self._find_route(model, subclass)) for subclass in subclasses]
+        if declaration.bulk:
+            for member in model, *model._meta.all_parents, *subclasses:
+                for key in _list_relation_keys(member, declaration.ignore):
+                    owner = key.foreign_related_fields[0].model
+                    route = (*self._find_route(model, owner), self._go_back(key))
+                    parts.append((Role.RELATION, route))
         add_watch(watch, [(role, hops) for role, hops in parts if hops])
 
     def _build_source(self, model: Any, fields: list[Any]) -> Source:
@@ -220,7 +224,9 @@ class _Builder:
         return Hop(hop.table, hop.target, hop.source, hop.columns)
 
     def _add_cascades(self) -> None:
-        for table in (pending := [one for one in self._tables.values() if one.links]):
+        """Follow the foreign keys upwards from the linked tables, as far as they have actions."""
+        pending = [table for table in self._tables.values() if table.links]
+        for table in pending:  # which grows, and so also tells which tables were visited
             for key in self._models[table]._meta.local_concrete_fields:
                 action = read_database_action(key) or _guess_action(key, table)
                 if action == "CASCADE" or (action and table.links):
@@ -240,9 +246,8 @@ class _Decoder:
         connection, column = database.connection, self._column
         if self._is_float and type(value) is int:
             value = float(value)  # SQLite's RETURNING gives 7.0 as 7
-        for convert in connection.ops.get_db_converters(column) + column.get_db_converters(
-            connection
-        ):
+        converters = connection.ops.get_db_converters(column) + column.get_db_converters(connection)
+        for convert in converters:
             value = convert(value, column, connection)
         return value
 
@@ -282,7 +287,9 @@ def _list_parent_links(model: Any, ancestor: Any) -> list[Any]:
 
 def _list_relation_keys(model: Any, ignore: set[str]) -> Iterator[Any]:
     """Yield the key by which each many-to-many table refers to a model."""
-    for relation in () if model._meta.swapped else model._meta.local_many_to_many:
+    if model._meta.swapped:
+        return
+    for relation in model._meta.local_many_to_many:
         is_loaded = hasattr(relation, "m2m_field_name") and not isinstance(
             relation.remote_field.through, str
         )
@@ -333,7 +340,11 @@ def read_database_action(key: Any) -> str | None:
 def _use_dots(channel: Any) -> Any:
     if isinstance(channel, str):
         return _BRACES.sub(lambda found: found[0].replace("__", "."), channel)
-    return [_use_dots(one) for one in channel] if isinstance(channel, list | tuple) else channel
+    return (
+        [_use_dots(template) for template in channel]
+        if isinstance(channel, list | tuple)
+        else channel
+    )
 
 
 def _get_field(model: Any, name: str, path: str) -> Any:
@@ -344,7 +355,7 @@ def _get_field(model: Any, name: str, path: str) -> Any:
     except FieldDoesNotExist:
         found = None
     if found not in model._meta.concrete_fields:
-        names = ", ".join(one.name for one in model._meta.concrete_fields)
+        names = ", ".join(field.name for field in model._meta.concrete_fields)
         raise ConfigError(
             f"{model.__name__} has no column {name!r}, which the channel field {path!r} needs. "
             f"Use one of {names}."

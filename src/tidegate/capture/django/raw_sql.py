@@ -33,7 +33,9 @@ class _Transaction(AfterCommit):
 
     def __call__(self) -> None:
         self.ended = True
-        for table in () if self.published else sorted(self.tables):
+        if self.published:
+            return
+        for table in sorted(self.tables):
             count_miss(table, Cause.RAW_SQL)
             if table not in _warned:
                 _warned.add(table)
@@ -81,6 +83,7 @@ def _find_watched(sql: str) -> set[str]:
 
 
 def _may_affect(sql: str, link: Link) -> bool:
+    """Guess from a statement's text in lower case. A parent matters only if it moves or goes."""
     if link.role is not Role.PATH or "delete" in sql or "truncate" in sql:
         return True
     choosing = link.moving.keys() - link.hops[-1].target

@@ -59,15 +59,18 @@ def _watch_savepoints(execute: Callable[..., Any], sql: Any, *args: Any) -> Any:
 
 
 def _run_callbacks(connection: Any) -> None:
+    """Run our callbacks if only a test's own blocks could still roll the events back."""
     blocks = connection.atomic_blocks
     if (
         blocks
         and _is_from_test(blocks[0])
-        and all(_is_from_test(one) or not one.savepoint for one in blocks)
+        and all(_is_from_test(block) or not block.savepoint for block in blocks)
     ):
-        for entry in [one for one in connection.run_on_commit if isinstance(one[1], AfterCommit)]:
+        ours = [entry for entry in connection.run_on_commit if isinstance(entry[1], AfterCommit)]
+        for entry in ours:
             connection.run_on_commit.remove(entry)
-            entry[1]()
+            _savepoints, callback, *_ = entry
+            callback()
 
 
 def _is_from_test(block: Any) -> bool:

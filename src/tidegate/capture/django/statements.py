@@ -101,19 +101,9 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
         get_catalog(connection).notice_sql(sql)
         if run is None or not run.is_write(sql):
             return execute(sql, params, many, context)
-    if run is None:
+    if run is None:  # none of our compilers is observing a write
         if not in_orm.get() and (other := find_update_compiler(sql)) is not None:
-            # The query chose its own compiler, as in django-postgres-extra. Ours only observes.
-            ours = connection.ops.compiler("SQLUpdateCompiler")(
-                other.query, connection, other.using
-            )
-            ours.returning_fields = getattr(other, "returning_fields", None)
-            return ours.intercept(
-                lambda: _execute(
-                    execute, ours.append_returning((sql, params))[0], params, many, context
-                ),
-                can_repeat=False,
-            )
+            return _observe_foreign_update(other, execute, sql, params, many=many, context=context)
         result = execute(sql, params, many, context)
         if not in_orm.get():
             notice_raw_sql(connection, sql)
@@ -130,6 +120,21 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
         run.rowcount += wrapper.cursor.rowcount
         run.lastrowid = getattr(wrapper.cursor, "lastrowid", None)
     return result
+
+
+def _observe_foreign_update(
+    other: Any, execute: Callable[..., Any], sql: Any, params: Any, *, many: bool, context: Any
+) -> Any:
+    """Observe an update whose query chose its own compiler, as in django-postgres-extra."""
+    connection = context["connection"]
+    ours = connection.ops.compiler("SQLUpdateCompiler")(other.query, connection, other.using)
+    ours.returning_fields = getattr(other, "returning_fields", None)
+
+    def execute_extended() -> Any:
+        extended, _ = ours.append_returning((sql, params))
+        return _execute(execute, extended, params, many, context)
+
+    return ours.intercept(execute_extended, can_repeat=False)
 
 
 class _Compiler:
@@ -195,6 +200,10 @@ class _Compiler:
         """Return pairs of SQL and parameters. Only an insert compiles to a list of them."""
         return compiled if self.verb == "insert" else [compiled]
 
+    def _get_first_sql(self, compiled: Any) -> Any:
+        sql, _params = self._list_statements(compiled)[0]
+        return sql
+
     def _observe_with_retries(self, table: Table, execute: Callable[[], Any]) -> Any:
         try:
             return self._observe(table, execute, FirstAttempt(self.connection))
@@ -209,18 +218,19 @@ class _Compiler:
     def _is_compiled(self, sql: Any) -> bool:
         if self._compiled is None:
             return False
-        return isinstance(sql, str) and self._list_statements(self._compiled)[0][0] in sql
+        return isinstance(sql, str) and self._get_first_sql(self._compiled) in sql
 
     def _retry(self, table: Table, execute: Callable[..., Any], sql: str, *rest: Any) -> Any:
         """Observe the statement again. A wrapper may have added SQL before and after it."""
-        original = self._list_statements(self._compiled)[0][0]
+        original = self._get_first_sql(self._compiled)
         if original not in sql or len(self._list_statements(self._compiled)) > 1:
+            # A wrapper has rewritten it, or it has several parts, so our columns have no place.
             result = execute(sql, *rest)
             report_miss(table.name, Cause.ERROR, table.reported)
             return result
 
         def execute_extended() -> Any:
-            extended = self._list_statements(self.append_returning(self._compiled))[0][0]
+            extended = self._get_first_sql(self.append_returning(self._compiled))
             return _execute(execute, sql.replace(original, extended, 1), *rest)
 
         try:

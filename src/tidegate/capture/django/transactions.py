@@ -46,14 +46,14 @@ class Batch:
             _shared.reset(token)
 
     def is_shared(self) -> bool:
-        """Return whether whoever called `share` will publish."""
+        """Return whether the caller of `share` will publish."""
         return _shared.get() is self
 
     def publish(self, deleted_from: Table | None = None) -> None:
         """Insert the events so far into the outbox. After a ``DELETE``, pass its table."""
         token = in_orm.set(True)  # these events are not published by hand
         try:
-            if events := [(one.event, one.frame) for one in self._take_events(deleted_from)]:
+            if events := [(taken.event, taken.frame) for taken in self._take_events(deleted_from)]:
                 with self.database.keep_last_insert_id():
                     self.connection.tidegate_store(self.database, events)
         finally:
@@ -73,35 +73,36 @@ class _Deletion(Batch):
     def __init__(self, connection: Any, origin: Origin) -> None:
         super().__init__(connection, summarizes=False, origin=origin)
         self._objects = origin.collector.data
-        self._doomed: dict[Watch, set[tuple[str, ...]]] = {}
-        self._announced: set[tuple[Watch, str, str]] = set()
+        self._collected: dict[Watch, set[tuple[str, ...]]] = {}  # the keys of those objects
+        self._announced: set[tuple[Watch, str, str]] = set()  # deletions, by channel and key
 
     def _take_events(self, deleted_from: Table | None, /) -> list[Event]:
         def skips(watch: Watch, key: Key) -> bool:
             # A row that survives its own DELETE was marked as deleted by a trigger.
-            return deleted_from is not watch.table and self._is_doomed(watch, key)
+            return deleted_from is not watch.table and self._is_collected(watch, key)
 
         events = []
-        for one in self.changes.take_events(skips):
-            if one.event.type.endswith(".deleted"):  # each of an object's tables causes one
-                if (identity := (one.watch, one.event.channel, repr(one.key))) in self._announced:
+        for taken in self.changes.take_events(skips):
+            if taken.event.type.endswith(".deleted"):  # each of an object's tables causes one
+                identity = taken.watch, taken.event.channel, repr(taken.key)
+                if identity in self._announced:
                     continue
                 self._announced.add(identity)
-            events.append(one)
+            events.append(taken)
         return events
 
-    def _is_doomed(self, watch: Watch, key: Key) -> bool:
-        if watch not in self._doomed:
+    def _is_collected(self, watch: Watch, key: Key) -> bool:
+        if watch not in self._collected:
             concrete = watch.declaration.concrete
             names = [field.attname for field in concrete._meta.pk_fields]
-            self._doomed[watch] = {
+            self._collected[watch] = {
                 # As text, because an object's key may not have been converted.
                 tuple(str(vars(instance).get(name)) for name in names)
                 for model, instances in self._objects.items()
                 if model._meta.concrete_model is concrete
                 for instance in instances
             }
-        return tuple(map(str, key)) in self._doomed[watch]
+        return tuple(map(str, key)) in self._collected[watch]
 
 
 def choose_batch(connection: Any, origin: Origin, *, is_retry: bool) -> Batch:
@@ -132,7 +133,9 @@ def enclose_statement(connection: Any) -> AbstractContextManager[None]:
     """Return a context in which a statement and its events commit together."""
     if not is_autocommit(connection):
         return nullcontext()
-    return (_join_transaction if _has_begun(connection) else _open_transaction)(connection)
+    if _has_begun(connection):
+        return _join_transaction(connection)
+    return _open_transaction(connection)
 
 
 def _has_begun(connection: Any) -> bool:

@@ -23,7 +23,7 @@ class DjangoModels:
 
     def map_tables(self) -> dict[str, Model]:
         """Return the model to watch for each table."""
-        described = {one: _describe(one) for one in _list_models() if not one._meta.auto_created}
+        described = {cls: _describe(cls) for cls in _list_models() if not cls._meta.auto_created}
         for cls, model in described.items():
             for key in cls._meta.concrete_fields:
                 if isinstance(key, ForeignKey) and (
@@ -34,9 +34,9 @@ class DjangoModels:
             if declaration.concrete in described:
                 described[declaration.concrete].templates += declaration.events.templates
         return {
-            strip_schema(one._meta.db_table): described[owner]
-            for one in _list_models()
-            if (owner := one._meta.auto_created or one) in described
+            strip_schema(cls._meta.db_table): described[owner]
+            for cls in _list_models()
+            if (owner := cls._meta.auto_created or cls) in described
         }
 
     def list_covered(self) -> set[str]:
@@ -48,9 +48,10 @@ class DjangoModels:
         """Return the tables that control access, or that the user has listed or ignores."""
         covered = parse_tables(getattr(conf.settings, "TIDEGATE", {}).get("UNWATCHED", ()))
         tables = [
-            one._meta.db_table
-            for one in _list_models()
-            if _controls_access(one) or (one._meta.auto_created or one)._meta.label_lower in covered
+            model._meta.db_table
+            for model in _list_models()
+            if _controls_access(model)
+            or (model._meta.auto_created or model)._meta.label_lower in covered
         ]
         tables += [
             relation.remote_field.through._meta.db_table
@@ -71,16 +72,16 @@ class DjangoModels:
 
 
 def _list_models() -> list[Any]:
-    return [one for one in apps.get_models(include_auto_created=True) if not one._meta.proxy]
+    return [model for model in apps.get_models(include_auto_created=True) if not model._meta.proxy]
 
 
 def _describe(model: Any) -> Model:
     meta = model._meta
     # A suggestion takes the first name of a column. Templates may also have the others.
-    fields = {one.attname: one for one in meta.concrete_fields}
-    fields |= {one.name: one for one in meta.concrete_fields} | {"pk": meta.pk}
-    columns = {name: _follow_keys(one) for name, one in fields.items()}
-    nullable = {name for name, one in fields.items() if one.null}
+    fields = {field.attname: field for field in meta.concrete_fields}
+    fields |= {field.name: field for field in meta.concrete_fields} | {"pk": meta.pk}
+    columns = {name: _follow_keys(field) for name, field in fields.items()}
+    nullable = {name for name, field in fields.items() if field.null}
     return Model(meta.label, columns, columns["pk"], nullable)
 
 
@@ -93,5 +94,7 @@ def _follow_keys(field: Any) -> object:
 def _controls_access(model: Any) -> bool:
     meta = model._meta
     if meta.auto_created:  # such as the groups of a user
-        return any(_controls_access(one.related_model) for one in meta.fields if one.is_relation)
+        return any(
+            _controls_access(field.related_model) for field in meta.fields if field.is_relation
+        )
     return meta.app_label in _ACCESS_APPS or meta.label in _ACCESS_MODELS

@@ -43,9 +43,9 @@ _ACTIONS: Final = {
 def list_collisions() -> list[str]:
     """Return a warning for each template, or pair of them, whose names are ambiguous."""
     return find_collisions(
-        (template, {name: _find_type(path[-1]) for name, path in one.find_fields().items()})
-        for one in list_declarations()
-        for template in one.events.templates
+        (template, {name: _find_type(path[-1]) for name, path in declaration.find_fields().items()})
+        for declaration in list_declarations()
+        for template in declaration.events.templates
     )
 
 
@@ -65,12 +65,9 @@ def list_unseen_cascades(connection: Any) -> list[str]:
     A database that cannot be reached has none.
     """
     if connection.vendor == "sqlite" and not connection.is_in_memory_db():
-        name = str(connection.settings_dict["NAME"])
-        path = (
-            unquote(name.removeprefix("file:").partition("?")[0])
-            if name.startswith("file:")
-            else name
-        )
+        path = str(connection.settings_dict["NAME"])
+        if path.startswith("file:"):
+            path = unquote(path.removeprefix("file:").partition("?")[0])
         if not Path(path).exists():  # connecting would create it
             return []
     try:
@@ -85,14 +82,17 @@ def list_unseen_cascades(connection: Any) -> list[str]:
 
 
 def _find_unseen(connection: Any) -> Iterator[tuple[str, str, str]]:
+    """Yield the child table, the column and the parent table of each action that goes unnoticed."""
     tables, database = get_graph().tables, DjangoDatabase(connection, is_migrating=False)
     followed = {
         (cascade.hop.source.name, cascade.hop.columns[0].name)
         for table in tables.values()
         for cascade in table.cascades
     }
-    pending = [name for name, one in tables.items() if any(link.watch.bulk for link in one.links)]
-    for name in pending:
+    pending = [
+        name for name, table in tables.items() if any(link.watch.bulk for link in table.links)
+    ]
+    for name in pending:  # which grows, and so also tells which tables were visited
         links = [link for link in tables[name].links if link.watch.bulk] if name in tables else []
         for column, parent, deletes in database.fetch(_ACTIONS[connection.vendor], [name]):
             if not (deletes or any(link.is_affected_by({column}) for link in links)):

@@ -53,7 +53,7 @@ class _LiveNode(template.Node):  # type: ignore[misc]
         # As in a model's template, only fields are escaped, and only if there are several.
         self._parts = {f"p{n}": part for n, part in enumerate(parts) if not _is_literal(part)}
         self._channel = ChannelTemplate(
-            ":".join(one.var if _is_literal(one) else f"{{p{n}}}" for n, one in enumerate(parts))
+            ":".join(part.var if _is_literal(part) else f"{{p{n}}}" for n, part in enumerate(parts))
         )
         self._tag = tag
         self._every = every
@@ -67,7 +67,7 @@ class _LiveNode(template.Node):  # type: ignore[misc]
         _prepare_request(request)
         values = {name: part.resolve(context, True) for name, part in self._parts.items()}
         channel = self._channel.fill(
-            {name: getattr(one, "pk", one) for name, one in values.items()}
+            {name: getattr(value, "pk", value) for name, value in values.items()}
         )
         marker, script = f"{self._tag:x}", ""
         if channel is not None:
@@ -101,7 +101,9 @@ def _parse_live(parser: Any, token: Any) -> _LiveNode:
         raise template.TemplateSyntaxError(
             '{% live %} needs a channel, as in {% live "user" user.pk %}.'
         )
-    if any(isinstance(one.var, str) and ("{" in one.var or one.var[-1:] == ":") for one in parts):
+    if any(
+        isinstance(part.var, str) and ("{" in part.var or part.var[-1:] == ":") for part in parts
+    ):
         raise template.TemplateSyntaxError(
             f"{{% {token.contents} %}} cannot match a model's channel. Pass its parts without "
             'braces or colons, as in {% live "user" user.pk %}.'
