@@ -15,6 +15,10 @@ BUS = (
     "import tidegate; tidegate.EventBus.from_config({'events': "
     "{'database': {'url': 'mysql:///shop'}, 'redis': {'url': 'redis://127.0.0.1:1'}}})"
 )
+LIVE_ON_POSTGRES = """
+import sqlalchemy, tidegate
+tidegate.Live(sqlalchemy.create_engine("postgresql+psycopg://127.0.0.1:1/app"))
+"""
 
 
 def run_without(modules, code, *arguments):
@@ -33,6 +37,7 @@ def run_without(modules, code, *arguments):
         (f"{OPTIONAL} flask", "from tidegate import Live", "sqlalchemy", "fastapi"),
         (f"{OPTIONAL} flask fastapi litestar", "from tidegate import Live", "sqlalchemy", "live"),
         ("greenlet", "import flask; from tidegate import Live", "greenlet", "flask"),
+        ("asyncpg", LIVE_ON_POSTGRES, "asyncpg", "postgres"),
         ("greenlet", "import tidegate.events.sql", "greenlet", "sql"),
         ("prometheus_client", "import tidegate.server.dashboard", "prometheus_client", "server"),
         (OPTIONAL, BUS, "uuid-utils", "mysql,redis"),

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from tidegate._internal.extras import require_modules
 from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
@@ -50,13 +52,16 @@ class Binding:
         watches: list[Declaration],
         options: dict[str, Any],
     ) -> None:
+        if engine.dialect.name == "postgresql":
+            require_modules("postgres", "asyncpg")  # now, not in the first request
         self._engine = engine
         self._url = url or build_engine_url(engine)
         self._watches = watches
         self._options = options
         self._runtime: Runtime[LiveService] | None = None  # from the first poll or operation
         self._service: LiveService | None = None
-        self._lock = threading.RLock()  # for both
+        # Guards both. By process id, because a fork may copy a lock that another thread holds.
+        self._locks: dict[int, threading.RLock] = {}
         # Only the service can check these, and a mistake must show at once.
         chosen = {name for name, value in options.items() if (name, value) != ("broker", None)}
         self._has_service_options = url is not None or not chosen <= OUTBOX_SETTINGS
@@ -71,7 +76,7 @@ class Binding:
         service = self._service
         if service is not None:
             return service
-        with self._lock:
+        with self._get_lock():
             return self._service or self._assemble()  # another thread may have been faster
 
     def use_schema(self, schema: str | None) -> None:
@@ -85,7 +90,7 @@ class Binding:
 
     def get_runtime(self, *, for_clients: bool = True) -> Runtime[LiveService]:
         """Return this process's thread for the service, and start it if necessary."""
-        with self._lock:
+        with self._get_lock():
             if self._runtime is None or not self._runtime.usable:
                 if self._runtime is not None:
                     self._assemble()  # after a fork, the old service has the parent's connections
@@ -99,6 +104,9 @@ class Binding:
         """Stop that thread."""
         if self._runtime is not None:
             self._runtime.stop()
+
+    def _get_lock(self) -> threading.RLock:
+        return self._locks.setdefault(os.getpid(), threading.RLock())
 
     def _assemble(self) -> LiveService:
         from tidegate.live.service import LiveService  # noqa: PLC0415 - see the class

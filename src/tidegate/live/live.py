@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
 import tidegate.live.requirements  # noqa: F401 - names the extra to install
@@ -275,6 +276,8 @@ class Live:
         Raises:
             ConfigError: ``app`` or ``path`` is invalid.
         """
+        # This process will serve. Load the gateway now, so that no request waits for the import.
+        import_module("tidegate.live.service")
         if _is_instance(app, "flask", "Flask", "Blueprint"):
             from tidegate.live import flask  # noqa: PLC0415 - not a dependency of Tidegate
 

@@ -171,8 +171,9 @@ class LiveService:
     def _find_postgres_broker(self) -> PostgresBroker | None:
         # Importing the class would load asyncpg. Unless its module is loaded, it has no instance.
         module = sys.modules.get("tidegate.gateway.brokers.postgres")
+        broker_class = getattr(module, "PostgresBroker", None)  # it may be loading in a thread
         broker = self.gateway.node.broker
-        if module is not None and isinstance(broker, module.PostgresBroker):
+        if broker_class is not None and isinstance(broker, broker_class):
             return cast("PostgresBroker", broker)
         return None
 
