@@ -17,20 +17,28 @@ _BROKERS = ("redis", "memory")
 
 
 def _run_publish(options: Options) -> Report:
-    def saturate(broker: str, batch: int, name: str) -> Figures:
-        row = f"{broker}, {'single' if batch == 1 else 'batched'}"
+    def saturate(broker: str, batch: int, connections: int, name: str) -> Figures:
+        row = f"{broker}, single on {connections}" if batch == 1 else f"{broker}, batched"
         with serve(name, broker) as server:
             before = server.redis_pid and read_cpu_seconds(server.redis_pid)
             arguments = server.program, server.port, server.pid, batch, 1000, options.size(4, 1)
-            events, rate, cpu = publish(*arguments)
+            events, rate, cpu = publish(*arguments, connections=connections)
             figures = {f"{row}, events/s": rate, f"{row}, % of the server's core": cpu * rate / 1e4}
+            figures[f"{row}, µs CPU per event"] = cpu
             if server.redis_pid:
                 used = read_cpu_seconds(server.redis_pid) - before
                 figures[f"{row}, Redis µs per event"] = 1e6 * used / events
         return figures
 
-    scenarios = [partial(saturate, broker, batch) for broker in _BROKERS for batch in (1, 100)]
-    targets = {"redis, single, events/s": 1, "redis, batched, events/s": 1.1}
+    loads = [("redis", 1, connections) for connections in (1, 32, 128)]
+    loads += [("redis", 100, 8), ("memory", 1, 32), ("memory", 100, 8)]
+    scenarios = [partial(saturate, *load) for load in loads]
+    targets = {
+        "redis, single on 32, µs CPU per event": 1.1,
+        "redis, single on 128, µs CPU per event": 1.1,
+        "redis, single on 128, events/s": 1,
+        "redis, batched, events/s": 1.1,
+    }
     return compare(options, _SIDES, scenarios, targets)
 
 

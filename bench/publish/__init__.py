@@ -51,12 +51,21 @@ def _configure(server: Competitor, broker: str, *, key: bool) -> Competitor:
 
 
 def publish(
-    server: Competitor, port: int, pid: int, batch: int, channels: int, seconds: float = 1
+    server: Competitor,
+    port: int,
+    pid: int,
+    batch: int,
+    channels: int,
+    seconds: float = 1,
+    *,
+    connections: int | None = None,
 ) -> tuple[float, float, float]:
     """Saturate the server. Return the events, their rate and the µs of CPU for each."""
+    if connections is None:
+        connections = 32 if batch == 1 else 8
     command = [
         *("taskset", "-c", str(select_cores()[1]), "wrk", "-t1", f"-d{seconds}"),
-        *("-c32" if batch == 1 else "-c8", "-s", str(_HERE / "load.lua")),
+        *(f"-c{connections}", "-s", str(_HERE / "load.lua")),
         *(f"-H{header}" for header in server.urls["private"].credentials),
         *(f"http://127.0.0.1:{port}", "--", server.name, str(batch), str(channels)),
     ]

@@ -19,7 +19,6 @@ class Counted:
 
     def __init__(self, fast_path):
         self._fast_path = fast_path
-        self.eager = fast_path.eager
         self.begun = 0
         self.called = 0
 

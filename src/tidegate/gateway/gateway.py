@@ -184,13 +184,14 @@ class Gateway(GatewayService):
                 "clock": clock,
             },
         )
-        self._routes = GatewayRoutes(
+        self._endpoints = GatewayRoutes(
             self,
             self._admission,
             max_body_bytes=max_body_bytes,
             max_event_bytes=max_event_bytes,
             rng=rng,
-        ).routes
+        )
+        self._routes = self._endpoints.routes
         self._app = Starlette(
             routes=[*self._routes, *build_client_routes()],
             exception_handlers=json_errors(),

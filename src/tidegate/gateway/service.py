@@ -305,8 +305,6 @@ class GatewayService:
         self, requests: Sequence[PublishRequest]
     ) -> list[PublishResult | PublishError]:
         """Publish requests from `encode` and return their results in order."""
-        # The server's fast path runs this without a task, so it cannot use `asyncio.timeout`, or
-        # keep a context variable across an await. See `FastProtocol._step`.
         self._check_running()
         self.node.activity.touch()
         try:
@@ -479,8 +477,8 @@ class GatewayService:
         """List this node's subscribed channels with their locally known heads."""
         self._check_running()
         return [
-            ChannelState(one.name, one.chain.epoch, one.chain.head, one.streams)
-            for one in self.node.channels()
+            ChannelState(local.name, local.chain.epoch, local.chain.head, local.streams)
+            for local in self.node.channels()
         ]
 
     async def channel(self, name: str) -> ChannelState:
@@ -493,7 +491,7 @@ class GatewayService:
         """
         self._check(name)
         head = (await self._broker.heads([name]))[name]
-        here = next((one for one in self.node.channels() if one.name == name), None)
+        here = next((local for local in self.node.channels() if local.name == name), None)
         return ChannelState(name, head.epoch, head.position, here.streams if here else 0)
 
     async def history(
@@ -513,7 +511,10 @@ class GatewayService:
         Raises as `channel` does.
         """
         self._check(name)
-        return await self._broker.remove_history(name)
+        head = await self._broker.remove_history(name)
+        # The broker's notification may be late. Until then, clients would resume from the cache.
+        self.node.on_reset(name, head)
+        return head
 
     async def put_snapshot(self, name: str, state: Any, position: str | None = None) -> Snapshot:
         """Store a channel's full state. Raises as `channel` does.

@@ -29,6 +29,7 @@ from tidegate.server.fast_path import DirectStreams, FastPath
 from tidegate.server.guard import COOKIE, METRICS_PATH, Guard, TokenCheck, may_call
 from tidegate.server.logs import EvictionDigest
 from tidegate.server.pages import index_page, login_page
+from tidegate.server.publish_batches import PublishBatches
 from tidegate.server.session_access import may_see
 from tidegate.server.worker_metrics import WorkerMetrics
 from tidegate.sessions import Sessions
@@ -167,11 +168,11 @@ def create_app(settings: ServerSettings) -> Starlette:
     app.state.drain = drain
     app.state.fast_path = FastPath(
         {_STREAMS: gateway.stream_now},
-        {route.path: route.endpoint for route in gateway.routes if route.path == _PUBLISH},
-        Guard(app, settings, token, access),
-        None if cors is None else CORSMiddleware(app, **cors),
-        # Other brokers, and subclasses, may use timeouts, which need a task.
-        eager=vars(type(gateway.node.broker)).get("taskless", False),
+        publish_path=_PUBLISH,
+        publish=next(route.endpoint for route in gateway.routes if route.path == _PUBLISH),
+        batches=PublishBatches(gateway, gateway._endpoints),  # noqa: SLF001
+        guard=Guard(app, settings, token, access),
+        cors=None if cors is None else CORSMiddleware(app, **cors),
     )
     return app
 

@@ -3,7 +3,8 @@
 Opening is most of a stream's cost, and all clients reconnect together after a restart. A stream
 request is parsed, checked and served with the same guard, query parsing and `EventStream` as any
 other, and needs a task only to wait for the broker. A publish is parsed and checked the same way,
-and a connection that repeats its request headers reuses the result.
+and a connection that repeats its request headers reuses the result. Single events are stored in
+batches; see `tidegate.server.publish_batches`.
 
 Other methods and incomplete or refused requests fall back to uvicorn without side effects.
 """
@@ -26,6 +27,7 @@ from tidegate.stream.requests import BODY, FIRST, REUSED
 from tidegate.stream.responses import INTERNAL, error_response
 
 if TYPE_CHECKING:
+    import asyncio
     from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from starlette.middleware.cors import CORSMiddleware
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from tidegate.server.guard import Guard
+    from tidegate.server.publish_batches import PublishBatches, Respond
     from tidegate.stream import EventStream
     from tidegate.stream.detach import DetachedSocket
     from tidegate.stream.opening import Opened
@@ -88,12 +91,18 @@ class Call:
         allowed: CORS response headers.
     """
 
-    __slots__ = ("_after", "_allowed", "_before", "_endpoint", "_request", "_scope")
+    __slots__ = ("_after", "_allowed", "_batches", "_before", "_endpoint", "_request", "_scope")
 
     def __init__(
-        self, endpoint: Endpoint, data: bytes, scope: Scope, allowed: list[tuple[bytes, bytes]]
+        self,
+        endpoint: Endpoint,
+        batches: PublishBatches,
+        data: bytes,
+        scope: Scope,
+        allowed: list[tuple[bytes, bytes]],
     ) -> None:
         self._endpoint = endpoint
+        self._batches = batches
         self._scope = scope
         self._request = Request(scope)
         self._allowed = allowed
@@ -118,6 +127,13 @@ class Call:
         self._scope.pop(AUTHORIZATION, None)
         return True
 
+    def join_batch(self, respond: Respond, tasks: set[asyncio.Task[Any]]) -> bool:
+        """Add the request to a batch, or return false if it needs `run`; see `PublishBatches`."""
+        if not self._batches.add(self._scope, self._scope[BODY], respond, tasks):
+            return False
+        self._scope[BODY] = b""  # An idle connection must not hold its last body.
+        return True
+
     async def run(self) -> Response:
         """Run the endpoint. An exception is logged and becomes a 500 response."""
         try:
@@ -140,26 +156,29 @@ class FastPath:
     Args:
         streams: maps a ``GET`` path to a side-effect-free function that returns a stream or
             ``None``.
-        calls: maps a ``POST`` path to its endpoint.
+        publish_path: the path for ``POST`` requests to `publish`.
+        publish: the endpoint for those that `batches` does not take.
+        batches: stores single events.
         guard: checks the host, origin and token.
         cors: supplies CORS headers, if enabled.
-        eager: the endpoints need a task only after awaiting something other than a `Completion`.
     """
 
     def __init__(
         self,
         streams: Mapping[str, Callable[[Request], EventStream | None]],
-        calls: Mapping[str, Endpoint],
+        *,
+        publish_path: str,
+        publish: Endpoint,
+        batches: PublishBatches,
         guard: Guard,
         cors: CORSMiddleware | None,
-        *,
-        eager: bool = False,
     ) -> None:
-        self.eager = eager
         self._streams = dict(streams)
         self._starts = tuple(f"GET {path}?".encode("ascii") for path in streams)
-        self._calls = dict(calls)
-        self._posts = tuple(f"POST {path} HTTP/1.1\r\n".encode("ascii") for path in calls)
+        self._publish_path = publish_path
+        self._publish_line = f"POST {publish_path} HTTP/1.1\r\n".encode("ascii")
+        self._publish = publish
+        self._batches = batches
         self._guard = guard
         self._cors = cors
 
@@ -218,8 +237,8 @@ class FastPath:
         return PendingStream(response, scope, headers, response.open_now(scope, stay_admitted=True))
 
     def is_call(self, data: bytes) -> bool:
-        """Cheaply check whether the bytes look like a request to a known endpoint."""
-        return data.startswith(self._posts)
+        """Cheaply check whether the bytes look like a publish request."""
+        return data.startswith(self._publish_line)
 
     def call(
         self,
@@ -234,10 +253,9 @@ class FastPath:
         if scope is None:
             return None
         scope["client"], scope["server"], scope["state"] = client, server, dict(state)
-        endpoint = self._calls.get(scope["path"])
-        if endpoint is None or self._guard.refusal(scope) is not None:
+        if scope["path"] != self._publish_path or self._guard.refusal(scope) is not None:
             return None
-        return Call(endpoint, data, scope, self._allowed(scope))
+        return Call(self._publish, self._batches, data, scope, self._allowed(scope))
 
     def _allowed(self, scope: Scope) -> list[tuple[bytes, bytes]]:
         """Return the response headers that the CORS middleware would add."""

@@ -480,8 +480,8 @@ class MemoryBroker:
     """
 
     capabilities: Final = BrokerCapabilities(durable=False, shared=False)
-    taskless: Final = True
-    """`publish` can run outside a task. The server ignores an inherited value."""
+    combines_publishes: Final = True
+    """The server may pass the events of several requests to one call of `publish`."""
 
     def __init__(
         self,

@@ -72,6 +72,9 @@ _log = logging.getLogger("tidegate.gateway")
 
 _PRESENCE_TYPES: Final = frozenset({JOIN, LEAVE})
 _SNAPSHOT_SECONDS: Final = 30.0
+_SINGLE_EVENT_BYTES: Final = 4096
+"""A larger body probably has several events, so `prepare_publish` would parse it in vain."""
+
 _TICKET_BYTES: Final = 32 * 1024
 """The body limit for ticket requests. A larger ticket would not fit in a URL with its channels."""
 
@@ -120,7 +123,7 @@ class GatewayRoutes:
         self._max_event_bytes = max_event_bytes
         self._max_publish_bytes = max(MAX_PUBLISH_BYTES, max_event_bytes, 2 * max_body_bytes)
         self._rng = rng
-        one = "/v1/channels/{channel:path}"
+        channel = "/v1/channels/{channel:path}"
         relay = RelayRoutes(gateway, self._policy, max_body_bytes)
         table: dict[str, dict[str, Endpoint]] = {
             "/v1/stream": {"GET": self._stream, "POST": self._post_stream},
@@ -128,10 +131,10 @@ class GatewayRoutes:
             "/v1/relay/status": {"POST": relay.read_status},
             "/v1/relay/append": {"POST": relay.append},
             "/v1/channels": {"GET": self._channels},
-            f"{one}/history": {"GET": self._history, "DELETE": self._remove_history},
-            f"{one}/snapshot": {"GET": self._get_snapshot, "PUT": self._put_snapshot},
-            f"{one}/presence": {"GET": self._presence},
-            one: {"GET": self._channel},
+            f"{channel}/history": {"GET": self._history, "DELETE": self._remove_history},
+            f"{channel}/snapshot": {"GET": self._get_snapshot, "PUT": self._put_snapshot},
+            f"{channel}/presence": {"GET": self._presence},
+            channel: {"GET": self._channel},
             "/v1/tickets": {"POST": self._ticket},
             **AdminRoutes(gateway, check=self._check_admin, body=self._body).endpoints,
             "/v1/openapi.json": {"GET": self._openapi},
@@ -238,14 +241,11 @@ class GatewayRoutes:
     # -- publishing ------------------------------------------------------------------------
 
     async def _publish(self, request: Request) -> Response:
-        # This may run without a task, with the same limits as `GatewayService.publish_encoded`.
         # Authenticate before reading the body, when possible.
         grant = self._access.grant_now(request.scope, None)
         gateway = self._gateway
         items = parse_publish(await read_body(request, self._max_body_bytes, drain=gateway.drain))
         if grant is None:
-            # The fast path creates a task at this suspension, and timeouts need one.
-            await asyncio.sleep(0)
             names = list(dict.fromkeys(name for item in items for name in item.targets))
             grant = await self._policy.grant(request, names)
         requests = self._encode(items)
@@ -256,15 +256,36 @@ class GatewayRoutes:
             raise AccessDenied(403, "access_denied", problem)
         else:
             results = await self._publish_granted(grant, requests)
-        if (
-            results
-            and isinstance(results[0], PublishError)
-            and all(
-                isinstance(one, PublishError) and one.code == "broker_unavailable"
-                for one in results
-            )
-        ):
-            return self._broker_unavailable(results[0].error)
+        return self.build_publish_response(results)
+
+    def prepare_publish(self, scope: Scope, body: bytes) -> PublishRequest | None:
+        """Return a publish request's only event, if it is valid and permitted without a wait.
+
+        This has no effect, so the endpoint can take every other request, and report its errors.
+        """
+        if len(body) > _SINGLE_EVENT_BYTES or len(body) > self._max_body_bytes:
+            return None
+        try:
+            grant = self._access.grant_now(scope, None)
+            if grant is None:
+                return None
+            items = parse_publish(body)
+            if len(items) != 1 or items[0].channel is None:
+                return None
+            (event,) = self._encode(items)
+        except Exception:  # noqa: BLE001 - the endpoint raises it again, and responds
+            return None
+        if EVERYTHING in grant.publish:
+            return event
+        if reauthorizes(event) or not self._policy.may(grant, "publish", event.channel):
+            return None
+        return event
+
+    def build_publish_response(self, results: Sequence[PublishResult | PublishError]) -> Response:
+        """Return each event's result, or a 503 if the broker was unavailable for all of them."""
+        first = results[0] if results else None
+        if isinstance(first, PublishError) and all(map(_is_unavailable, results)):
+            return self._broker_unavailable(first.error)
         return json_response(PublishAnswer([*map(outcome, results)]))
 
     def _encode(self, items: Sequence[PublishBody]) -> list[PublishRequest]:
@@ -290,7 +311,7 @@ class GatewayRoutes:
                 if isinstance(bad, InvalidEvent):
                     raise BadInput(bad.code, f"{where}{bad.problem}") from None
                 raise BadInput("invalid_channel", f"{where}{bad}") from None
-        size = sum([len(one.payload) for one in requests]) if len(requests) > 1 else 0
+        size = sum([len(event.payload) for event in requests]) if len(requests) > 1 else 0
         if size > self._max_publish_bytes:
             # An event for many channels is stored once for each of them.
             raise BadInput(
@@ -311,17 +332,17 @@ class GatewayRoutes:
         self, grant: Grant, requests: list[PublishRequest]
     ) -> list[PublishResult | PublishError]:
         """Publish the permitted requests and return one result per request, in order."""
-        denied = self._policy.denied(grant, "publish", {one.channel for one in requests})
+        denied = self._policy.denied(grant, "publish", {event.channel for event in requests})
         if not denied:
             return await self._gateway.publish_encoded(requests)
-        allowed = [one for one in requests if one.channel not in denied]
+        allowed = [event for event in requests if event.channel not in denied]
         results = iter(await self._gateway.publish_encoded(allowed) if allowed else ())
         error = "no permission to publish to this channel"
         return [
-            PublishError(channel=one.channel, code="access_denied", error=error)
-            if one.channel in denied
+            PublishError(channel=event.channel, code="access_denied", error=error)
+            if event.channel in denied
             else next(results)
-            for one in requests
+            for event in requests
         ]
 
     # -- channels --------------------------------------------------------------------------
@@ -422,3 +443,7 @@ class GatewayRoutes:
     async def _openapi(self, request: Request) -> Response:
         await self._policy.grant(request)
         return json_response(document(server=request.scope.get("root_path") or "/"))
+
+
+def _is_unavailable(result: PublishResult | PublishError) -> bool:
+    return isinstance(result, PublishError) and result.code == "broker_unavailable"

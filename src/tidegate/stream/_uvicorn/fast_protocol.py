@@ -4,22 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import types
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
-from tidegate._internal.completion import Completion
 from tidegate.stream._uvicorn.protocol import DetachProtocol
 from tidegate.stream.responses import interrupted_response
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Generator
+    from collections.abc import Callable, Coroutine
 
     from starlette.responses import Response
 
     from tidegate.stream.detach import DetachedSocket
-
-    _Running = Coroutine[Any, Any, Response]
 
 
 _log = logging.getLogger("tidegate.server")
@@ -43,6 +38,10 @@ class FastStream(Protocol):
 class _Call(Protocol):
     def reuse(self, data: bytes) -> bool: ...
 
+    def join_batch(
+        self, respond: Callable[[Response], None], tasks: set[asyncio.Task[Any]]
+    ) -> bool: ...
+
     async def run(self) -> Response: ...
 
     def encode(self, response: Response, default_headers: list[tuple[bytes, bytes]]) -> bytes: ...
@@ -50,9 +49,6 @@ class _Call(Protocol):
 
 class FastHandler(Protocol):
     """Handles raw requests ahead of uvicorn. See `tidegate.server.fast_path.FastPath`."""
-
-    eager: bool
-    """Whether calls can run outside a task, as long as they await only a `Completion`."""
 
     def is_stream(self, data: bytes) -> bool:
         """Return whether the bytes look like a complete stream request."""
@@ -75,6 +71,9 @@ class FastProtocol(DetachProtocol):
     Incomplete and pipelined requests also go to uvicorn. Its parser never sees fast-path requests,
     so to uvicorn the connection just appears idle.
 
+    A connection has at most one call in progress. The call joins a batch of publishes, or else runs
+    in a task of its own. Either way it ends in `_respond`, and input waits until then.
+
     Args:
         first: bytes that the acceptor has already read.
         carried: scope entries that the fast path computed for the request in `first`.
@@ -95,10 +94,9 @@ class FastProtocol(DetachProtocol):
         self._answering = False  # from the start of a call until the client can take another
         self._is_last = False  # set by a shutdown during a call
         self._waiting = b""  # input that arrived while answering
-        # A call that waits without a task. Set by `_step`; cleared by it or `_move_to_task`.
-        self._suspended: tuple[_Call, _Running, Completion[Any]] | None = None
+        # The call in progress, or the last one, which the next request may reuse.
         self._call: _Call | None = None
-        self._responded_at = 0.0
+        self._responded_at = 0.0  # loop time, for the keep-alive timer
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # matches uvicorn
         """Process the bytes that were already read, before the loop reads more."""
@@ -129,44 +127,69 @@ class FastProtocol(DetachProtocol):
         call = self._call
         if call is None or not call.reuse(data):
             # Any other input drops the call, so a reused one always starts between requests.
-            call = None
-            if self._fast_path.is_call(data) and self._is_between_requests():
-                call = self._fast_path.call(
-                    data, client=self.client, server=self.server, state=self.app_state
-                )
-            self._call = call
-            if call is None:
-                super().data_received(data)
-                return
-            self.head_came()
-        if self._fast_path.eager:
-            self._step(call, call.run())
-        else:
-            self._start_task(self._respond(call, call.run()))
+            call = self._call = self._create_call(data)
+        if call is None:
+            super().data_received(data)
+            return
+        self._answering = True
+        if not call.join_batch(self._respond, self.tasks):
+            self._start_task(self._run(call))
 
-    def _step(self, call: _Call, running: _Running) -> None:
-        """Run a call without a task, until it responds or suspends."""
-        self._suspended = None
+    def _create_call(self, data: bytes) -> _Call | None:
+        """Return the call for a request, or ``None`` if the input is for uvicorn."""
+        if not self._fast_path.is_call(data) or not self._is_between_requests():
+            return None
+        call = self._fast_path.call(
+            data, client=self.client, server=self.server, state=self.app_state
+        )
+        if call is not None:
+            self.head_came()
+        return call
+
+    async def _run(self, call: _Call) -> None:
         try:
-            awaited = running.send(None)
-        except StopIteration as done:
-            response = done.value
-        else:
-            if type(awaited) is Completion:
-                self._answering, self._suspended = True, (call, running, awaited)
-                awaited.resume = partial(self._step, call, running)
-            else:
-                self._start_task(self._respond(call, _resume(running, awaited)))
+            response = await call.run()
+        except asyncio.CancelledError:
+            # The graceful shutdown timed out.
+            _log.warning("shutdown interrupted a request")
+            self._respond(interrupted_response())
+            raise
+        self._respond(response)
+
+    def _respond(self, response: Response) -> None:
+        """Send the response to the call in progress, unless the client has disconnected."""
+        if self.transport.is_closing():
             return
-        self._answering = False
-        if not self._write(call, response):
-            return
-        if self.flow.write_paused or self._waiting:
-            self._start_task(self._finish())
+        assert self._call is not None  # noqa: S101 - kept while answering
+        self.transport.write(self._call.encode(response, self.server_state.default_headers))
+        if self._is_last or _CLOSE in response.raw_headers:
+            self.transport.close()
+        elif self.flow.write_paused or self._waiting:
+            # In a task, so that this connection cannot hold up the other responses of a batch.
+            self._start_task(self._catch_up())
         else:
             self._await_next_request()
 
+    async def _catch_up(self) -> None:
+        """Wait until the client reads its responses, then process the input that has waited."""
+        if self.flow.write_paused and not self.transport.is_closing():
+            try:
+                async with asyncio.timeout(_UNREAD_SECONDS):
+                    await self.flow.drain()
+            except TimeoutError:
+                self.transport.abort()
+        if self.transport.is_closing():
+            return
+        if self._is_last:
+            self.transport.close()
+            return
+        self._await_next_request()
+        waiting, self._waiting = self._waiting, b""
+        if waiting:
+            self.data_received(waiting)
+
     def _await_next_request(self) -> None:
+        self._answering = False
         if (
             self.timeout_keep_alive_task is None
             or self.flow.read_paused
@@ -190,21 +213,8 @@ class FastProtocol(DetachProtocol):
         else:
             super().timeout_keep_alive_handler()
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Let a call in progress finish, also during a shutdown."""
-        self._move_to_task()
-        super().connection_lost(exc)
-
-    def _move_to_task(self) -> None:
-        """Give a suspended call a task. At shutdown, uvicorn awaits and interrupts only tasks."""
-        if self._suspended is not None:
-            (call, running, awaited), self._suspended = self._suspended, None
-            awaited.resume = None
-            self._start_task(self._respond(call, _resume(running, awaited)))
-
     def shutdown(self) -> None:
         """Close the connection after the current response."""
-        self._move_to_task()
         if self._answering:
             self._is_last = True
         else:
@@ -219,59 +229,6 @@ class FastProtocol(DetachProtocol):
         )
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
-        self._answering = True
         task = self.loop.create_task(work)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
-
-    def _write(self, call: _Call, response: Response) -> bool:
-        """Send a response, and return whether the connection stays open."""
-        if self.transport.is_closing():
-            return False
-        self.transport.write(call.encode(response, self.server_state.default_headers))
-        if self._is_last or _CLOSE in response.raw_headers:
-            self.transport.close()
-            return False
-        return True
-
-    async def _respond(self, call: _Call, response: Awaitable[Response]) -> None:
-        try:
-            self._write(call, await response)
-        except asyncio.CancelledError:
-            # The graceful shutdown timed out.
-            _log.warning("shutdown interrupted a request")
-            self._write(call, interrupted_response())
-            raise
-        await self._finish()
-
-    async def _finish(self) -> None:
-        if self.flow.write_paused and not self.transport.is_closing():
-            try:
-                # Apply backpressure until the client reads its responses.
-                async with asyncio.timeout(_UNREAD_SECONDS):
-                    await self.flow.drain()
-            except TimeoutError:
-                self.transport.abort()
-                return
-        self._answering = False
-        if self.transport.is_closing():
-            return
-        self._await_next_request()
-        waiting, self._waiting = self._waiting, b""
-        if waiting:
-            self.data_received(waiting)
-
-
-@types.coroutine
-def _resume(running: _Running, awaited: Any) -> Generator[Any, None, Response]:
-    """Continue a coroutine that has yielded `awaited`. Python 3.11 has no eager tasks."""
-    try:
-        while True:
-            try:
-                yield awaited
-            except BaseException as error:  # noqa: BLE001 - forwarded, as `await` does
-                awaited = running.throw(error)
-            else:
-                awaited = running.send(None)
-    except StopIteration as done:
-        return cast("Response", done.value)

@@ -75,12 +75,14 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
     """
 
     capabilities: Final = BrokerCapabilities(durable=True, shared=True)
-    taskless: Final = True  # `publish` can run outside a task, and awaits only a `Completion`
 
     def __init__(self, url: str, *, timeout: float = 5.0) -> None:
         if not timeout > 0:
             raise ConfigError(f"timeout must be a positive number of seconds, not {timeout!r}")
         self.url = RedisUrl.parse(url)
+        # Whether the server may pass the events of several requests to one call of `publish`. In a
+        # cluster, a silent shard would then delay the responses for the other shards.
+        self.combines_publishes = self.url.topology != "cluster"
         self._timeout = timeout
         self._state: _Running | None = None
         self._evicts = False  # by the server's policy at the start
@@ -189,9 +191,13 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
     ) -> list[list[PublishResult | PublishError]]:
         """Store events together with their checkpoints; see `CheckpointStore.append`."""
         if self._state is None:
-            return [[build_error(item, _NOT_RUNNING) for item in one.items] for one in appends]
-        storing = asyncio.gather(*(self._state.publisher.append(source, one) for one in appends))
-        delivering = self._state.subscriber.catch_up(sum(len(one.items) for one in appends))
+            return [
+                [build_error(item, _NOT_RUNNING) for item in append.items] for append in appends
+            ]
+        storing = asyncio.gather(
+            *(self._state.publisher.append(source, append) for append in appends)
+        )
+        delivering = self._state.subscriber.catch_up(sum(len(append.items) for append in appends))
         return (await asyncio.gather(storing, delivering))[0]
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
@@ -248,7 +254,9 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
             newest = find_newest_number({name: heads[name] for name in names})
             durations.append((now - max(birth, newest)) / 1000)
 
-        groups = router.layout.group(heads) or {one: [] for one in router.layout.partitions}
+        groups = router.layout.group(heads) or {
+            partition: [] for partition in router.layout.partitions
+        }
         await gather_all(read(partition, names) for partition, names in groups.items())
         return min(durations)
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from tidegate._internal.completion import Completion
 from tidegate.backends.redis.limits import SAFE_BYTES, describe_oversize
 from tidegate.backends.redis.router import was_not_executed
 from tidegate.checkpoints import Checkpoint
@@ -53,14 +52,14 @@ class _Call(msgspec.Struct):
 
     results: list[Any]
     missing: int  # how many results are still `None`
-    done: Completion[list[PublishResult | PublishError]] | None = None
+    done: asyncio.Future[list[PublishResult | PublishError]] | None = None
 
     def set_result(self, index: int, result: PublishResult | PublishError) -> None:
         if self.results[index] is None:
             self.results[index] = result
             self.missing -= 1
-            if not self.missing and self.done is not None:
-                self.done.complete(self.results)
+            if not self.missing and self.done is not None and not self.done.cancelled():
+                self.done.set_result(self.results)
 
 
 class _Event(msgspec.Struct, gc=False):
@@ -97,9 +96,6 @@ class BatchPublisher:
     An event is written at once if its partition is idle. Otherwise it waits for the replies, or
     until a further batch is worthwhile, so that Redis works while the node does. Queued events
     thus always have a batch in flight, and fail with it, also when the router closes.
-
-    Setting a result can resume its caller, which may publish again. The queues must therefore be
-    consistent before that.
     """
 
     def __init__(self, router: Router) -> None:
@@ -113,12 +109,12 @@ class BatchPublisher:
 
     def publish(
         self, requests: Sequence[PublishRequest]
-    ) -> Completion[list[PublishResult | PublishError]]:
+    ) -> asyncio.Future[list[PublishResult | PublishError]]:
         """Queue events, and return the future of their results."""
-        done: Completion[list[PublishResult | PublishError]] = Completion(loop=self._loop)
+        done: asyncio.Future[list[PublishResult | PublishError]] = self._loop.create_future()
         count = len(requests)
         if not count:
-            done.complete([])
+            done.set_result([])
         call = _Call([None] * count, count, done)
         locate, queues = self._router.layout.locate, {}
         for index, request in enumerate(requests):
@@ -319,26 +315,27 @@ class _Pipeline:
         """Set a chunk's results, and return whether all are successes."""
         _resolve(chunk.events, reply)
         results = [event.call.results[event.index] for event in chunk.events]
-        if not (broken := {one.channel for one in results if isinstance(one, PublishError)}):
+        broken = {result.channel for result in results if isinstance(result, PublishError)}
+        if not broken:
             self._confirmed = chunk.checkpoint
             return True
-        if self._sent and all(isinstance(one, bytes) for one in reply):
+        if self._sent and all(isinstance(item, bytes) for item in reply):
             # Redis saw no failure, so it does not refuse the chunks in flight.
             self._abort([], "Redis sent an invalid reply", certain=False)
         self._take_back([])
         held = [event for event in self._unsent if event.request.channel in broken]
-        self._unsent = deque(one for one in self._unsent if one.request.channel not in broken)
+        self._unsent = deque(event for event in self._unsent if event.request.channel not in broken)
         _fail(held, _HELD_BACK, certain=True)
         return False
 
     def _take_back(self, refused: list[_Event]) -> None:
         """Queue refused events again, with those in flight, which Redis will refuse too."""
-        self._unsent = deque(chain(refused, *[one.events for one in self._sent], self._unsent))
+        self._unsent = deque(chain(refused, *[chunk.events for chunk in self._sent], self._unsent))
         self._sent.clear()
 
     def _abort(self, events: list[_Event], problem: str, *, certain: bool) -> None:
         """Fail these events and all later ones. If these were stored, those in flight may be."""
-        _fail(chain(events, *[one.events for one in self._sent]), problem, certain=certain)
+        _fail(chain(events, *[chunk.events for chunk in self._sent]), problem, certain=certain)
         _fail(self._unsent, problem, certain=True)
         self._sent.clear()
         self._unsent.clear()
