@@ -145,7 +145,9 @@ def test_stream_headers_and_opening_frame(served):
             "recovered": False,
             "linked": True,
         }
-        assert re.match(rb"retry: \d+\n\nid: ", unchunked(stream.received))
+        assert re.match(
+            rb"retry: \d+\n\nevent: stream_open\ndata: .+\nid: \S+\n\n", unchunked(stream.received)
+        )
 
 
 def test_head_request_opens_no_stream(served):

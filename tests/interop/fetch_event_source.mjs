@@ -3,10 +3,6 @@
 //   node fetch_event_source.mjs URL [BODY]
 //
 // With a body it asks by POST, which is what the package is used for.
-//
-// The package takes the id of an event over when it reads that line, before it has the event: cut
-// in between, it would ask for what follows an event that it never gave. So this program sends the
-// id of the last event that it was given, which any user of the package should do.
 
 import { createRequire } from "node:module";
 import { report } from "./report.mjs";
@@ -20,19 +16,11 @@ const { fetchEventSource } = createRequire(import.meta.url)("@microsoft/fetch-ev
 
 const [, , url, body] = process.argv;
 class Final extends Error {}
-let last;
-
-function asked(input, init) {
-  const headers = { ...init.headers };
-  delete headers["last-event-id"];
-  return fetch(input, { ...init, headers: last ? { ...headers, "last-event-id": last } : headers });
-}
 
 await fetchEventSource(url, {
   method: body ? "POST" : "GET",
   headers: body ? { "content-type": "application/json" } : {},
   body,
-  fetch: asked,
   openWhenHidden: true,
   async onopen(response) {
     if (!response.ok) {
@@ -42,9 +30,6 @@ await fetchEventSource(url, {
   onmessage(message) {
     // It makes messages of comments and of `retry` too.
     if (message.data) {
-      if (message.id) {
-        last = message.id;
-      }
       report(message.event, message.id, message.data);
     }
   },

@@ -13,14 +13,11 @@ const require = createRequire(new URL("../interop/", import.meta.url));
 const { fetchEventSource } = require("@microsoft/fetch-event-source");
 
 const received = [];
-let cursor = "";
 await fetchEventSource(process.argv[2], {
   method: "POST",
   body: JSON.stringify({ id: crypto.randomUUID() }),
-  fetch: (url, init) => fetch(url, { ...init, headers: { ...init.headers, "last-event-id": cursor } }),
   onmessage({ id, event, data }) {
     if (!id) return;
-    cursor = id;
     if (received.push([event || "message", data]) === 1) {
       for (const hidden of [true, false]) {
         setTimeout(() => onVisibilityChange((document.hidden = hidden)));

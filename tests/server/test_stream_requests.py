@@ -34,8 +34,9 @@ def read(node, path, until):
     "path", ["/v1/stream?channel=a&from=beginning", "/session/a/events?lastEventId=0"]
 )
 def test_a_polyfills_cursor_overrides_the_start_in_the_url(node, path, name):
-    before = read(node, path, b"first").partition(b"first")[0]
-    cursor = before.rpartition(b"id: ")[2].split()[0].decode()
+    frames = read(node, path, b"second").split(b"\n\n")
+    first = next(frame for frame in frames if b"first" in frame)
+    cursor = first.partition(b"id: ")[2].split()[0].decode()
     assert b"first" not in read(node, f"{path}&{name}={cursor}", b"second")
 
 

@@ -35,6 +35,12 @@ MAX_SLOTS: Final = 200
 
 SLOT_LENGTH: Final = 24
 
+AFTER_LOSS: Final = "earliest"
+"""The ``Last-Event-ID`` response header after a loss, as in Mercure.
+
+It is no valid cursor, so a client that adopts it still receives a resync.
+"""
+
 _VERSION: Final = b"1"
 _HASH_BYTES: Final = 3
 HASH_LENGTH: Final = 4

@@ -12,19 +12,29 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate._internal.clock import monotonic
+from tidegate.channel.names import STATE_RESYNC_REQUIRED
 from tidegate.errors import StreamDenied
-from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash, parse_cursor
+from tidegate.gateway.cursor import (
+    AFTER_LOSS,
+    CursorWriter,
+    epoch_hash,
+    make_slot,
+    name_hash,
+    parse_cursor,
+)
 from tidegate.gateway.frames import ControlFrame, poll_open, replay_complete
 from tidegate.gateway.node.local import LocalChannel
 from tidegate.gateway.node.ring import UNKNOWN_EPOCH
-from tidegate.gateway.subscription.follower import ChannelFollower, StartMode
+from tidegate.gateway.subscription.follower import ChannelFollower, Replay, StartMode
 from tidegate.gateway.subscription.subscription import Subscription
+from tidegate.sse.encoder import append_id
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from tidegate.gateway.brokers.base import Head
     from tidegate.gateway.node.node import Node
+    from tidegate.gateway.subscription.backlog import Entry
     from tidegate.gateway.subscription.subscription import StreamRequest
 
 
@@ -37,8 +47,8 @@ class Polled(NamedTuple):
 
     Attributes:
         frames: SSE frames, starting with ``stream_open``.
-        start: the cursor before the first event.
-        end: the cursor after the last one.
+        start: the response's ``Last-Event-ID``: the cursor before the first event, or `AFTER_LOSS`.
+        end: the cursor after the last event.
         heads: those of the channels, and of any others that were asked for.
         complete: the frames reach the heads of all channels.
         headers: further headers of the response.
@@ -70,10 +80,33 @@ class _PolledChannel(LocalChannel):
 
 
 class _Poll(Subscription):
-    __slots__ = ()
+    __slots__ = ("_has_loss", "opened_at")
+
+    def __init__(self, node: Node, request: StreamRequest) -> None:
+        super().__init__(node, request, node.new_stream_id())
+        self.opened_at = ""  # the cursor of ``stream_open``
+        self._has_loss = False  # a resync is among the frames, or will follow them
 
     def _open(self) -> ControlFrame:
+        self.opened_at = self.cursor
+        self._has_loss = self.predict_replay() is Replay.LOSSY
         return poll_open(super()._open().data, self.now_ms())
+
+    def take_entry(self) -> Entry[ChannelFollower] | None:
+        """Dequeue the next frame, and note a loss that a later page of history has revealed."""
+        entry = super().take_entry()
+        frame = None if entry is None else entry.frame
+        if isinstance(frame, ControlFrame) and frame.type == STATE_RESYNC_REQUIRED:
+            self._has_loss = True
+        return entry
+
+    def describe_start(self, requested: str | None) -> str:
+        """Return the ``Last-Event-ID`` of the response, as a stream would."""
+        if requested is None or parse_cursor(requested) is None:
+            return self.opened_at
+        if self._has_loss:
+            return AFTER_LOSS
+        return requested if self.honoured else self.opened_at
 
 
 async def poll_channels(
@@ -105,22 +138,23 @@ async def poll_channels(
     ready = asyncio.Event()
     poll.on_ready = ready.set
     frames: list[bytes] = []
-    room, start = _MAX_BYTES, ""
+    room = _MAX_BYTES
     try:
         while room > 0 and not (poll.idle or poll.ended):
             if poll.arm():
                 ready.clear()
                 async with asyncio.timeout_at(deadline):
                     await ready.wait()
-            start = start or poll.start_cursor
             batch = poll.take_frames(None, room)
             node.counts.written(batch, 1)
             frames += [frame for frame, _ in batch]
             room -= sum(len(frame) for frame, _ in batch)
+        start = poll.describe_start(request.cursor)
         return Polled(b"".join(frames), start, poll.cursor, found, poll.idle)
     except TimeoutError:
-        if not frames or poll.cursor == start:
+        if not frames or poll.cursor == poll.opened_at:
             raise
+        start = poll.describe_start(request.cursor)
         return Polled(b"".join(frames), start, poll.cursor, found, complete=False)
     finally:
         poll.abort()
@@ -148,13 +182,13 @@ def _encode_quiet_poll(node: Node, heads: dict[str, Head], cursor: str) -> bytes
     }
     data = {"streamId": node.new_stream_id(), "node": node.name, "channels": starts, "denied": {}}
     ends = [replay_complete(now, channel=name, replayed=0, last="").sse for name in heads]
-    return b"".join([b"id: %b\n" % cursor.encode(), poll_open(data, now).sse, *ends])
+    return b"".join([append_id(poll_open(data, now).sse, cursor.encode()), *ends])
 
 
 def _start_poll(
     node: Node, request: StreamRequest, heads: dict[str, Head], denied: dict[str, str]
 ) -> _Poll:
-    poll = _Poll(node, request, node.new_stream_id())
+    poll = _Poll(node, request)
     poll.denied = denied
     parsed = None if request.cursor is None else parse_cursor(request.cursor)
     invalid = request.cursor is not None and parsed is None
@@ -175,7 +209,8 @@ def _start_poll(
         locations = find(name)
         mode = StartMode.INVALID if invalid else StartMode.RESUME if locations else StartMode.LIVE
         followers.append(ChannelFollower(poll, channel, index, mode, candidates=locations))
-    poll.begin(followers, honoured=False)
+    covers_channels = parsed is not None and parsed.count == len(heads) and all(map(find, heads))
+    poll.begin(followers, honoured=covers_channels)
     for follower in followers:
         follower.channel.join(follower)
     return poll

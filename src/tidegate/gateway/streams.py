@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
+from tidegate.gateway.cursor import AFTER_LOSS
+from tidegate.gateway.subscription.follower import Replay
 from tidegate.gateway.subscription.iteration import GatewaySubscription
 from tidegate.gateway.subscription.subscription import Subscription, build_share_key
 from tidegate.stream.engine import engine_of_loop
@@ -154,9 +156,15 @@ class StreamSubscription(GatewaySubscription):
 
 
 def _start_headers(stream: Subscription, request: StreamRequest) -> Mapping[str, str]:
-    """Return the response header that reports a joined stream's start cursor."""
-    start = request.cursor if stream.honoured else None
-    return {"last-event-id": start or stream.start_cursor}
+    """Return a joined stream's ``Last-Event-ID``. It equals the request's only without a loss."""
+    if request.cursor is None:
+        return {"last-event-id": stream.start_cursor}
+    replay = stream.predict_replay()
+    if replay is Replay.UNKNOWN:
+        return {}
+    if replay is Replay.LOSSY:
+        return {"last-event-id": AFTER_LOSS}
+    return {"last-event-id": request.cursor if stream.honoured else stream.start_cursor}
 
 
 def denial(denied: StreamDenied) -> OpeningDenied | OpeningRefused:

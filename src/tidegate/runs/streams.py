@@ -10,6 +10,7 @@ from tidegate.channel.event import encode_json
 from tidegate.errors import BrokerUnavailable
 from tidegate.runs.log import final_event
 from tidegate.runs.reader import INTERRUPTED, interruption
+from tidegate.sse.encoder import append_id
 from tidegate.stream import EventStream
 from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.opening import Opened, OpeningRefused
@@ -107,11 +108,8 @@ def _encode_raw_end(failure: RunFailed | None) -> bytes:
         # Keep the client's cursor, so that it resumes.
         return b""
     event_type, data = final_event(failure)
-    return b"id: %b\nevent: %b\ndata: %b\n\n" % (
-        END_CURSOR.encode(),
-        event_type.encode(),
-        encode_json(data),
-    )
+    frame = b"event: %b\ndata: %b\n\n" % (event_type.encode(), encode_json(data))
+    return append_id(frame, END_CURSOR.encode())
 
 
 class _RunFeed:
@@ -153,7 +151,7 @@ class _RunFeed:
             return frames
         reader, size = self._reader, 0
         while size < _BATCH_BYTES and (event := reader.take()) is not None:
-            frame = b"id: %b\n%b" % (reader.cursor.encode(), event.raw) if self._raw else event.raw
+            frame = append_id(event.raw, reader.cursor.encode()) if self._raw else event.raw
             frames.append(frame)
             size += len(frame)
         self._subscription.counts.deliveries.events += len(frames)

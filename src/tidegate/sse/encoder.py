@@ -64,6 +64,15 @@ def encode(
         ) from None
 
 
+def append_id(frame: bytes, event_id: bytes) -> bytes:
+    """Add a valid id to an encoded frame, as its last field.
+
+    Some clients, such as fetch-event-source, adopt an id as soon as they have read its line. If the
+    id came first, a disconnect inside the data would make them resume after an event they lack.
+    """
+    return b"%bid: %b\n\n" % (frame[:-1], event_id)
+
+
 def _text(field: str, value: object) -> str:
     if not isinstance(value, str):
         raise TypeError(f"SSE field {field!r} must be a str, not {type(value).__name__}")

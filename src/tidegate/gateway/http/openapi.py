@@ -199,7 +199,7 @@ def _require(*names: str) -> dict[str, Any]:
 
 
 def _paths() -> dict[str, Any]:
-    one = "/v1/channels/{channel}"
+    channel_path = "/v1/channels/{channel}"
     return {
         "/v1/stream": {
             "get": _operation(
@@ -291,7 +291,7 @@ def _paths() -> dict[str, Any]:
                 _json_response("The channels.", "ChannelList"),
             )
         },
-        one: {
+        channel_path: {
             "parameters": [_channel()],
             "get": _operation(
                 "channel",
@@ -300,7 +300,7 @@ def _paths() -> dict[str, Any]:
                 errors=(400, 503),
             ),
         },
-        f"{one}/history": {
+        f"{channel_path}/history": {
             "parameters": [_channel()],
             "get": _operation(
                 "history",
@@ -327,7 +327,7 @@ def _paths() -> dict[str, Any]:
                 errors=(400, 503),
             ),
         },
-        f"{one}/snapshot": {
+        f"{channel_path}/snapshot": {
             "parameters": [_channel()],
             "get": _operation(
                 "snapshot",
@@ -343,7 +343,7 @@ def _paths() -> dict[str, Any]:
                 errors=(400, 408, 409, 413, 503),
             ),
         },
-        f"{one}/presence": {
+        f"{channel_path}/presence": {
             "parameters": [_channel()],
             "get": _operation(
                 "presence",
@@ -487,8 +487,9 @@ def _stream_response() -> dict[str, Any]:
             "Tidegate-Stream-Id": {"schema": {"type": "string"}},
             "Last-Event-ID": {
                 "description": (
-                    "The request's cursor if all channels resume from it, otherwise the stream's "
-                    "start cursor. Omitted if the start was not resolved in time."
+                    "The request's cursor if all channels resume from it without a loss, "
+                    "`earliest` after a loss, and otherwise the stream's start cursor. Omitted "
+                    "if that is not known when the response starts."
                 ),
                 "schema": {"type": "string"},
             },

@@ -245,6 +245,7 @@ class ChannelReader:
         """Advance the ring to the broker's head, filling or reporting any gap."""
         ring, chain = self._ring, self._ring.chain
         waiting = self._list_waiting(PendingRead.FRESH)
+        ring.is_refreshing = ring.stale
         # This read covers what has arrived so far. What arrives during it sets these again.
         received, ring.unlinked = ring.unlinked, ()
         was_stale, ring.needs_refresh = ring.needs_refresh, False
@@ -260,6 +261,8 @@ class ChannelReader:
             ring.unlinked = [*received, *ring.unlinked]
             ring.needs_refresh |= was_stale
             raise
+        finally:
+            ring.is_refreshing = False
         if ring.phase is not Phase.READY:
             return
 

@@ -71,6 +71,8 @@ class ChannelRing:
 
     Attributes:
         chain: the ring buffer of recent events. Its head is this node's position.
+        is_refreshing: whether `ChannelReader` is reading because the ring is stale. Meanwhile,
+            ``needs_refresh`` and ``unlinked`` hold only what has happened since.
         last_read: the monotonic time at which the last history read started or ended.
         needs_refresh: whether the history after the head must be read. `ChannelReader` clears it
             before that read, and sets it again unless it has reached the broker's head.
@@ -89,6 +91,7 @@ class ChannelRing:
         "_prefix",
         "_prefix_epoch",
         "chain",
+        "is_refreshing",
         "last_read",
         "monotonic",
         "name",
@@ -113,6 +116,7 @@ class ChannelRing:
         self.chain: Chain[EventFrame] = Chain(RING_EVENTS, RING_BYTES)
         self.unlinked: Sequence[Publication] = ()
         self.needs_refresh = False
+        self.is_refreshing = False
         self.verified = 0.0
         self.reauthorized_at = 0.0
         self.last_read = float("-inf")
@@ -135,7 +139,7 @@ class ChannelRing:
     @property
     def stale(self) -> bool:
         """Whether the ring may have missed events or an epoch change."""
-        return self.needs_refresh or bool(self.unlinked)
+        return self.needs_refresh or self.is_refreshing or bool(self.unlinked)
 
     # -- positions -------------------------------------------------------------------------
 

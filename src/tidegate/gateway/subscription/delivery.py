@@ -50,6 +50,7 @@ from tidegate.gateway.frames import (
     stream_open,
 )
 from tidegate.gateway.subscription.backlog import Entry, StreamBacklog
+from tidegate.gateway.subscription.follower import Replay
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -296,7 +297,9 @@ class BaseSubscription(Generic[_Host]):
                 await waiter
             finally:
                 timer.cancel()
-                self._join_waiters = tuple(one for one in self._join_waiters if one is not waiter)
+                self._join_waiters = tuple(
+                    other for other in self._join_waiters if other is not waiter
+                )
         if not self._is_decided:
             raise TimeoutError
         if self._error is not None:
@@ -322,6 +325,15 @@ class BaseSubscription(Generic[_Host]):
         """Whether every channel resumes from the request's cursor without a gap."""
         return self._request_honoured and all(map(_recovered, self._followers))
 
+    def predict_replay(self) -> Replay:
+        """Return the worst of the channels' predictions. Call it between joining and opening."""
+        replays = [follower.predict_replay() for follower in self._followers]
+        if Replay.LOSSY in replays:
+            return Replay.LOSSY
+        if Replay.UNKNOWN in replays or self.backlog.closed:
+            return Replay.UNKNOWN
+        return Replay.COMPLETE
+
     @property
     def start_cursor(self) -> str:
         """The cursor, or ``""`` until the stream has joined."""
@@ -346,7 +358,7 @@ class BaseSubscription(Generic[_Host]):
         """Return the cursor's writer, or a temporary one for a stream that keeps none."""
         if self._cursor is not None:
             return self._cursor
-        slots = [one.location for one in self._followers if one.location is not None]
+        slots = [follower.location for follower in self._followers if follower.location is not None]
         return CursorWriter([*slots, *self.carried])
 
     # -- called by followers ---------------------------------------------------------------
@@ -470,7 +482,7 @@ class BaseSubscription(Generic[_Host]):
 
     def put_back(self, entries: Sequence[Any]) -> None:
         """Requeue the unwritten suffix of the last dequeued batch, in order."""
-        for follower, entry in {one.follower: one for one in entries}.items():
+        for follower, entry in {unsent.follower: unsent for unsent in entries}.items():
             if follower is not None and follower.location is not None:
                 # Keep the progress past events that were filtered out since.
                 entry.location = follower.location
@@ -512,9 +524,11 @@ class BaseSubscription(Generic[_Host]):
 
     def _open(self) -> ControlFrame:
         channels = {}
-        for one in self._followers:
-            channels[one.channel.name] = describe_start(one, one.start, recovered=one.recovered)
-            one.start = None  # so that the location can be freed after the first event
+        for follower in self._followers:
+            channels[follower.channel.name] = describe_start(
+                follower, follower.start, recovered=follower.recovered
+            )
+            follower.start = None  # so that the location can be freed after the first event
         frame = stream_open(
             self._node.now_ms(),
             stream_id=self.stream_id,
@@ -528,8 +542,10 @@ class BaseSubscription(Generic[_Host]):
     def _encode_audiences(self) -> bytes:
         if self.raw:
             return b""
-        large = [one.channel for one in self._followers if one.channel.audience]
-        return encode_audiences((one.name, one.audience) for one in large) if large else b""
+        large = [follower.channel for follower in self._followers if follower.channel.audience]
+        if not large:
+            return b""
+        return encode_audiences((channel.name, channel.audience) for channel in large)
 
     def _next_entry(self) -> Entry[ChannelFollower] | None:
         # Alternate so that replays and live channels cannot starve each other, but drain the

@@ -83,6 +83,17 @@ class StartMode(enum.Enum):
     INVALID = "invalid"
 
 
+class Replay(enum.Enum):
+    """What is known about the events since a client's cursor, before they are sent."""
+
+    COMPLETE = "complete"
+    LOSSY = "lossy"
+    """The client will receive a resync."""
+
+    UNKNOWN = "unknown"
+    """Some have not been read from the broker yet."""
+
+
 class PendingRead(enum.StrEnum):  # a plain `Enum` hashes in Python, once per dict access
     """The read that a follower is waiting for."""
 
@@ -394,6 +405,30 @@ class ChannelFollower:
             ):
                 self.subscription.resumed(lost)
             self.subscription.decided()
+
+    def predict_replay(self) -> Replay:
+        """Look for a loss between the cursor and the head. Call it before the first `pull`."""
+        if self._start_mode is not StartMode.RESUME:
+            return Replay.COMPLETE
+        if not self.recovered:
+            return Replay.LOSSY
+        assert self._seen is not None  # noqa: S101 - recovered
+        position, chain = self._seen.position, self.channel.chain
+        for paged in self._page[self._page_next : self._page_end]:
+            if paged.prev != position or paged.publication.type == GAP:
+                return Replay.LOSSY
+            position = paged.position
+        if self._seen.epoch != chain.epoch or self.channel.stale:
+            return Replay.UNKNOWN
+        if position >= chain.head:
+            return Replay.COMPLETE
+        if not chain.holds(position):
+            return Replay.UNKNOWN
+        while (cached := chain.next_after(position)) is not None:
+            if cached.publication.type == GAP:
+                return Replay.LOSSY
+            position = cached.position
+        return Replay.COMPLETE
 
     # -- pull mode -------------------------------------------------------------------------
 

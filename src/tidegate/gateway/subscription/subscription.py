@@ -17,6 +17,7 @@ from tidegate.gateway.subscription.delivery import (
 )
 from tidegate.gateway.subscription.events import GatewayEvent
 from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.sse.encoder import append_id
 from tidegate.stream.feed import LEADING_BYTES, LEADING_FRAMES
 
 if TYPE_CHECKING:
@@ -99,7 +100,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
             if frame.moves_cursor:
                 at = entry.location if self._cursor is None else None  # then it is the only slot
                 cursor = self.cursor.encode() if at is None else encode_cursor(at.check, at.text)
-                body = b"id: %b\n%b" % (cursor, body)
+                body = append_id(body, cursor)
             taken.append((body, entry))
             size += len(body)
             count += 1
@@ -172,7 +173,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
             self._opening = cursor, StreamOpening(self._node.name, channels)
         stream_id = self._node.new_stream_id()
         frame = self._encode_audiences() + self._opening[1].sse(self.now_ms(), stream_id)
-        return stream_id, b"id: %b\n%b" % (cursor.encode("ascii"), frame), cursor
+        return stream_id, append_id(frame, cursor.encode("ascii")), cursor
 
     @property
     def weight(self) -> int:
