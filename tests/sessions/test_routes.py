@@ -9,7 +9,7 @@ from starlette.routing import Mount
 
 from tests.integration.support import RawReader, serve_sessions
 from tests.stream.driver import Exchange
-from tests.support.nesting import find_max_depth, nest
+from tests.support.nesting import nest
 from tests.support.servers import open_stream, read_until, serve_app, wait_until
 from tidegate.sessions import Sessions
 from tidegate.sse import Decoder
@@ -450,11 +450,9 @@ async def test_405_lists_allowed_methods(client, path, allowed):
 
 
 async def test_every_event_that_was_accepted_can_be_written(client, sessions):
-    """Decoding goes a few levels deeper than encoding; what lies between is refused."""
     session = sessions.create("a")
     statuses = set()
-    limit = find_max_depth()
-    for depth in range(limit - 250, limit + 150, 7):
+    for depth in 100, 511, 512, 1000:
         body = b'{"type":"t","data":' + nest(depth) + b"}"
         answer = await client.post("/session/a/events", content=body)
         statuses.add(answer.status_code)

@@ -1,7 +1,7 @@
 import msgspec
 import pytest
 
-from tidegate.stream.requests import BadInput, check_depth, decoded, shown
+from tidegate.stream.requests import BadInput, decoded, shown
 
 
 def code(call, *args):
@@ -14,17 +14,6 @@ def code(call, *args):
 @pytest.mark.parametrize("body", [b"", b"{", b"\xff", b'{"n":1} x', b"[" * 100_000])
 def test_invalid_json_is_rejected(body):
     assert code(decoded, msgspec.json.Decoder(), body) == "invalid_json"
-
-
-def test_deeply_nested_json_is_rejected():
-    def nested(levels):
-        value = None
-        for _ in range(levels):
-            value = [value]
-        return value
-
-    check_depth(nested(100))
-    assert code(check_depth, nested(100_000)) == "invalid_json"
 
 
 def test_echoed_input_is_escaped_and_truncated():

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from tidegate.channel.names import event_type_problem
-from tidegate.stream.requests import BadInput, check_depth, decoded, shown
+from tidegate.stream.requests import BadInput, decoded, shown
 
 _CLIENT_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}", re.ASCII)
 _MAX_ID: Final = 2**53 - 1
@@ -58,7 +58,6 @@ def parse_publish(body: bytes) -> list[PublishItem]:
     """
     given = decoded(_publish, body)
     items = given if isinstance(given, list) else [given]
-    check_depth(items)
     for item in items:
         problem = event_type_problem(item.type)
         if problem is not None:

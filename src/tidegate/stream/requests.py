@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import aclosing
+from itertools import accumulate
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
@@ -36,7 +37,17 @@ FIRST: Final = "tidegate.headers"
 """Optional scope key for a dict of each header's first value, which speeds up repeated lookups."""
 
 _SHOWN: Final = 80
-_SPARE_LEVELS: Final = 64
+
+MAX_DEPTH: Final = 512
+"""How deeply the arrays and objects of a request body may nest.
+
+Python 3.11 fails near 1,000 levels, less the depth of its stack. Later versions decode far more,
+but their clients may run on 3.11.
+"""
+
+_TOO_DEEP: Final = f"the body is nested too deeply; the limit is {MAX_DEPTH} levels"
+_NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b'"[]{}'))
+_DEPTH_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # 1 and -1, as signed bytes
 
 T = TypeVar("T")
 
@@ -60,46 +71,54 @@ class BadInput(Exception):
         self.error = error
 
 
-def decoded(decoder: msgspec.json.Decoder[T], body: bytes) -> T:
+def decoded(decoder: msgspec.json.Decoder[T], body: bytes, *, any_depth: bool = False) -> T:
     """Decode a request body, honouring a byte order mark and replacing lone surrogates.
+
+    With `any_depth`, only the interpreter limits the nesting, instead of `MAX_DEPTH`.
 
     Raises:
         BadInput: ``invalid_json`` or ``invalid_body``.
     """
     try:
         try:
-            return decoder.decode(body)
+            value = decoder.decode(body)
         except msgspec.ValidationError:
             raise
         except (msgspec.DecodeError, UnicodeDecodeError):
-            return decoder.decode(repair_json(body))
+            body = repair_json(body)
+            value = decoder.decode(body)
     except UnicodeDecodeError as error:
         problem = f"the body is not valid {error.encoding} at byte {error.start}; send UTF-8"
         raise BadInput("invalid_json", problem) from None
     except msgspec.ValidationError as error:
-        raise BadInput("invalid_body", f"invalid request body: {error}") from None
+        raise BadInput("invalid_body", f"invalid request body: {_shorten(str(error))}") from None
     except msgspec.DecodeError as error:
         raise BadInput("invalid_json", f"the body is not JSON: {error}") from None
     except RecursionError:
-        raise BadInput("invalid_json", "the body is nested too deeply") from None
+        raise BadInput("invalid_json", _TOO_DEEP) from None
+    if len(body) > 2 * MAX_DEPTH and not any_depth and _is_too_deep(body):
+        raise BadInput("invalid_json", _TOO_DEEP)
+    return value
 
 
-def check_depth(value: object) -> None:
-    """Check that a decoded value is shallow enough to be encoded later, with a margin.
+def _is_too_deep(document: bytes) -> bool:
+    """Check the nesting of valid UTF-8 JSON. Walking the decoded value would be much slower."""
+    if document.count(b"[") + document.count(b"{") <= MAX_DEPTH:
+        return False
+    # Without these two escapes, every quote starts or ends a string.
+    unescaped = document.replace(b"\\\\", b"").replace(b'\\"', b"")
+    structure = unescaped.translate(_DEPTH_STEPS, delete=_NOT_STRUCTURE)
+    # Most strings are empty by now. Removing them first makes the split cheap.
+    outside_strings = b"".join(structure.replace(b'""', b"").split(b'"')[::2])
+    depths = accumulate(memoryview(outside_strings).cast("b"))
+    return max(depths, default=0) > MAX_DEPTH
 
-    Decoding and encoding both stop at the recursion limit, but at different depths. Without a
-    margin, a value could be accepted and then be impossible to send.
 
-    Raises:
-        BadInput: ``invalid_json``.
-    """
-    trial: object = value
-    for _ in range(_SPARE_LEVELS):
-        trial = [trial]
-    try:
-        msgspec.json.encode(trial)
-    except RecursionError:
-        raise BadInput("invalid_json", "the body is nested too deeply") from None
+def _shorten(message: str) -> str:
+    """Cut the middle of a validation error, which quotes the input. Its end names the field."""
+    if len(message) <= 3 * _SHOWN:
+        return message
+    return f"{message[:_SHOWN]}...{message[-_SHOWN:]}"
 
 
 def header_of(scope: Mapping[str, Any], name: bytes) -> str | None:

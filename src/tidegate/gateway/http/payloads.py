@@ -19,7 +19,7 @@ from tidegate.gateway.names import checked_name
 from tidegate.gateway.position import is_position
 from tidegate.gateway.publishing import checked_tags
 from tidegate.gateway.subscription.subscription import StreamRequest
-from tidegate.stream.requests import BadInput, check_depth, decoded, is_raw_format, shown
+from tidegate.stream.requests import BadInput, decoded, is_raw_format, shown
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -33,9 +33,6 @@ MAX_ITEMS: Final = 1000
 MAX_TICKET_SECONDS: Final = 86400
 MAX_PUBLISH_BYTES: Final = 16 * 1024 * 1024
 """Like `MAX_ITEMS`, a per-request limit that counts an event once per target channel."""
-
-_SHALLOW_BYTES: Final = 512
-"""A body of this size has at most 256 levels, well below the recursion limit."""
 
 _DEFAULT_PAGE: Final = 100
 _NUMBER = re.compile(r"[0-9]{1,16}", re.ASCII)
@@ -231,8 +228,6 @@ def parse_publish(body: bytes) -> list[PublishBody]:
     """Parse an event or an array of events. Their content is validated when encoding."""
     given = decoded(_publish, body)
     items = given if isinstance(given, list) else [given]
-    if len(body) > _SHALLOW_BYTES:
-        check_depth([item for item in items if type(item.data) is not str or item.meta])
     count = len(items)
     for item in items:
         if (item.channel is None) == (item.channels is None):
@@ -255,7 +250,6 @@ def parse_publish(body: bytes) -> list[PublishBody]:
 def parse_snapshot(body: bytes) -> SnapshotBody:
     """Parse a snapshot upload."""
     snapshot = decoded(_snapshot, body)
-    check_depth(snapshot.state)
     if snapshot.position is not None:
         _check_position(snapshot.position)
     return snapshot

@@ -65,9 +65,11 @@ class RelayRoutes:
         gateway = self._gateway
         if (grant := gateway.access.grant_now(request.scope, None)) is not None:
             _check_grant(grant)
-        body = decoded(_append, await read_body(request, self._max_bytes, drain=gateway.drain))
+        received = await read_body(request, self._max_bytes, drain=gateway.drain)
+        # These events are already committed, and a relay with its own broker would store them too.
+        body = decoded(_append, received, any_depth=True)
         _check_appends(body.appends)
-        names = list(dict.fromkeys(item.channel for one in body.appends for item in one.items))
+        names = list(dict.fromkeys(item.channel for part in body.appends for item in part.items))
         if grant is None:
             _check_grant(grant := await self._policy.grant(request, names))
         denied = self._policy.denied(grant, "publish", names)
@@ -92,12 +94,14 @@ def _check_grant(grant: Grant) -> None:
 
 
 def _check_appends(appends: list[Append[RelayedEvent]]) -> None:
-    if sum(len(one.items) for one in appends) > MAX_ITEMS:
+    if sum(len(append.items) for append in appends) > MAX_ITEMS:
         raise BadInput("too_many_events", f"one request can append at most {MAX_ITEMS} events")
-    if len({one.partition for one in appends if one.partition >= 0}) < len(appends):
+    if len({append.partition for append in appends if append.partition >= 0}) < len(appends):
         raise BadInput("invalid_body", "each append needs a partition of its own")
-    for one in appends:
-        texts = (one.value, one.expected.store, one.expected.value) if one.expected else ()
+    for append in appends:
+        texts = (
+            (append.value, append.expected.store, append.expected.value) if append.expected else ()
+        )
         if not all(map(_VALUE.fullmatch, texts)):
             problem = f"a checkpoint must be at most {MAX_CHECKPOINT} visible ASCII characters"
             raise BadInput("invalid_body", problem)
