@@ -113,7 +113,8 @@ def test_deleted_session_closes_its_streams(server, http):
             reader.to_end()
             assert reader.ids == ["1", "2", "3", "4"]
             last = reader.envelopes[-1]
-            assert (last["type"], last["data"]) == ("session_closed", {"reason": "deleted"})
+            assert last["type"] == "session_closed"
+            assert last["data"] == {"sessionId": "gone", "reason": "deleted"}
     assert http.get("/session/gone/events").status_code == 404
     assert http.post("/session/gone/events", json=numbered(5, 5)).status_code == 404
 

@@ -155,7 +155,7 @@ def test_a_session_closes_on_completion_and_stays_readable(site):
             assert (first.data, last.type, json.loads(last.data)) == (
                 "a",
                 "session_closed",
-                {"reason": reason},
+                {"sessionId": "s", "reason": reason},
             )
         assert site.get(f"{path}&lastEventId={last.id}") == 204
 

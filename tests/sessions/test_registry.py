@@ -124,7 +124,7 @@ async def test_delete_notifies_readers_and_closes(sessions):
         assert (event.id, event.wire_type, event.data) == (
             1,
             "session_closed",
-            {"reason": "deleted"},
+            {"sessionId": "a", "reason": "deleted"},
         )
     assert session.channel.closed
     assert "a" not in sessions
@@ -245,7 +245,7 @@ async def test_idle_sweep_publishes_the_reason():
         clock.now = 100
         sessions.sweep()
         assert channel.last_event_id == 1
-        assert channel._ring.after(0).__next__().data == {"reason": "idle"}
+        assert channel._ring.after(0).__next__().data == {"sessionId": "a", "reason": "idle"}
 
 
 async def test_the_sweeper_runs_by_itself():
@@ -439,7 +439,7 @@ async def test_exit_publishes_session_closed():
         subscription = sessions.create("a").channel.subscribe()
     frames = [frame async for frame in subscription]
     assert [(frame.type, frame.data) for frame in frames] == [
-        ("session_closed", {"reason": "shutdown"})
+        ("session_closed", {"sessionId": "a", "reason": "shutdown"})
     ]
 
 

@@ -113,7 +113,7 @@ class SessionRegistry:
 
     def _close(self) -> None:
         for session in self._sessions.values():
-            session.channel._publish_reserved(SESSION_CLOSED, {"reason": "shutdown"})  # noqa: SLF001
+            _publish_closed(session, "shutdown")
             session.channel.close()
             self._counts.ended(session)
         self._sessions.clear()
@@ -167,7 +167,7 @@ class SessionRegistry:
         """
         session = self.get(session_id)
         del self._sessions[session_id]
-        session.channel._publish_reserved(SESSION_CLOSED, {"reason": reason})  # noqa: SLF001
+        _publish_closed(session, reason)
         session.channel.close()
         self._counts.ended(session)
         for run in session.runs:
@@ -235,8 +235,7 @@ class SessionRegistry:
             session.runs.discard(run)
             if close:
                 reason = "completed" if run.error is None else "failed"
-                data = {"reason": "cancelled" if run.task.cancelled() else reason}
-                session.channel._publish_reserved(SESSION_CLOSED, data)  # noqa: SLF001
+                _publish_closed(session, "cancelled" if run.task.cancelled() else reason)
                 session.channel.close(keep_history=True)
             self.touch(session)
 
@@ -321,3 +320,9 @@ class SessionCounts:
             "slow_warnings": self._warnings,
             "evictions": {(reason,): times for reason, times in list(self.evictions.items())},
         }
+
+
+def _publish_closed(session: Session, reason: str) -> None:
+    # @qwen-code/sdk ignores this event unless it has a sessionId.
+    data = {"sessionId": session.id, "reason": reason}
+    session.channel._publish_reserved(SESSION_CLOSED, data)  # noqa: SLF001
