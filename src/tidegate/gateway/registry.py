@@ -29,6 +29,9 @@ _CLOSE_SECONDS: Final = 0.5
 """The time allowed for a closing frame, so that a disconnect finishes within a second."""
 
 _SLICE: Final = 0.002
+DASHBOARD_CHANNELS: Final = ("/dashboard",)
+"""What listings show for the dashboard's own stream. No channel can have this name."""
+
 _REVOKED_MESSAGE: Final = "your credentials have been revoked"
 
 
@@ -119,6 +122,7 @@ class StreamRegistry:
         self._now = now
         self._rng = rng
         self._streams: dict[str, OpenStream] = {}
+        self._dashboards = 0  # how many of them have `DASHBOARD_CHANNELS`
         self._closing: list[_ClosingBatch] = []
         self.on_change: Callable[[OpenStream, bool], None] | None = None
         self.user_limit_reached: Callable[[str], bool] | None = None
@@ -150,6 +154,8 @@ class StreamRegistry:
         """Register a stream that has started."""
         stream.since = self._clock()
         self._streams[stream.id] = stream
+        if stream.channels == DASHBOARD_CHANNELS:
+            self._dashboards += 1
         if self.on_change is not None:
             self.on_change(stream, True)
         if self._revocations.covers(stream.token_id, stream.user):
@@ -161,6 +167,8 @@ class StreamRegistry:
         began = stream.stream is not None
         if began:
             self._streams.pop(stream.id, None)
+            if stream.channels == DASHBOARD_CHANNELS:
+                self._dashboards -= 1
             if self.on_change is not None:
                 self.on_change(stream, False)
             for closing in self._closing:
@@ -173,6 +181,10 @@ class StreamRegistry:
         """Look up an open stream by id."""
         return self._streams.get(stream_id)
 
+    def count_clients(self) -> int:
+        """Count the open streams, except those of the dashboard itself."""
+        return len(self._streams) - self._dashboards
+
     def page(self, *, after: str = "", limit: int = 100) -> list[OpenStream]:
         """Return up to ``limit`` streams with ids after ``after``, sorted by id.
 
@@ -183,11 +195,11 @@ class StreamRegistry:
 
     def of_user(self, user: str) -> list[OpenStream]:
         """Return the open streams of a user."""
-        return [one for one in self._streams.values() if one.user == user]
+        return [opened for opened in self._streams.values() if opened.user == user]
 
     def of_token(self, token_id: str) -> list[OpenStream]:
         """Return the streams opened with a token."""
-        return [one for one in self._streams.values() if one.token_id == token_id]
+        return [opened for opened in self._streams.values() if opened.token_id == token_id]
 
     async def disconnect(self, streams: Iterable[OpenStream]) -> int:
         """Close streams and return how many were open. Their clients may resume.
@@ -201,7 +213,7 @@ class StreamRegistry:
         return await self._end(streams, self._revoked_frame)
 
     async def _end(self, streams: Iterable[OpenStream], last: Callable[[], bytes]) -> int:
-        found = [one for one in streams if one.stream is not None]
+        found = [opened for opened in streams if opened.stream is not None]
         if not found:
             return 0
         _log.info("disconnecting %d streams", len(found))
@@ -211,9 +223,9 @@ class StreamRegistry:
         self._closing.append(closing)
         try:
             async with asyncio.timeout(_CLOSE_SECONDS):
-                for one in found:
-                    if one.stream is not None:
-                        one.stream.close_gracefully(last(), _CLOSE_SECONDS)
+                for opened in found:
+                    if opened.stream is not None:
+                        opened.stream.close_gracefully(last(), _CLOSE_SECONDS)
                     if loop.time() >= until:
                         # Closing thousands of streams must not block the loop.
                         await asyncio.sleep(0)
@@ -223,9 +235,9 @@ class StreamRegistry:
             _log.debug("aborting %d streams that did not close in time", len(closing.streams))
         finally:
             self._closing.remove(closing)
-            for one in closing.streams:
-                if one.stream is not None:
-                    one.stream.disconnect()
+            for opened in closing.streams:
+                if opened.stream is not None:
+                    opened.stream.disconnect()
         return len(found)
 
     def _dismiss(self, stream: OpenStream) -> None:

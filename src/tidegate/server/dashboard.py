@@ -17,6 +17,7 @@ from tidegate.channel import Channel
 from tidegate.errors import AccessDenied, BrokerUnavailable
 from tidegate.gateway.access.policy import AccessPolicy, denial_response
 from tidegate.gateway.cluster.stats import TOP_CHANNELS
+from tidegate.gateway.registry import DASHBOARD_CHANNELS
 from tidegate.server.event_routes import build_event_routes
 from tidegate.server.health_report import list_faults
 from tidegate.stream import EventStream
@@ -112,7 +113,7 @@ class Dashboard:
             drain=self._gateway.drain,
             expires=grant.expires,
             # Registering the stream lets a revocation close it.
-            place=self._gateway.place_of(request, grant, ("/dashboard",)),
+            place=self._gateway.place_of(request, grant, DASHBOARD_CHANNELS),
         )
 
     async def _sample(self) -> None:

@@ -377,12 +377,12 @@ class Coordinator(Sleeper):
             case ListStreams():
                 node = self._node.name if self._shared else None
                 page = streams.page(after=request.after, limit=request.limit)
-                return Reply(len(streams), [describe_stream(one, node) for one in page])
+                return Reply(len(streams), [describe_stream(stream, node) for stream in page])
             case ListChannels():
                 return Reply(
                     channels=[
-                        ChannelState(one.name, one.chain.epoch, one.chain.head, one.streams)
-                        for one in self._node.channels()
+                        ChannelState(local.name, local.chain.epoch, local.chain.head, local.streams)
+                        for local in self._node.channels()
                     ]
                 )
             case ReadStats():
@@ -390,7 +390,7 @@ class Coordinator(Sleeper):
                     self._node,
                     self._id,
                     since=self._since,
-                    streams=len(streams),
+                    streams=streams.count_clients(),
                     draining=self._drain.draining,
                 )
                 return Reply(stats=stats)
