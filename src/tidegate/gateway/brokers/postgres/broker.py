@@ -190,6 +190,12 @@ class PostgresBroker(
         except BaseException as error:
             await self.stop()
             cause = getattr(error.__cause__, "orig", error.__cause__)
+            if _is_row_security_error(cause):
+                raise ConfigError(
+                    f"{error}. Row-level security keeps the broker's user from Tidegate's own "
+                    "tables. Add a policy with USING (true) for that user to each tidegate_* "
+                    "table, or run ALTER TABLE ... DISABLE ROW LEVEL SECURITY on them."
+                ) from None
             if getattr(cause, "sqlstate", None) in {"28000", "28P01", "3D000", "42501"}:
                 raise ConfigError(
                     f"{error}. Check the broker URL. Its user needs SELECT, INSERT, UPDATE and "
@@ -323,7 +329,7 @@ class PostgresBroker(
         self, source: str, appends: Sequence[Append[PublishRequest]]
     ) -> list[list[PublishResult | PublishError]]:
         """Store events together with their checkpoint; see `CheckpointStore.append`."""
-        return [await self._append(source, one) for one in appends]
+        return [await self._append(source, append) for append in appends]
 
     async def _append(
         self, source: str, append: Append[PublishRequest]
@@ -487,3 +493,12 @@ class AppendStage(Stage):
         """See `Stage.committed`."""
         commit, self._commit = self._commit, None
         self._on_stored(commit)
+
+
+def _is_row_security_error(error: object) -> bool:
+    """Tell a policy's refusal from a missing privilege, which has the same SQLSTATE."""
+    # The name of the server's function is the same in every language of its messages.
+    function = getattr(error, "server_source_function", None)  # asyncpg
+    function = function or getattr(getattr(error, "diag", None), "source_function", None)
+    is_denial = getattr(error, "sqlstate", None) == "42501"
+    return is_denial and function in {"ExecWithCheckOptions", "check_enable_rls"}
