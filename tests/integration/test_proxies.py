@@ -238,6 +238,10 @@ def test_node_outage_gives_a_retryable_stream(proxy_and_node):
         refused = client.get("/v1/stream?channel=a", headers=browser)
         assert (refused.status_code, refused.text) == (200, "retry: 5000\n\n")
         assert refused.headers["content-type"] == "text/event-stream"
+        fetch = browser | {"Sec-Fetch-Mode": "cors"}
+        assert client.get("/v1/stream?channel=a", headers=fetch).status_code == 502
+        event_source = fetch | {"Cache-Control": "no-cache"}
+        assert client.get("/v1/stream?channel=a", headers=event_source).status_code == 200
         assert client.get("/v1/stream?channel=a").status_code == 502
         assert client.post("/v1/publish", json=[]).status_code == 502
 
