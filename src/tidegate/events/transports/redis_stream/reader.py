@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tidegate.events.consumer import Consumer
     from tidegate.events.envelope import Envelope
     from tidegate.events.transports.base import Frame
-    from tidegate.events.transports.redis_stream.store import Store
+    from tidegate.events.transports.redis_stream.store import RedisStreamStore
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
@@ -39,7 +39,7 @@ _READ_PAST_AFTER: Final = 0.1
 _MAX_SEQUENCE: Final = 2**64 - 1
 
 
-class Reader:
+class GroupReader:
     """Feeds a `Consumer` from a stream, and is the `MessageSource` of those messages.
 
     Attributes:
@@ -48,7 +48,7 @@ class Reader:
     """
 
     def __init__(
-        self, store: Store, stream: str, group: str, name: str, consumer: Consumer
+        self, store: RedisStreamStore, stream: str, group: str, name: str, consumer: Consumer
     ) -> None:
         self.stream = stream
         self.assigned = True
@@ -209,15 +209,16 @@ class Reader:
         if ready := ready[: self._consumer.free_messages]:
             messages = await self._run("fetch", b" ".join(ready), self._consumer.free_bytes)
             await self._submit(messages, attempts)
-        waiting, now = [one for one in attempts if one not in self._active], monotonic()
+        waiting = [entry_id for entry_id in attempts if entry_id not in self._active]
+        now = monotonic()
         if waiting[:1] != self._waiting[:1]:
             self._waiting_since = now
         self._recheck_at = now + min(_MAX_RECHECK, _MIN_RECHECK + (now - self._waiting_since) / 2)
         self._waiting, self._in_sync = waiting, not waiting
 
     async def _load_keys(self, ids: list[bytes]) -> None:
-        self._keys = {one: self._keys[one] for one in ids if one in self._keys}
-        if unknown := [one for one in ids if one not in self._keys]:
+        self._keys = {entry_id: self._keys[entry_id] for entry_id in ids if entry_id in self._keys}
+        if unknown := [entry_id for entry_id in ids if entry_id not in self._keys]:
             keys = await self._store.run("keys", [self.stream], b" ".join(unknown))
             self._keys.update(zip(unknown, keys, strict=True))
 
