@@ -131,6 +131,9 @@ async def test_webhook_receives_channel_and_head():
     async def placed(request):
         return JSONResponse({"state": 1, "position": asked[0]["position"]})
 
+    async def deep(request):
+        return Response(b'{"state":%b%b}' % (b"[" * 512, b"]" * 512))
+
     async def broken(request):
         return Response(status_code=500)
 
@@ -141,6 +144,7 @@ async def test_webhook_receives_channel_and_head():
                 ("/state", state),
                 ("/none", none),
                 ("/placed", placed),
+                ("/deep", deep),
                 ("/broken", broken),
             )
         ]
@@ -156,6 +160,8 @@ async def test_webhook_receives_channel_and_head():
             assert await fetch_snapshot(h.broker, Namespace(snapshot=f"{url}/none"), "a") is None
             placed_at = await fetch_snapshot(h.broker, Namespace(snapshot=f"{url}/placed"), "a")
             assert placed_at.position == position
+            with pytest.raises(ValueError, match="512 levels"):
+                await fetch_snapshot(h.broker, Namespace(snapshot=f"{url}/deep"), "a")
             with pytest.raises(Exception, match="500"):
                 await fetch_snapshot(h.broker, Namespace(snapshot=f"{url}/broken"), "a")
 

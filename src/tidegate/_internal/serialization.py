@@ -11,6 +11,7 @@ import re
 import sys
 from decimal import Decimal
 from functools import partial
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -18,6 +19,15 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+MAX_DEPTH: Final = 512
+"""How deeply the arrays and objects of JSON that arrives over HTTP may nest.
+
+Python 3.11 fails near 1,000 levels, less the depth of its stack. Later versions decode far more,
+but their clients may run on 3.11.
+"""
+
+_NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b'"[]{}'))
+_DEPTH_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # 1 and -1, as signed bytes
 _TIME_CLASSES: Final = ("datetime", "date", "time", "timedelta")
 # UTF-32 comes first: its little-endian mark starts with that of UTF-16.
 _BOMS: Final = (
@@ -67,6 +77,19 @@ def repair_json(document: bytes) -> bytes:
     """
     utf8 = document.decode(bom_encoding(document) or "utf-8").encode()
     return _SURROGATE_ESCAPE.sub(lambda match: rb"\ufffd" if match[1] else match[0], utf8)
+
+
+def is_too_deep(document: bytes) -> bool:
+    """Compare valid UTF-8 JSON with `MAX_DEPTH`. Walking the decoded value would be much slower."""
+    if len(document) <= MAX_DEPTH or document.count(b"[") + document.count(b"{") <= MAX_DEPTH:
+        return False
+    # Without these two escapes, every quote starts or ends a string.
+    unescaped = document.replace(b"\\\\", b"").replace(b'\\"', b"")
+    structure = unescaped.translate(_DEPTH_STEPS, delete=_NOT_STRUCTURE)
+    # Most strings are empty by now. Removing them first makes the split cheap.
+    outside_strings = b"".join(structure.replace(b'""', b"").split(b'"')[::2])
+    depths = accumulate(memoryview(outside_strings).cast("b"))
+    return max(depths, default=0) > MAX_DEPTH
 
 
 def convert_to_base(value: Any) -> object:

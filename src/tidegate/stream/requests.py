@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import aclosing
-from itertools import accumulate
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from tidegate._internal.serialization import repair_json
+from tidegate._internal.serialization import MAX_DEPTH, is_too_deep, repair_json
 from tidegate.sse.raw import parse_format
 from tidegate.stream.responses import error_response, retry_after
 
@@ -37,17 +36,7 @@ FIRST: Final = "tidegate.headers"
 """Optional scope key for a dict of each header's first value, which speeds up repeated lookups."""
 
 _SHOWN: Final = 80
-
-MAX_DEPTH: Final = 512
-"""How deeply the arrays and objects of a request body may nest.
-
-Python 3.11 fails near 1,000 levels, less the depth of its stack. Later versions decode far more,
-but their clients may run on 3.11.
-"""
-
 _TOO_DEEP: Final = f"the body is nested too deeply; the limit is {MAX_DEPTH} levels"
-_NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b'"[]{}'))
-_DEPTH_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # 1 and -1, as signed bytes
 
 T = TypeVar("T")
 
@@ -96,22 +85,9 @@ def decoded(decoder: msgspec.json.Decoder[T], body: bytes, *, any_depth: bool = 
         raise BadInput("invalid_json", f"the body is not JSON: {error}") from None
     except RecursionError:
         raise BadInput("invalid_json", _TOO_DEEP) from None
-    if len(body) > 2 * MAX_DEPTH and not any_depth and _is_too_deep(body):
+    if not any_depth and is_too_deep(body):
         raise BadInput("invalid_json", _TOO_DEEP)
     return value
-
-
-def _is_too_deep(document: bytes) -> bool:
-    """Check the nesting of valid UTF-8 JSON. Walking the decoded value would be much slower."""
-    if document.count(b"[") + document.count(b"{") <= MAX_DEPTH:
-        return False
-    # Without these two escapes, every quote starts or ends a string.
-    unescaped = document.replace(b"\\\\", b"").replace(b'\\"', b"")
-    structure = unescaped.translate(_DEPTH_STEPS, delete=_NOT_STRUCTURE)
-    # Most strings are empty by now. Removing them first makes the split cheap.
-    outside_strings = b"".join(structure.replace(b'""', b"").split(b'"')[::2])
-    depths = accumulate(memoryview(outside_strings).cast("b"))
-    return max(depths, default=0) > MAX_DEPTH
 
 
 def _shorten(message: str) -> str:

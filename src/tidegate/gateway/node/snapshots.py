@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from tidegate._internal.serialization import repair_json
+from tidegate._internal.serialization import MAX_DEPTH, is_too_deep, repair_json
 from tidegate.channel.event import encode_json
 from tidegate.gateway.access.fetch import Fetcher
 from tidegate.gateway.brokers.base import Snapshot
@@ -119,7 +119,10 @@ async def _from_webhook(url: str, channel: str, head: Head) -> Snapshot | None:
         status, body = await fetcher.request("POST", request, statuses=range(200, 300))
     if status == 204:
         return None
-    response = msgspec.json.decode(repair_json(body), type=_WebhookResponse)
+    body = repair_json(body)
+    if is_too_deep(body):
+        raise ValueError(f"the snapshot webhook's response nests more than {MAX_DEPTH} levels deep")
+    response = msgspec.json.decode(body, type=_WebhookResponse)
     return Snapshot(
         # Re-encode to remove line breaks.
         state=msgspec.json.encode(msgspec.json.decode(response.state)),
