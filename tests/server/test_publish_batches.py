@@ -136,6 +136,19 @@ async def test_an_outage_answers_every_request(served):
     ] * 3
 
 
+async def test_an_invalid_result_fails_only_its_request(served, caplog):
+    async def publish(batch):
+        return [
+            build_error(item, object() if item.channel == "odd" else "no", code="broker_error")
+            for item in batch
+        ]
+
+    served.gateway.node.broker.publish = publish
+    responses = await ask_together(served, [post(event(name)) for name in ("a", "odd", "b")])
+    assert [status for status, _ in responses] == [200, 500, 200]
+    assert "result of a publish is invalid" in caplog.text
+
+
 async def test_a_client_that_leaves_affects_nobody(served):
     served.broker.open.clear()
     (_, leaving), (reader, _) = await send_together(served, [post(event("a")), post(event("b"))])

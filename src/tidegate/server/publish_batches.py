@@ -21,12 +21,12 @@ from tidegate.gateway.publishing import TURN_EVENTS
 from tidegate.stream.responses import INTERNAL, error_response, interrupted_response
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from starlette.responses import Response
     from starlette.types import Scope
 
-    from tidegate.gateway.brokers.base import PublishRequest
+    from tidegate.gateway.brokers.base import PublishError, PublishRequest, PublishResult
     from tidegate.gateway.http.routes import GatewayRoutes
     from tidegate.gateway.service import GatewayService
 
@@ -92,11 +92,20 @@ class PublishBatches:
             results = [build_error(event, str(error), certain=False) for event in batch.events]
         except Exception:  # noqa: BLE001 - as Starlette and uvicorn do
             _log.exception("publishing %d events failed", len(batch.events))
-            for respond in batch.responders:
-                respond(error_response(500, "internal", INTERNAL))
-            return
-        for respond, result in zip(batch.responders, results, strict=True):
-            respond(self._routes.build_publish_response([result]))
+            results = []  # A request without a result gets a 500.
+        for index, respond in enumerate(batch.responders):
+            respond(self._build_response(results, index))
+
+    def _build_response(
+        self, results: Sequence[PublishResult | PublishError], index: int
+    ) -> Response:
+        """Return one request's response. A fault in it must not leave the others unanswered."""
+        if index < len(results):
+            try:
+                return self._routes.build_publish_response([results[index]])
+            except Exception:  # noqa: BLE001 - as Starlette and uvicorn do
+                _log.exception("the broker's result of a publish is invalid")
+        return error_response(500, "internal", INTERNAL)
 
     def _finish(
         self, batch: _Batch, tasks: set[asyncio.Task[Any]], task: asyncio.Task[None]

@@ -277,45 +277,25 @@ async def warm_broker(broker, monkeypatch):
     return broker
 
 
-def publish_without_task(broker, channel, done):
-    """Step a publish as the HTTP fast path does, and pass its result to ``done``."""
-
-    def resume():
-        with pytest.raises(StopIteration) as stopped:
-            running.send(None)
-        done(*stopped.value.value)
-
-    running = broker.publish(requests_for(channel, [1]))
-    running.send(None).resume = resume
-
-
-async def test_publish_is_written_at_once_and_resumed_outside_a_task(redis, warm_broker):
-    results, tasks = [], []
-
-    def publish_again(result):
-        results.append(result)
-        tasks.append(asyncio.current_task())
-        if len(results) < 3:
-            publish_without_task(warm_broker, "b", publish_again)
-
-    publish_without_task(warm_broker, "b", publish_again)
+async def test_publish_is_written_at_once(redis, warm_broker):
+    publishing = asyncio.create_task(warm_broker.publish(requests_for("b", [1])))
+    await asyncio.sleep(0)
     deadline = time.monotonic() + 30
     while not redis.command("EXISTS", "tidegate:{0}:history:b"):  # The loop gets no turn.
         assert time.monotonic() < deadline
-    await eventually(lambda: len(results) == 3)
-    assert_linked(stored(results), prev="")
-    assert tasks == [None] * 3
+    assert_linked(stored(await publishing), prev="")
 
 
 @pytest.mark.parametrize(("channels", "written"), [(1, 1), (40, 25)])
 async def test_only_batches_of_different_channels_overlap(redis, warm_broker, channels, written):
-    results = []
     redis.freeze()
-    for n in range(40):
-        publish_without_task(warm_broker, f"c{n % channels}", results.append)
+    publishing = asyncio.gather(
+        *(warm_broker.publish(requests_for(f"c{n % channels}", [1])) for n in range(40))
+    )
+    await asyncio.sleep(0)
     redis.kill()
-    await eventually(lambda: len(results) == 40)
-    assert Counter(result.certain for result in results) == {False: written, True: 40 - written}
+    certain = Counter(result.certain for (result,) in await publishing)
+    assert certain == {False: written, True: 40 - written}
 
 
 async def test_unencodable_channel_does_not_block_later_calls(warm_broker):
