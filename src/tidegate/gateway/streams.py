@@ -89,7 +89,7 @@ class StreamSubscription(GatewaySubscription):
         headers: Mapping[str, str] = {}
         try:
             await stream.joined(_HEAD_SECONDS)
-            headers = _start_headers(stream, request)
+            headers = build_start_headers(stream, request)
         except TimeoutError:
             if not self._node.available:
                 # Refuse, or the client would receive only heartbeats.
@@ -122,7 +122,7 @@ class StreamSubscription(GatewaySubscription):
             # The caller falls back to `open_wire`.
             stream.abort()
             return None
-        headers = _start_headers(stream, request)
+        headers = build_start_headers(stream, request)
         return self._finish_opening(stream, headers)
 
     def _finish_opening(self, stream: Subscription, headers: Mapping[str, str]) -> Opened:
@@ -155,7 +155,7 @@ class StreamSubscription(GatewaySubscription):
         return request
 
 
-def _start_headers(stream: Subscription, request: StreamRequest) -> Mapping[str, str]:
+def build_start_headers(stream: Subscription, request: StreamRequest) -> Mapping[str, str]:
     """Return a joined stream's ``Last-Event-ID``. It equals the request's only without a loss."""
     if request.cursor is None:
         return {"last-event-id": stream.start_cursor}
