@@ -33,7 +33,7 @@ def _measure(options: Options) -> Report:
             executable_path=find_chromium(), args=ARGUMENTS
         ).new_page()
         page.goto(f"{node}/dashboard")
-        page.locator("#streams").get_by_text(f"{streams + 1:,}", exact=True).wait_for()
+        page.locator("#streams").get_by_text(f"{streams:,}", exact=True).wait_for()
         started = time.monotonic()
         page.get_by_role("link", name="Clients").click()
         page.locator("#client-list td").first.wait_for()

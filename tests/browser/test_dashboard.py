@@ -117,7 +117,7 @@ async def test_views_match_a_known_load(dashboard, nodes):
             user = await stack.enter_async_context(api_client(node, make_token(HTML)))
             for _ in range(count):
                 await stack.enter_async_context(user.stream("GET", "/v1/stream?channel=room:1"))
-        await wait_for_text(page, "#streams p", re.compile(r"^6\s*on 2 nodes"))
+        await wait_for_text(page, "#streams p", re.compile(r"^5\s*on 2 nodes"))
         await page.evaluate(RECORD_LATENCY)
         await publish(api, "room:1", *range(52))
         await wait_for_text(page, "#publishes", "· 52 total")
