@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from tidegate._internal.serialization import repair_json
+from tidegate._internal.serialization import MAX_DEPTH, is_too_deep, repair_json
 from tidegate.sse.raw import parse_format
 from tidegate.stream.responses import error_response, retry_after
 
@@ -36,7 +36,7 @@ FIRST: Final = "tidegate.headers"
 """Optional scope key for a dict of each header's first value, which speeds up repeated lookups."""
 
 _SHOWN: Final = 80
-_SPARE_LEVELS: Final = 64
+_TOO_DEEP: Final = f"the body is nested too deeply; the limit is {MAX_DEPTH} levels"
 
 T = TypeVar("T")
 
@@ -60,46 +60,41 @@ class BadInput(Exception):
         self.error = error
 
 
-def decoded(decoder: msgspec.json.Decoder[T], body: bytes) -> T:
+def decoded(decoder: msgspec.json.Decoder[T], body: bytes, *, any_depth: bool = False) -> T:
     """Decode a request body, honouring a byte order mark and replacing lone surrogates.
+
+    With `any_depth`, only the interpreter limits the nesting, instead of `MAX_DEPTH`.
 
     Raises:
         BadInput: ``invalid_json`` or ``invalid_body``.
     """
     try:
         try:
-            return decoder.decode(body)
+            value = decoder.decode(body)
         except msgspec.ValidationError:
             raise
         except (msgspec.DecodeError, UnicodeDecodeError):
-            return decoder.decode(repair_json(body))
+            body = repair_json(body)
+            value = decoder.decode(body)
     except UnicodeDecodeError as error:
         problem = f"the body is not valid {error.encoding} at byte {error.start}; send UTF-8"
         raise BadInput("invalid_json", problem) from None
     except msgspec.ValidationError as error:
-        raise BadInput("invalid_body", f"invalid request body: {error}") from None
+        raise BadInput("invalid_body", f"invalid request body: {_shorten(str(error))}") from None
     except msgspec.DecodeError as error:
         raise BadInput("invalid_json", f"the body is not JSON: {error}") from None
     except RecursionError:
-        raise BadInput("invalid_json", "the body is nested too deeply") from None
+        raise BadInput("invalid_json", _TOO_DEEP) from None
+    if not any_depth and is_too_deep(body):
+        raise BadInput("invalid_json", _TOO_DEEP)
+    return value
 
 
-def check_depth(value: object) -> None:
-    """Check that a decoded value is shallow enough to be encoded later, with a margin.
-
-    Decoding and encoding both stop at the recursion limit, but at different depths. Without a
-    margin, a value could be accepted and then be impossible to send.
-
-    Raises:
-        BadInput: ``invalid_json``.
-    """
-    trial: object = value
-    for _ in range(_SPARE_LEVELS):
-        trial = [trial]
-    try:
-        msgspec.json.encode(trial)
-    except RecursionError:
-        raise BadInput("invalid_json", "the body is nested too deeply") from None
+def _shorten(message: str) -> str:
+    """Cut the middle of a validation error, which quotes the input. Its end names the field."""
+    if len(message) <= 3 * _SHOWN:
+        return message
+    return f"{message[:_SHOWN]}...{message[-_SHOWN:]}"
 
 
 def header_of(scope: Mapping[str, Any], name: bytes) -> str | None:
