@@ -38,7 +38,7 @@ NAVIGATION = {
     """,
     "Operations": """
         operations/deploy operations/brokers operations/history operations/postgres
-        operations/cluster operations/nats operations/databases operations/sqlite
+        operations/redis operations/nats operations/databases operations/sqlite
         operations/metrics operations/dashboard operations/doctor
     """,
     "Reference": """
@@ -67,7 +67,7 @@ INTERNAL_MEMBERS = {
 }
 INTERNAL_NAMES = {
     "tidegate.testing": """
-        Appended At BadRelay FaultyBroker FaultySink FaultyStore ManualClock MessageFaults
+        Appended At BadRelay FaultyBroker FaultySink FaultyStore LossyBroker ManualClock MessageFaults
         RecordingSink Resync SimulatedClock SimulatedLoop StoreFaults StreamWatch run_simulated
     """,
 }

@@ -110,7 +110,6 @@ LINUX = {
     "server/test_fast_path.py",
     "server/test_fast_protocol.py",
     "server/test_stream_requests.py::test_only_a_detached_stream_replaces_the_connection_header",
-    "server/test_taskless_publish.py",
     "stream/engine",
     "stream/test_descriptors.py::test_serve_raises_its_descriptor_limit",
     "stream/test_detach.py",
