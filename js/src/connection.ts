@@ -245,6 +245,15 @@ export class Connection {
         for (const message of messages) {
           if (signal.aborted) return;
           const frame = parseFrame(message, this.#options);
+          if (
+            FULL_CLIENT &&
+            frame.id === undefined &&
+            this.#options.results?.accept(frame, message.data, this.#options.reviver) === false
+          ) {
+            // The cursor does not name a result yet, so the next request gets a whole one.
+            this.#retryOnceMs = 0;
+            return;
+          }
           const { type, data } = frame;
           if (FULL_CLIENT && type === "stream_open" && this.#cached) {
             const denied = Object.values(data.denied ?? {}).includes("access_denied");
@@ -300,6 +309,11 @@ export class Connection {
     for (const name of this.channels ?? []) query.append("channel", name);
     query.delete("tidegate_poll");
     if (Date.now() < this.#pollUntil) query.append("tidegate_poll", "1");
+
+    if (FULL_CLIENT && this.#options.results) {
+      query.set("tidegate_diff", "1");
+      if (this.cursor) headers.set("Last-Event-ID", this.#options.results.extend(this.cursor));
+    }
 
     const response = await send(this.#url, { headers, credentials, signal, cache: "no-store" });
     const { status } = response;

@@ -1,6 +1,7 @@
 import { QUERY_CHANNEL } from "./connection.js";
 import { TidegateError } from "./errors.js";
 import { createLoader, type Loader, type LoadOptions } from "./loader.js";
+import { ResultText } from "./results.js";
 import { connect, type Stream } from "./stream.js";
 import type { Address, ConnectionOptions, Options, StreamEvent } from "./types.js";
 
@@ -70,7 +71,13 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   const common = { ...streamOptions, onError: report };
   const stream = load
     ? watchChanges(url, common, loader)
-    : connect(url, { ...DEFAULTS, ...common, onEvent, onControl: receiveResult });
+    : connect(url, {
+        ...DEFAULTS,
+        ...common,
+        onEvent,
+        onControl: receiveResult,
+        results: new ResultText(),
+      });
   signal?.addEventListener("abort", close);
   if (signal?.aborted) close();
 

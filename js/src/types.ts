@@ -1,4 +1,5 @@
 import type { TidegateError } from "./errors.js";
+import type { ResultText } from "./results.js";
 
 /** An application event or a control frame. Only events have an `id`. */
 export interface StreamEvent {
@@ -79,6 +80,8 @@ export interface ConnectionOptions extends Options {
   onAudiences?: (sizes: Map<string, number>) => void;
   /** Whether to ask for polls if a proxy holds the stream back. */
   avoidsBuffering?: boolean;
+  /** Asks for the differences between a query's results, and applies them. */
+  results?: ResultText;
   /** Replaces `fetch`. */
   send?: (url: URL, init: RequestInit) => Promise<Response>;
 }

@@ -23,7 +23,8 @@ from tidegate.live.grants import to_grant
 from tidegate.live.polling import build_denial, respond_to_poll
 from tidegate.live.requests import find_tracked
 from tidegate.live.submissions import list_fields
-from tidegate.queries.declaration import BoundQuery
+from tidegate.queries.declaration import BoundQuery, UnbindableArgument
+from tidegate.queries.logins import release_login
 
 if TYPE_CHECKING:
     from collections.abc import Callable, MutableMapping
@@ -109,12 +110,15 @@ def add_routes(
     """Serve polls of the channels that ``choose`` returns at ``path``."""
 
     def poll(**parameters: Any) -> Any:
-        chosen = flask.current_app.ensure_sync(choose)(**parameters)
-        if chosen is None:
-            return build_denial(403, "access_denied", "no permission to read live updates")
-        if _is_response(chosen):
-            return chosen
-        grant = _add_app_context(to_grant(chosen))
+        try:
+            chosen = flask.current_app.ensure_sync(choose)(**parameters)
+            if chosen is None:
+                return build_denial(403, "access_denied", "no permission to read live updates")
+            if _is_response(chosen):
+                return chosen
+            grant = _add_app_context(to_grant(chosen))
+        except UnbindableArgument as error:
+            return build_denial(400, "bad_request", str(error))
         note_channels(grant)
         return respond_to_poll(
             get_binding().get_runtime,
@@ -122,6 +126,7 @@ def add_routes(
             grant,
             login=_describe_login() if grant.user is None else grant.user,
             standby_advice=_STANDBY_ADVICE,
+            release_login=release_login,
         )
 
     mark_view(poll, "poll")
@@ -177,7 +182,7 @@ def _add_app_context(grant: Grant) -> Grant:
     """Give a query what a command has: ``db.session``, templates, and an empty ``g``."""
     given: tuple[Any, ...] = grant.subscribe
     add = partial(dataclasses.replace, app_context=flask.current_app.app_context)
-    names = tuple(add(one) if isinstance(one, BoundQuery) else one for one in given)
+    names = tuple(add(entry) if isinstance(entry, BoundQuery) else entry for entry in given)
     return replace(grant, subscribe=names)
 
 

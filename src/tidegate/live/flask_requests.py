@@ -10,6 +10,7 @@ from tidegate.gateway.side_effects import context_origin
 from tidegate.live.flask_sessions import keep_message_queue, protect_session
 from tidegate.live.requests import find_tracked, track_wsgi_request
 from tidegate.live.timing import format_server_timing
+from tidegate.queries.logins import track_login
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,6 +45,7 @@ def _start(app: flask.Flask, **_: object) -> None:
     context_origin.set(tracked)
     setattr(flask.g, _OWNER, tracked)
     kind = getattr(app.view_functions.get(request.endpoint or ""), _KIND, None)
+    track_login(is_poll=kind == "poll")
     if tracked and tracked.is_refresh:
         keep_message_queue()
     if kind is not None:

@@ -69,16 +69,16 @@ def select_channels(grant: Grant) -> Selection:
         ValueError: there are several queries.
     """
     given: tuple[Any, ...] = grant.subscribe
-    for one in given:
-        _check_bound(one)
-    queries = {one for one in given if isinstance(one, BoundQuery)}
+    for entry in given:
+        _check_bound(entry)
+    queries = {entry for entry in given if isinstance(entry, BoundQuery)}
     if len(queries) > 1:
         raise ValueError(
             "A stream can have one query, as in [list_lots.bind(auction_id)]. Return several "
             "lists from one function, or add a route for each."
         )
     query = queries.pop() if queries else None
-    names = {encode_channel(one): None for one in given if not isinstance(one, BoundQuery)}
+    names = {encode_channel(entry): None for entry in given if not isinstance(entry, BoundQuery)}
     sent = (*names, _QUERY_CHANNEL) if query else (*names,)
     if len(sent) > MAX_SLOTS:
         problem = (
@@ -88,7 +88,7 @@ def select_channels(grant: Grant) -> Selection:
         _LOG.warning("%s", problem)
         raise OpeningDenied(400, "bad_request", problem)
     tags = checked_tags(grant.tags) if grant.tags else None
-    listed = (*names | dict.fromkeys(query.channels),) if query else sent
+    listed = (*names | dict.fromkeys(query.channels),) if query and query.channels else sent
     return Selection(StreamRequest(channels=sent or (IDLE_CHANNEL,), tags=tags), query, listed)
 
 

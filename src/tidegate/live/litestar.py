@@ -22,6 +22,7 @@ from tidegate.live.asgi_requests import RequestHook, note_stream, serve_script
 from tidegate.live.litestar_sessions import SessionGuard
 from tidegate.live.service import serve_client
 from tidegate.live.submissions import list_fields
+from tidegate.queries.declaration import UnbindableArgument
 from tidegate.web import build_blocks_route, build_patch_route
 
 if TYPE_CHECKING:
@@ -82,6 +83,7 @@ def add_routes(
         http_method="GET",
         dependencies={"tidegate_choice": provider},
         middleware=[cast("Any", _wrap_stream)],
+        exception_handlers={UnbindableArgument: _refuse_argument},
         opt={_IS_STREAM: True},
         include_in_schema=False,
         dto=None,
@@ -116,6 +118,10 @@ def describe_request(request: Request[Any, Any, Any]) -> PageRequest:
     return page._replace(fields=list_fields(getattr(request, "_form", None)))
 
 
+def _refuse_argument(_request: Request[Any, Any, Any], error: Exception) -> Response[Any]:
+    return Response({"error": str(error), "code": "bad_request"}, status_code=400)
+
+
 class _DeferredResponse(Response[bytes]):
     """Calls a Starlette endpoint when it is sent, which is after Litestar has closed dependencies.
 
@@ -135,7 +141,9 @@ class _DeferredResponse(Response[bytes]):
             response = await self._respond(StarletteRequest(scope, receive))
             # Ours win: an application's default Cache-Control must not make a stream cacheable.
             own = {b"content-length", b"content-type", *dict(response.raw_headers)}
-            response.raw_headers += [one for one in added.encode_headers() if one[0] not in own]
+            response.raw_headers += [
+                header for header in added.encode_headers() if header[0] not in own
+            ]
             await response(scope, receive, send)
             await added.after_response()
 
@@ -170,7 +178,9 @@ def _wrap_stream(app: ASGIApp) -> ASGIApp:
     async def handle(scope: Scope, receive: Receive, send: Send) -> None:
         note_stream(scope)
         # Litestar ignores "Content-Encoding: identity", and would keep a compressor per stream.
-        scope["headers"] = [one for one in scope["headers"] if one[0] != b"accept-encoding"]
+        scope["headers"] = [
+            header for header in scope["headers"] if header[0] != b"accept-encoding"
+        ]
         ScopeState.from_scope(cast("Any", scope)).headers = Empty  # its cache of them
         with ExitStack() as turn:
             scope[_TURN] = turn

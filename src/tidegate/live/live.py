@@ -29,6 +29,7 @@ from tidegate.live.routes import add_routes, find_router
 from tidegate.live.schema import add_tables, create_with_any_metadata
 from tidegate.live.sqlite import listen_to_sqlite
 from tidegate.queries.declaration import Query, query
+from tidegate.queries.logins import listen_to_logins
 from tidegate.queries.sqlalchemy import listen_to_connections
 
 if TYPE_CHECKING:
@@ -188,12 +189,14 @@ class Live:
             ignore=ignore,
             reauthorize=reauthorize,
         )
-        related = [one for field in events.channel_fields for one in follow_path(mapper, field)[0]]
+        related = [
+            parent for field in events.channel_fields for parent in follow_path(mapper, field)[0]
+        ]
         if not self._has_tables:
             self._add_tables(cast("sa.Table", mapper.tables[0]).metadata)
         allow_unwatched(cast("sa.Table", mapper.tables[0]).metadata, self._unwatched)
-        for one in mapper, *related:
-            sessions.listen_to_assignments(one)
+        for assigned in mapper, *related:
+            sessions.listen_to_assignments(assigned)
         watch = declare(Declaration(mapper, events, bulk))
         if watch not in self._watches:
             watch.outbox_getters.append(self._get_outbox)
@@ -202,23 +205,27 @@ class Live:
 
     @staticmethod
     def query(
-        channel: str | Sequence[str], *more: str
+        channel: str | Sequence[str] = (), *more: str, every: float | None = None
     ) -> Callable[[Callable[_P, _R]], Query[_P, _R]]:
         """Decorate a function whose result all viewers with equal arguments share.
 
         The function of `channels` returns ``function.bind(...)`` in place of a channel's name. The
         query runs again after each event on its channels, outside of any request. It may be async.
+        A return annotation with a pydantic model or a dataclass chooses the fields that are sent.
 
         Args:
             channel: one or more templates with the function's parameters in braces, such as
                 ``auction:{auction_id}``.
             more: further templates.
+            every: also evaluate it at least once in this many seconds. It then needs no channel.
 
         Raises:
-            ConfigError: a template is malformed, or names no parameter of the function.
+            ConfigError: a template is malformed or names no parameter of the function, or ``every``
+                is not a positive number.
         """
         listen_to_connections()
-        return query(channel, *more)
+        listen_to_logins()
+        return query(channel, *more, every=every)
 
     def suppress(self) -> AbstractContextManager[None]:
         """Return a context in which changes to watched models publish nothing, as for an import.
@@ -347,4 +354,6 @@ class Live:
 def _is_instance(value: object, module: str, *classes: str) -> bool:
     """Check for an optional package's classes without importing it."""
     loaded = sys.modules.get(module)
-    return loaded is not None and isinstance(value, tuple(getattr(loaded, one) for one in classes))
+    return loaded is not None and isinstance(
+        value, tuple(getattr(loaded, name) for name in classes)
+    )

@@ -20,7 +20,6 @@ from tidegate.gateway.reauthorization import STARTED
 from tidegate.live.grants import select_channels
 from tidegate.live.logs import enable_loggers
 from tidegate.live.poll_meter import MIN_INTERVAL
-from tidegate.live.quiet import asks_for_quiet
 from tidegate.live.responder import (
     NO_STORE,
     POLL_HEADERS,
@@ -28,6 +27,7 @@ from tidegate.live.responder import (
     Responder,
     check_expiry,
     describe_failure,
+    read_client_options,
 )
 from tidegate.stream.cursor import given_cursor, read_query_cursor
 from tidegate.stream.frames import control_bytes, retry_bytes
@@ -65,6 +65,7 @@ def respond_to_poll(
     *,
     login: object,
     standby_advice: str,
+    release_login: Callable[[], bool] | None = None,
 ) -> PollResponse:
     """Return what the request's cursor has missed, or a refusal. Blocks for about 2 s at most.
 
@@ -76,6 +77,8 @@ def respond_to_poll(
         grant: the user and the authorized channel names, as for `LiveService.stream`.
         login: its ``repr`` changes when the client should load its data again.
         standby_advice: how to run several processes on a database that is not their broker.
+        release_login: frees the request's database connections before a query's poll. Returns
+            whether the query can get one meanwhile.
     """
     try:
         check_expiry(grant)
@@ -89,9 +92,10 @@ def respond_to_poll(
     refuse = partial(_refuse, environ, responder.meter.interval)
     if runtime.breaker.is_open:
         return refuse("live updates are unavailable; see the server's log")
-    poll, cursor = partial(responder.poll, grant, selection), _read_cursor(environ)
-    reports_quiet = asks_for_quiet(environ.get("QUERY_STRING", ""))
-    started, polling = monotonic(), runtime.submit(poll(cursor, reports_quiet=reports_quiet))
+    client, cursor = read_client_options(environ.get("QUERY_STRING", "")), _read_cursor(environ)
+    waits = selection.query is None or release_login is None or release_login()
+    poll = partial(responder.poll, grant, selection, client=client, waits=waits)
+    started, polling = monotonic(), runtime.submit(poll(cursor))
     try:
         polled = polling.result(POLL_TIMEOUT)
     except OpeningDenied as denied:

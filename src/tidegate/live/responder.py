@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
+import math
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 from starlette.responses import Response
@@ -23,8 +24,9 @@ from tidegate.live.poll_meter import PollMeter
 from tidegate.live.quiet import asks_for_quiet, build_quiet_header
 from tidegate.live.shares import ShareSlot, StreamShares
 from tidegate.live.streams import AuthorizedSource
-from tidegate.queries.polling import encode_result, split_cursor
+from tidegate.queries.polling import QueryPoll, split_cursor
 from tidegate.stream import EventStream, refuse
+from tidegate.stream._uvicorn.send_buffers import SendBuffers
 from tidegate.stream.event_stream import asks_for_poll, raw_cursor_of
 from tidegate.stream.frames import retry_bytes
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
@@ -51,12 +53,31 @@ _READ_SECONDS: Final = 1.75
 """A slow replay then returns what it has, before the request stops waiting."""
 
 
+class ClientOptions(NamedTuple):
+    """What a client has asked for in its query string.
+
+    Attributes:
+        reports_quiet: it wants the header of `build_quiet_header`.
+        takes_differences: it can apply edits to a query's result.
+    """
+
+    reports_quiet: bool = False
+    takes_differences: bool = False
+
+
+def read_client_options(query_string: str) -> ClientOptions:
+    """Read a request's query string."""
+    return ClientOptions(asks_for_quiet(query_string), "tidegate_diff=1" in query_string.split("&"))
+
+
 class Responder:
     """Serves a gateway's clients. Its coroutines run in the gateway's event loop."""
 
     def __init__(self, gateway: HostedGateway, results: Results, shares: StreamShares) -> None:
         self._gateway, self._results = gateway, results
+        results.max_age = gateway.stream_options.max_age or math.inf
         self._shares = shares
+        self._send_buffers = SendBuffers()
         self.meter = PollMeter(monotonic())
 
     async def respond(self, request: Request, grant: Grant, options: dict[str, Any]) -> Response:
@@ -86,13 +107,17 @@ class Responder:
             return response
         except (TimeoutError, TidegateError) as error:
             return refuse(request.scope, "broker_unavailable", describe_failure(error), form=form)
+        if selection.query is not None:  # a result that waits in the kernel cannot be skipped
+            self._send_buffers.limit_soon(request.scope)
+        client = _read_options(request)
         source = AuthorizedSource(
             gateway,
             selection.request,
             query=selection.query,
             results=self._results,
             authorized_at=request.scope.get(STARTED),
-            reports_quiet=_asks_for_quiet(request) and selection.query is None,
+            reports_quiet=client.reports_quiet and selection.query is None,
+            takes_differences=client.takes_differences,
         )
         source.place = place
         # Compression middleware would hold events back.
@@ -102,9 +127,17 @@ class Responder:
         return EventStream(source, request, place=slot, **options)
 
     async def poll(
-        self, grant: Grant, selection: Selection, cursor: str | None, *, reports_quiet: bool = False
+        self,
+        grant: Grant,
+        selection: Selection,
+        cursor: str | None,
+        client: ClientOptions,
+        *,
+        waits: bool = True,
     ) -> Polled:
         """Read what a cursor has missed. The caller applies `POLL_TIMEOUT`.
+
+        Unless it ``waits``, a query's result that is not ready is left to a later poll.
 
         Raises:
             OpeningDenied: the credentials are revoked, or no channel's namespace is configured.
@@ -124,14 +157,14 @@ class Responder:
         except StreamDenied as denied:
             raise denial(denied) from None
         if query is None:
-            if reports_quiet and cursor is None:
+            if client.reports_quiet and cursor is None:
                 return polled._replace(headers=await build_quiet_header(node, polled.heads))
             return polled
         shared = self._results.find_for_poll(query)
         heads = {name: polled.heads[name] for name in watched}
-        is_current = await shared.catch_up(heads, deadline - loop.time())
-        last = encode_result(shared, polled.end, held, now_ms, is_current=is_current)
-        return polled._replace(frames=polled.frames + last)
+        poll = QueryPoll(shared, held, now_ms, takes_differences=client.takes_differences)
+        await poll.catch_up(heads, deadline - loop.time() if waits else 0)
+        return polled._replace(frames=polled.frames + poll.encode(polled.end))
 
     def finish_poll(
         self, polled: Polled, selection: Selection, started: float
@@ -167,8 +200,8 @@ class Responder:
         slot.take()
         try:
             async with asyncio.timeout(POLL_TIMEOUT):
-                cursor, reports_quiet = raw_cursor_of(request), _asks_for_quiet(request)
-                polled = await self.poll(grant, selection, cursor, reports_quiet=reports_quiet)
+                cursor = raw_cursor_of(request)
+                polled = await self.poll(grant, selection, cursor, _read_options(request))
         finally:
             slot.ended()
         body, own = self.finish_poll(polled, selection, started)
@@ -190,8 +223,8 @@ def describe_failure(error: Exception) -> str:
     return TIMED_OUT
 
 
-def _asks_for_quiet(request: Request) -> bool:
-    return asks_for_quiet(request.scope["query_string"].decode("latin-1"))
+def _read_options(request: Request) -> ClientOptions:
+    return read_client_options(request.scope["query_string"].decode("latin-1"))
 
 
 def _hash_login(request: Request, user: str | None) -> str:

@@ -26,6 +26,7 @@ from tidegate.live.grants import to_grant
 from tidegate.live.requests import find_tracked
 from tidegate.live.service import serve_client
 from tidegate.live.submissions import list_fields
+from tidegate.queries.declaration import UnbindableArgument
 from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.responses import deny, refuse
 from tidegate.web import build_blocks_route, build_patch_route
@@ -106,9 +107,12 @@ def add_routes(
         async def stream(request: Request) -> Response:
             note_route(request.scope)
             note_request_start(request.scope)
-            chosen = await run_in_threadpool(choose, request)
-            chosen = await chosen if inspect.isawaitable(chosen) else chosen
-            return await respond(request, await read_choice(chosen))
+            try:
+                chosen = await run_in_threadpool(choose, request)
+                chosen = await read_choice(await chosen if inspect.isawaitable(chosen) else chosen)
+            except UnbindableArgument as error:
+                return deny(request.scope, 400, "bad_request", str(error))
+            return await respond(request, chosen)
 
         router.add_route(path, stream, methods=["GET"])
         for script, serve, name in scripts:
@@ -134,7 +138,9 @@ def list_route_urls(request: Request) -> set[str]:
     if router is None:
         return urls
     # A route takes exactly its own parameters, and Starlette does not tell which those are.
-    subsets = [dict(one) for size in range(len(given) + 1) for one in combinations(given, size)]
+    subsets = [
+        dict(subset) for size in range(len(given) + 1) for subset in combinations(given, size)
+    ]
     names = product(_list_name_prefixes(router), _blocks_scripts.values())
     for (prefix, (name, suffix)), values in product(names, subsets):
         with suppress(NoMatchFound, ValueError):  # a parameter of another type
@@ -238,7 +244,12 @@ async def _limit_logins(
 ) -> Response:
     note_route(request.scope)
     with ExitStack() as turn:
-        return await wait_for_login_turn(request.scope, turn, _MAX_LOGINS) or await handle(request)
+        if refusal := await wait_for_login_turn(request.scope, turn, _MAX_LOGINS):
+            return refusal
+        try:
+            return await handle(request)
+        except UnbindableArgument as error:
+            return deny(request.scope, 400, "bad_request", str(error))
 
 
 async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Response | None:

@@ -43,6 +43,7 @@ class AuthorizedSource(StreamSubscription):
         authorized_at: see `reauthorization.STARTED`. ``None`` if no event can change the
             authorization's outcome.
         reports_quiet: add the header of `build_quiet_header`.
+        takes_differences: the client can apply edits to the query's result.
     """
 
     def __init__(
@@ -54,11 +55,13 @@ class AuthorizedSource(StreamSubscription):
         results: Results,
         authorized_at: float | None,
         reports_quiet: bool = False,
+        takes_differences: bool = False,
     ) -> None:
         super().__init__(gateway.node, request, drain=gateway.drain)
         self._query, self._results = query, results
         self._authorized_at = authorized_at
         self._reports_quiet = reports_quiet
+        self._takes_differences = takes_differences
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
         """Subscribe, and end the stream at once if its authorization is already outdated."""
@@ -70,12 +73,17 @@ class AuthorizedSource(StreamSubscription):
                 await stream.joined()
                 channels = stream.channels
                 if self._query is not None:
-                    opened.feed = feed = QueryFeed(stream, self._results.find(self._query))
+                    shared = self._results.find(self._query)
+                    feed = QueryFeed(stream, shared, takes_differences=self._takes_differences)
+                    opened.feed = feed
                     channels += await feed.join()
                 if await self._is_outdated(channels, cursor or ""):
                     stream.end()
                 elif self._reports_quiet and not cursor:
-                    heads = {one.name: Head(one.chain.epoch, one.chain.head) for one in channels}
+                    heads = {
+                        channel.name: Head(channel.chain.epoch, channel.chain.head)
+                        for channel in channels
+                    }
                     quiet = await build_quiet_header(self._node, heads)
                     opened.headers = {**opened.headers, **quiet}
         except BaseException as error:

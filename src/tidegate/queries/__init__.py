@@ -1,10 +1,15 @@
 """Live queries: a function runs once per change, and all its viewers receive the result.
 
 1. `declaration` binds a function to its arguments, which name its channels and identify its result.
-2. `results` keeps one `SharedResult` per bound query, and evaluates it again after a change.
+   `wrappers` extends that to the decorators above it.
+2. `results` keeps one `SharedResult` per bound query, and evaluates it again after a change or when
+   it has aged. `scheduler` decides when each evaluation starts.
 3. `evaluation` calls the function apart from any request, with the help of `sqlalchemy`.
-4. `feed` adds the newest result to a stream, and `polling` to a poll.
+4. `filtering` encodes the fields that `annotations` allows. It reads ORM instances through `rows`.
+5. `outcomes` builds the frames, with the edits from `difference`.
+6. `feed` adds the newest result to a stream, and `polling` to a poll. `logins` frees a poll's
+   database connection first.
 
-A result travels in a ``query_result`` control frame, and a failure in ``query_failed``. Neither is
-stored in the broker: a client that reconnects needs only the current one.
+A result travels in a ``query_result`` or ``query_diff`` control frame, and a failure in
+``query_failed``. None is stored in the broker: a client that reconnects needs only the current one.
 """

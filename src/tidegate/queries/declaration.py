@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import datetime as dt
 import inspect
+import math
+import sys
 from dataclasses import dataclass, field
 from decimal import Decimal
 from enum import Enum
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, cast
 from uuid import UUID
 
 from tidegate.capture.channels import ChannelTemplate, encode_channel
 from tidegate.errors import ConfigError
+from tidegate.queries.wrappers import add_bind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence
@@ -26,16 +29,24 @@ _SCALARS: Final = (NoneType, int, float, Decimal, str, bytes, UUID, dt.date, dt.
 _MAX_ARGUMENT_CHARS: Final = 8192
 
 
+class UnbindableArgument(Exception):
+    """A value, which may come from a URL, cannot be a query's argument. The response is a 400.
+
+    Each instance is also a `ValueError` or a `TypeError`.
+    """
+
+
 @dataclass(frozen=True, slots=True)
 class BoundQuery:
     """A query with its arguments. Equal ones share a result.
 
     Attributes:
-        function: the application's function.
+        function: the application's function, with the decorators above and below the query.
         arguments: a comparable form of its arguments.
         call: calls the function with them.
         channels: the gateway's names of the channels whose events change the result.
         app_context: under Flask, that of the application whose client follows the query.
+        every: the seconds after which it is evaluated even without an event.
     """
 
     function: Callable[..., Any]
@@ -43,11 +54,12 @@ class BoundQuery:
     call: Callable[[], Any] = field(compare=False, repr=False)
     channels: tuple[str, ...]
     app_context: Callable[[], Any] | None = None
+    every: float | None = None
 
     @property
     def name(self) -> str:
         """The function's name, for logs."""
-        return _get_name(self.function)
+        return get_name(self.function)
 
     @property
     def is_async(self) -> bool:
@@ -71,30 +83,49 @@ class Query(Protocol[_P, _R_co]):
         """
 
 
+class _Declaration(NamedTuple):
+    signature: inspect.Signature
+    templates: list[ChannelTemplate]
+    every: float | None
+
+    @property
+    def fields(self) -> set[str]:
+        """The parameters that the channels name."""
+        return {name for template in self.templates for name in template.fields}
+
+
 def query(
-    channel: str | Sequence[str], *more: str
+    channel: str | Sequence[str] = (), *more: str, every: float | None = None
 ) -> Callable[[Callable[_P, _R_co]], Query[_P, _R_co]]:
     """Decorate a function whose result all viewers with equal arguments share.
 
     The function may be async, and returns anything that encodes as JSON. It runs outside of any
     request, so everything that the result depends on, such as a tenant, must be an argument.
+    A return annotation with a pydantic model or a dataclass chooses the fields that are sent.
 
     Args:
         channel: one or more templates with parameters in braces, such as ``auction:{auction_id}``.
             Each event there causes an evaluation. A template with a null field is skipped.
         more: further templates.
+        every: also evaluate it at least once in this many seconds. It then needs no channel.
 
     Raises:
-        ConfigError: a template is malformed, or names no parameter of the function.
+        ConfigError: a template is malformed or names no parameter of the function, or ``every`` is
+            not a positive number.
     """
-    if callable(channel):
-        raise ConfigError('A query needs a channel, as in @query("auction:{auction_id}").')
-    texts = channel if isinstance(channel, list | tuple) and channel else [channel]
-    templates = [ChannelTemplate(text) for text in (*texts, *more)]
+    _check_every(every)
+    texts: list[object] = [*channel] if isinstance(channel, list | tuple) else [channel]
+    texts += more
+    if any(map(callable, texts)) or (not texts and every is None):
+        raise ConfigError(
+            'A query needs a channel, as in @query("auction:{auction_id}"), or an interval, as in '
+            "@query(every=60)."
+        )
+    templates = [ChannelTemplate(text) for text in texts]
 
     def decorate(function: Callable[_P, _R_co]) -> Query[_P, _R_co]:
-        signature = inspect.signature(function)
-        for name in {name for one in templates for name in one.fields} - {*signature.parameters}:
+        declaration = _Declaration(inspect.signature(function), templates, every)
+        for name in declaration.fields - {*declaration.signature.parameters}:
             raise ConfigError(
                 f"The query's channel has the field {{{name}}}, which is not a parameter of "
                 f"{function!r:.80}. Add a parameter for this value, and put its name in the braces."
@@ -108,25 +139,54 @@ def query(
             return await call(*args, **kwargs)
 
         declared = wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
-        vars(declared)["bind"] = partial(_bind, function, signature, templates)
+        add_bind(
+            declared, partial(_bind, declaration, function), partial(_bind_wrapper, declaration)
+        )
         return cast("Query[_P, _R_co]", declared)
 
     return decorate
 
 
-def _bind(
-    function: Callable[..., Any],
-    signature: inspect.Signature,
-    templates: list[ChannelTemplate],
-    /,
-    *args: Any,
-    **kwargs: Any,
+def _check_every(every: object) -> None:
+    is_number = isinstance(every, int | float) and not isinstance(every, bool)
+    if every is not None and not (is_number and 0 < cast("float", every) < math.inf):
+        raise ConfigError(
+            f"The query's every is {every!r:.60}. Pass seconds above 0, as in every=60."
+        )
+
+
+def _bind_wrapper(
+    declaration: _Declaration, wrapper: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> BoundQuery:
+    """Bind a decorator above the query. It may take other arguments, such as no session."""
+    try:
+        own = inspect.signature(wrapper, follow_wrapped=False)
+    except ValueError:  # it is written in C
+        return _bind(declaration, wrapper, *args, **kwargs)
+    kinds = {parameter.kind for parameter in own.parameters.values()}
+    passes_on = kinds & {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
+    if not passes_on and declaration.fields <= own.parameters.keys():
+        return _bind(declaration._replace(signature=own), wrapper, *args, **kwargs)
+    bound = _bind(declaration, wrapper, *args, **kwargs)
+    try:
+        own.bind(*args, **kwargs)
+    except TypeError as error:
+        raise ConfigError(
+            f"A decorator above the query {bound.name} cannot be called with its arguments: "
+            f"{error}. If it needs a request, put it on a separate view that calls the function."
+        ) from None
+    return bound
+
+
+def _bind(
+    declaration: _Declaration, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> BoundQuery:
+    signature = declaration.signature
     try:
         bound = signature.bind(*args, **kwargs)
     except TypeError as error:
         raise TypeError(
-            f"{_get_name(function)}.bind(): {error}. Pass the arguments of the query's function."
+            f"{get_name(function)}.bind(): {error}. Pass the arguments of the query's function."
         ) from None
     bound.apply_defaults()
     given = tuple(
@@ -135,29 +195,54 @@ def _bind(
         # A default is the same for all viewers, so it may be any object.
         if (value := bound.arguments[name]) is not parameter.default or _is_comparable(value)
     )
-    arguments = _freeze(given)
+    try:
+        arguments = _freeze(given)
+        hash(arguments)  # a signaling NaN has none
+        _check_length(given)
+        channels = _fill_channels(declaration, bound.arguments)
+    except (TypeError, ValueError) as error:
+        kind = TypeError if isinstance(error, TypeError) else ValueError
+        django_errors = sys.modules.get("django.core.exceptions")
+        raise _create_error_class(kind, getattr(django_errors, "BadRequest", None))(
+            str(error)
+        ) from None
+    call = partial(function, *args, **kwargs)
+    return BoundQuery(function, arguments, call, channels, every=declaration.every)
+
+
+@cache
+def _create_error_class(kind: type, bad_request: type | None) -> type[Exception]:
+    """A Django view calls ``bind`` itself, so only Django's own class can make that a 400."""
+    bases = (UnbindableArgument, kind, bad_request) if bad_request else (UnbindableArgument, kind)
+    return type(UnbindableArgument.__name__, bases, {"__module__": __name__})
+
+
+def _check_length(given: object) -> None:
     if len(repr(given)) > _MAX_ARGUMENT_CHARS:
         raise ValueError(
             f"A query's arguments may have {_MAX_ARGUMENT_CHARS} characters. Pass a key instead of "
             "the data, and limit the length of what clients send."
         )
-    for used in (name for template in templates for name in template.fields):
-        if isinstance(bound.arguments[used], tuple):
+
+
+def _fill_channels(declaration: _Declaration, arguments: dict[str, Any]) -> tuple[str, ...]:
+    for used in declaration.fields:
+        if isinstance(arguments[used], tuple):
             raise TypeError(
                 f"The channel's field {{{used}}} is a tuple, so the query would never be updated. "
                 "A template names one channel: use one that has the events of all these values."
             )
-    names = [name for template in templates if (name := template.fill(bound.arguments))]
-    if not names:
+    names = [name for template in declaration.templates if (name := template.fill(arguments))]
+    if not names and declaration.every is None:
         raise ValueError(
-            f"A field of the channel {templates[0].text!r} is None or empty, so the query would "
-            "never be updated. Pass a value, or add another channel."
+            f"A field of the channel {declaration.templates[0].text!r} is None or empty, so the "
+            "query would never be updated. Pass a value, or add another channel."
         )
-    channels = tuple(dict.fromkeys(map(encode_channel, names)))
-    return BoundQuery(function, arguments, partial(function, *args, **kwargs), channels)
+    return tuple(dict.fromkeys(map(encode_channel, names)))
 
 
-def _get_name(function: object) -> str:
+def get_name(function: object) -> str:
+    """Return the name of any callable, for messages."""
     return getattr(function, "__qualname__", type(function).__name__)
 
 

@@ -5,19 +5,20 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-import sqlalchemy as sa
-
-from tidegate._internal.serialization import dump_json
+from tidegate.queries.filtering import encode_result
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from tidegate.queries.declaration import BoundQuery
+
+_T = TypeVar("_T")
 
 
 class Scopes(NamedTuple):
@@ -46,13 +47,18 @@ def start_evaluation(query: BoundQuery, scopes: Scopes, seconds: float) -> async
     """
     loop = asyncio.get_running_loop()
     if query.is_async and query.app_context is None:
-        return loop.create_task(_run_in_loop(query.call, scopes), context=Context())
-    future: Future[bytes] = Future()
+        return loop.create_task(_run_in_loop(query, query.call, scopes), context=Context())
+    return start_thread(partial(_run_in_thread, query, scopes, loop, seconds))
+
+
+def start_thread(work: Callable[[], _T]) -> asyncio.Future[_T]:
+    """Return the future result of a call in a new thread. It can fail with `ThreadFailure`."""
+    future: Future[_T] = Future()
     future.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
-            future.set_result(_run_in_thread(query, scopes, loop, seconds))
+            future.set_result(work())
         except BaseException as cause:  # noqa: BLE001 - logged by the task that awaits it
             # An asyncio future cannot hold a StopIteration, and a SystemExit would stop the loop.
             error = ThreadFailure()
@@ -64,11 +70,14 @@ def start_evaluation(query: BoundQuery, scopes: Scopes, seconds: float) -> async
     return asyncio.wrap_future(future)
 
 
-async def _run_in_loop(call: Callable[[], Awaitable[object]], scopes: Scopes) -> bytes:
+async def _run_in_loop(
+    query: BoundQuery, call: Callable[[], Awaitable[object]], scopes: Scopes
+) -> bytes:
+    encode = partial(encode_result, query.function)
     try:
         async with scopes.in_loop():
             result = await call()
-            return await scopes.to_async(_encode)(result) if scopes.to_async else _encode(result)
+            return await scopes.to_async(encode)(result) if scopes.to_async else encode(result)
     except SystemExit as error:
         raise RuntimeError("the function tried to exit") from error
 
@@ -78,31 +87,9 @@ def _run_in_thread(
 ) -> bytes:
     with scopes.in_thread(), (query.app_context or nullcontext)():
         if not inspect.isawaitable(result := query.call()):
-            return _encode(result)
+            return encode_result(query.function, result)
         wait = partial(asyncio.wait_for, result, seconds)
         if query.app_context is not None:  # a loop of its own, as for Flask's async views
-            return _encode(asyncio.run(wait()))
+            return encode_result(query.function, asyncio.run(wait()))
         # An async function behind a plain decorator. Its connections belong to the server's loop.
-        return asyncio.run_coroutine_threadsafe(_run_in_loop(wait, scopes), loop).result()
-
-
-def _encode(result: object) -> bytes:
-    # Only a `msgspec.Raw` can contain line breaks, which would end the frame.
-    return dump_json(result, fallback=_convert).translate(None, b"\r\n")
-
-
-def _convert(value: Any) -> object:
-    """Convert what the ORMs return for selected columns. Model instances stay unsupported."""
-    if isinstance(value, sa.Row):
-        return tuple(value)
-    if isinstance(value, Mapping):
-        return dict(value)
-    classes = {f"{one.__module__}.{one.__name__}" for one in type(value).__mro__}
-    if "django.db.models.query.QuerySet" in classes:
-        return list(value)
-    if "django.utils.functional.Promise" in classes:  # a lazy translation
-        return str(value)
-    raise TypeError(
-        f"A query's result cannot contain a {type(value).__name__}. Return dicts, lists, scalars, "
-        "dataclasses or pydantic models with the fields that viewers may see."
-    )
+        return asyncio.run_coroutine_threadsafe(_run_in_loop(query, wait, scopes), loop).result()

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tidegate.errors import StreamDenied
-from tidegate.queries.results import Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence
@@ -14,7 +13,14 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import EvictionReason
     from tidegate.gateway.subscription.follower import FollowerSource
     from tidegate.gateway.subscription.subscription import Subscription
+    from tidegate.queries.outcomes import Outcome
     from tidegate.queries.results import SharedResult
+
+
+class _Token(NamedTuple):
+    """Marks an outcome's frame. ``base`` is the digest of what the client has without it."""
+
+    base: str
 
 
 class QueryFeed:
@@ -22,28 +28,43 @@ class QueryFeed:
 
     Results are never queued. The feed remembers which one it has sent, so a slow client skips to
     the newest, and up-to-date viewers share a feed like any other streams.
+
+    Args:
+        stream: the client's events.
+        shared: the result.
+        takes_differences: the client can apply edits to the result that it has.
     """
 
-    __slots__ = ("_needed", "_sent", "_shared", "stream")
+    __slots__ = ("_needed", "_sent", "_shared", "_takes_differences", "stream")
 
-    def __init__(self, stream: Subscription, shared: SharedResult) -> None:
+    def __init__(
+        self, stream: Subscription, shared: SharedResult, *, takes_differences: bool
+    ) -> None:
         self.stream = stream
         self._shared = shared
         self._sent = ""  # the digest of the client's outcome
         # The changes that were known when it joined. It receives no result that predates them.
         self._needed = math.inf
+        self._takes_differences = takes_differences
         shared.viewers[self] = None
+        if takes_differences:
+            shared.keeps_edits = True
 
     async def join(self) -> tuple[FollowerSource, ...]:
         """Wait for the query's channels, and return them. Raises as `Subscription.joined` does."""
         shared = self._shared
+        if not shared.query.channels:
+            if len(shared.viewers) == 1:  # only a result with viewers ages by itself
+                shared.refresh()
+            self._needed = shared.changes
+            return ()
         watcher = shared.watch()
         await watcher.joined()
         if watcher.denied:
             raise StreamDenied(dict(watcher.denied))
         for channel in watcher.channels:
             limit, others = channel.options.max_subscribers, channel.streams - 1
-            if limit and others + sum(one.stream.weight for one in shared.viewers) > limit:
+            if limit and others + sum(viewer.stream.weight for viewer in shared.viewers) > limit:
                 raise StreamDenied({channel.name: "subscriber_limit"})
         shared.read_changes()
         self._needed = shared.changes
@@ -62,8 +83,9 @@ class QueryFeed:
     def frames(self) -> list[tuple[bytes, object]]:
         batch = self.stream.frames()
         if (outcome := self._find_unsent()) is not None:
+            frame = outcome.encode_from(self._sent) if self._takes_differences else outcome.sse
+            batch.append((frame, _Token(self._sent)))
             self._sent = outcome.digest
-            batch.append((outcome.sse, outcome))
         return batch
 
     def chunk(self) -> bytes:
@@ -71,18 +93,22 @@ class QueryFeed:
         return b"".join([frame for frame, _ in batch])
 
     def written(self, batch: Sequence[tuple[bytes, Any]], streams: int, ago: float = 0.0) -> None:
-        self.stream.written([one for one in batch if type(one[1]) is not Outcome], streams, ago)
+        events = [(frame, token) for frame, token in batch if type(token) is not _Token]
+        self.stream.written(events, streams, ago)
 
     def put_back(self, unsent: Sequence[object]) -> None:
-        self.stream.put_back(entries := _drop_outcomes(unsent))
-        if len(entries) < len(unsent):
-            self._sent = ""
+        self.stream.put_back(_drop_outcomes(unsent))
+        self._sent = self._find_received(unsent)
 
     def fork(self, unsent: Sequence[object]) -> QueryFeed:
-        entries = _drop_outcomes(unsent)
-        twin = QueryFeed(self.stream.fork(entries), self._shared)
-        twin._needed, twin._sent = self._needed, self._sent if len(entries) == len(unsent) else ""
+        stream = self.stream.fork(_drop_outcomes(unsent))
+        twin = QueryFeed(stream, self._shared, takes_differences=self._takes_differences)
+        twin._needed, twin._sent = self._needed, self._find_received(unsent)
         return twin
+
+    def _find_received(self, unsent: Sequence[object]) -> str:
+        """Return the digest of the outcome that the client has without these frames."""
+        return next((token.base for token in unsent if type(token) is _Token), self._sent)
 
     def arm(self) -> bool:
         return self._find_unsent() is None and self.stream.arm()
@@ -94,7 +120,9 @@ class QueryFeed:
         return has_outcome and self.stream.idle
 
     def share_key(self) -> Hashable | None:
-        return (self._shared, self.stream.share_key()) if self.idle else None
+        if not self.idle:
+            return None
+        return self._shared, self._takes_differences, self.stream.share_key()
 
     def abort(self) -> None:
         self.stream.abort()
@@ -145,4 +173,4 @@ class QueryFeed:
 
 
 def _drop_outcomes(tokens: Sequence[object]) -> list[object]:
-    return [token for token in tokens if type(token) is not Outcome]
+    return [token for token in tokens if type(token) is not _Token]

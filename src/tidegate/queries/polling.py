@@ -1,7 +1,8 @@
-"""Adds a query's result to a poll, unless the client has it.
+"""Adds a query's result to a poll, unless the client has it or a newer one.
 
 The poll's last id is ``CURSOR.DIGEST.TIME``. The digest is that of the client's result, so it holds
-for any process. The time is one at which that result was current.
+for any process. The time is one by which that result had been read. Another result is newer only
+if its evaluation started after that.
 """
 
 from __future__ import annotations
@@ -9,13 +10,18 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tidegate._internal.clock import monotonic
 from tidegate.gateway.frames import stream_cursor
+from tidegate.queries.outcomes import FAILED
 
 if TYPE_CHECKING:
+    from tidegate.gateway.brokers.base import Head
     from tidegate.queries.results import SharedResult
 
 
 _EXTENDED: Final = re.compile(r"([^.]+\.[^.]+)\.([0-9a-z]{0,24})\.([0-9]{1,15})")
+_UNKNOWN: Final = "0"
+"""The digest that a client sends if its last response had none, as a stream or a cut poll."""
 
 
 class Held(NamedTuple):
@@ -26,27 +32,75 @@ class Held(NamedTuple):
 
 
 def split_cursor(given: str | None) -> tuple[str | None, Held | None]:
-    """Separate the gateway's cursor from what `encode_result` has added."""
+    """Separate the gateway's cursor from what `QueryPoll` has added."""
     found = _EXTENDED.fullmatch(given or "")
     return (found[1], Held(found[2], int(found[3]))) if found else (given, None)
 
 
-def encode_result(
-    shared: SharedResult, cursor: str, held: Held | None, polled_ms: int, *, is_current: bool
-) -> bytes:
-    """Return a poll's last frame.
+class QueryPoll:
+    """One poll of a result.
 
     Args:
         shared: the result.
-        cursor: the cursor after the poll's events.
         held: what the client has.
         polled_ms: the Unix time before the poll read the heads.
-        is_current: the result covers those heads.
+        takes_differences: the client can apply edits.
     """
-    outcome, held = shared.outcome, held or Held("", polled_ms)
-    frame = stream_cursor(polled_ms).sse
-    # A slow query on busy channels is never current. Its results still move the client forward.
-    if outcome and (is_current or outcome.failed or shared.evaluated_ms > held.since_ms):
-        frame = frame if outcome.digest == held.digest else outcome.sse
-        held = Held(outcome.digest, polled_ms if is_current else shared.evaluated_ms)
-    return f"id: {cursor}.{held.digest}.{held.since_ms}\n".encode() + frame
+
+    def __init__(
+        self, shared: SharedResult, held: Held | None, polled_ms: int, *, takes_differences: bool
+    ) -> None:
+        self._shared, self._polled_ms = shared, polled_ms
+        held = held or Held("", polled_ms)
+        # A time in the future comes from another server's clock.
+        self._held = Held(held.digest, min(held.since_ms, polled_ms + 1))
+        self._takes_differences = takes_differences
+        self._is_current = False  # the result covers the heads; set by `catch_up`
+        if takes_differences:
+            shared.keeps_edits = True
+
+    async def catch_up(self, heads: dict[str, Head], seconds: float) -> None:
+        """Start the evaluation that the client needs, and wait briefly for it."""
+        shared, deadline = self._shared, monotonic() + seconds
+        shared.note_heads(heads)
+        self._is_current = await shared.wait_until_current(seconds)
+        if self._is_current and self._needs_evaluation():
+            shared.refresh()
+            await shared.wait_until_current(deadline - monotonic())
+
+    def encode(self, cursor: str) -> bytes:
+        """Return the poll's last frame. ``cursor`` is the one after the poll's events."""
+        shared, held = self._shared, self._held
+        outcome, frame = shared.outcome, stream_cursor(self._polled_ms).sse
+        if outcome is None:
+            pass
+        elif outcome.failed:
+            if held.digest != FAILED:
+                frame = outcome.sse
+            held = Held(FAILED, held.since_ms)
+        elif outcome.digest == held.digest:
+            held = Held(held.digest, max(held.since_ms, shared.finished_ms))
+        elif self._is_newer():
+            frame = outcome.encode_from(held.digest) if self._takes_differences else outcome.sse
+            held = Held(outcome.digest, shared.finished_ms)
+        last_id = f"id: {cursor}.{held.digest}.{held.since_ms}\n\n"
+        return frame.removesuffix(b"\n") + last_id.encode()
+
+    def _is_newer(self) -> bool:
+        """A slow query on busy channels is never current, but still moves the client forward."""
+        shared, held = self._shared, self._held
+        if not held.digest and self._is_current:
+            return True
+        is_same_evaluation = shared.finished_ms == held.since_ms and held.digest in (
+            FAILED,
+            _UNKNOWN,
+        )
+        return is_same_evaluation or shared.started_ms >= min(held.since_ms, self._polled_ms)
+
+    def _needs_evaluation(self) -> bool:
+        """Return whether the client may lack something, though its result is no older than ours."""
+        outcome, held = self._shared.outcome, self._held
+        if outcome is None or outcome.failed or outcome.digest == held.digest or self._is_newer():
+            return False
+        # Without this limit, two processes whose results always differ would never stop.
+        return held.digest in (FAILED, _UNKNOWN) or self._shared.may_have_missed(held.since_ms)

@@ -1,8 +1,8 @@
 """A process's query results, each evaluated once for all its viewers.
 
 A `SharedResult` counts the changes that it learns of: from its own subscription while streams
-follow it, and from the heads that polls read. It is current if its last evaluation started after
-the last change. One task evaluates it until it is.
+follow it, and from the heads that polls read. Reaching its maximum age counts as one too. It is
+current if its last evaluation started after the last change. One task evaluates it until it is.
 
 No commit is missed, because joining the channels counts as a change. An event that is stored
 earlier belongs to a commit that the evaluation sees, and a later one reaches the subscription.
@@ -11,22 +11,29 @@ earlier belongs to a commit that the evaluation sees, and a later one reaches th
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 import math
 import random
 from collections import OrderedDict
 from contextvars import Context
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, Protocol
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final, Protocol
 
 import msgspec
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.tasks import wait_for_event
 from tidegate.gateway.audience import AudienceFrame
-from tidegate.gateway.frames import ControlFrame
 from tidegate.gateway.subscription.stream_request import StreamRequest
-from tidegate.queries.evaluation import ThreadFailure, start_evaluation
+from tidegate.queries.evaluation import ThreadFailure, start_evaluation, start_thread
+from tidegate.queries.outcomes import (
+    Outcome,
+    build_failure,
+    build_result,
+    compute_digest,
+    extend_edits,
+)
+from tidegate.queries.scheduler import STALL_SECONDS, Scheduler, Stalled
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Head
@@ -39,7 +46,6 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.live")
 _MIN_PAUSE: Final = 0.05
 _MAX_BACKOFF: Final = 30.0
-_SLOT_SECONDS: Final = 30.0
 _STOP_SECONDS: Final = 2.0
 _LOG_SECONDS: Final = 10.0
 
@@ -50,7 +56,11 @@ _POLL_WAIT: Final = 1.0
 _QUICK: Final = 0.25
 """Polls hold a WSGI worker, so they wait only for a query that took less than this."""
 
-_FAILED: Final = "failed"
+_EARLIEST_AGE: Final = 0.75
+"""A result ages at a random time from this share of its maximum age, which spreads evaluations."""
+
+_MIN_EDITED_BYTES: Final = 64
+"""The frame of any edit is larger than that of a result below this size."""
 
 
 class QueryLimits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -60,18 +70,6 @@ class QueryLimits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_total_bytes: Annotated[int, msgspec.Meta(gt=0)] = 64 * 1024 * 1024
     timeout: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 10.0
     concurrency: Annotated[int, msgspec.Meta(gt=0)] = 4
-
-
-class Outcome(NamedTuple):
-    """The SSE frame of a result or a failure, and a digest that is equal for equal results."""
-
-    sse: bytes
-    digest: str
-
-    @property
-    def failed(self) -> bool:
-        """Whether it reports a failure."""
-        return self.digest == _FAILED
 
 
 class Viewer(Protocol):
@@ -92,17 +90,21 @@ class Results:
 
     Attributes:
         scopes: the framework's context for each evaluation.
-        slots: one for each evaluation in progress, even if that has timed out.
-        size: the bytes of all outcomes.
+        max_age: the seconds after which a followed result is evaluated even without an event.
+            The responder sets it to that of its streams.
+        scheduler: has a slot for each evaluation in progress, even if that has timed out.
+        size: the bytes of all outcomes, with their edits.
     """
 
     def __init__(self, node: Node, limits: QueryLimits, scopes: Scopes) -> None:
         self.node, self.limits, self.scopes = node, limits, scopes
+        self.max_age = math.inf
 
     def start(self) -> None:
         """Start without results, possibly in another event loop than before."""
-        self.slots = asyncio.Semaphore(self.limits.concurrency)
+        self.scheduler = Scheduler(self.limits.concurrency)
         self.size = 0
+        self._edited: dict[SharedResult, None] = {}  # those that may have edits
         self._shared: dict[BoundQuery, SharedResult] = {}
         self._polled: OrderedDict[SharedResult, float] = OrderedDict()  # the least recent first
         self._logged: dict[str, float] = {}  # by function name
@@ -133,19 +135,34 @@ class Results:
         is_unused = not self.is_followed(shared) and shared.task is None
         if is_unused and self._shared.get(shared.query) is shared:
             del self._shared[shared.query]
+            self._edited.pop(shared, None)
             self.size -= shared.size
+            shared.stop_aging()
 
     def make_room(self, shared: SharedResult, size: int) -> None:
-        """Drop results that only polls follow, until ``shared`` can have a new size."""
+        """Drop edits, then results that only polls follow, until ``shared`` can have a new size."""
         limit = self.limits.max_total_bytes
         while self.size - shared.size + size > limit:
-            if (oldest := next((one for one in self._polled if one is not shared), None)) is None:
+            if self._edited:
+                edited, _ = self._edited.popitem()
+                self.size -= edited.drop_edits()
+                continue
+            oldest = next((polled for polled in self._polled if polled is not shared), None)
+            if oldest is None:
                 raise _LimitExceeded(
                     f"all results together exceed {limit} bytes. Return less, or raise "
                     "max_total_bytes in the option queries"
                 )
             del self._polled[oldest]
             self.release(oldest)
+
+    def count(self, shared: SharedResult, outcome: Outcome) -> None:
+        """Count the outcome that replaces that of ``shared``. It loses edits that do not fit."""
+        if self.size - shared.size + outcome.size > self.limits.max_total_bytes:
+            outcome.edits = ()
+        if outcome.edits:
+            self._edited[shared] = None
+        self.size += outcome.size - shared.size
 
     def log_failure(self, query: BoundQuery, error: BaseException) -> None:
         """Log a failure, but not for each of a function's thousand bindings."""
@@ -159,9 +176,10 @@ class Results:
     async def stop(self) -> None:
         """Cancel the evaluations. A thread is left to finish by itself."""
         self._polled.clear()
-        for shared in self._shared.values():
+        for shared in list(self._shared.values()):
+            shared.stop_aging()
             shared.end_streams()
-        if tasks := [one.task for one in self._shared.values() if one.task is not None]:
+        if tasks := [shared.task for shared in self._shared.values() if shared.task is not None]:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks, timeout=_STOP_SECONDS)
@@ -174,7 +192,9 @@ class SharedResult:
         outcome: ``None`` until an evaluation has ended. An unchanged result keeps its object.
         changes: how many times the result may have changed.
         seen: how many of those preceded the evaluation that gave the outcome.
-        evaluated_ms: the Unix time at which that evaluation started.
+        started_ms: the Unix time at which the last successful evaluation started, rounded down.
+        finished_ms: when it finished, rounded up.
+        keeps_edits: a client that can apply edits has followed it.
         task: evaluates, and pauses afterwards. Set while it runs.
     """
 
@@ -182,21 +202,38 @@ class SharedResult:
         self.query = query
         self.viewers: dict[Viewer, None] = {}
         self.outcome: Outcome | None = None
-        self.changes = self.seen = self.evaluated_ms = 0
+        self.changes = self.seen = self.started_ms = self.finished_ms = 0
+        self.keeps_edits = False
         self.task: asyncio.Task[None] | None = None
         self._results = results
         self._watcher: Subscription | None = None  # of the query's channels, while it has viewers
         self._reading: asyncio.Handle | None = None  # a scheduled call of `read_changes`
         self._heads: dict[str, Head] | None = None  # as the last poll read them
+        self._heads_ms = 0  # the Unix time at which a poll last found new heads
+        self._ages_at = math.inf  # set by each successful evaluation, and cleared by the next one
+        self._aging: asyncio.TimerHandle | None = None  # fires then
         self._outdated_at = 0.0  # when it last stopped being current
         self._cost = 0.0  # the seconds of the last evaluation
         self._failures = 0  # consecutive ones
+        self._is_evaluating = False  # it has a slot
         self._evaluated = asyncio.Event()  # set and replaced with each outcome
 
     @property
     def size(self) -> int:
         """The outcome's bytes."""
-        return 0 if self.outcome is None else len(self.outcome.sse)
+        return 0 if self.outcome is None else self.outcome.size
+
+    def drop_edits(self) -> int:
+        """Free the outcome's edits, and return their bytes."""
+        size = self.size
+        if self.outcome is not None:
+            self.outcome.edits = ()
+        return size - self.size
+
+    def refresh(self) -> None:
+        """Evaluate again, unless an evaluation is running or due."""
+        if self.seen == self.changes:
+            self._note_change()
 
     # -- streams ---------------------------------------------------------------------------
 
@@ -251,17 +288,50 @@ class SharedResult:
 
     # -- polls -----------------------------------------------------------------------------
 
-    async def catch_up(self, heads: dict[str, Head], seconds: float) -> bool:
-        """Evaluate if the heads have moved. Wait briefly, and return whether it covers them."""
+    def note_heads(self, heads: dict[str, Head]) -> None:
+        """Evaluate if the heads have moved, or the result has aged."""
         if heads != self._heads:
-            self._heads = heads
+            self._heads, self._heads_ms = heads, self._results.node.now_ms()
             self._note_change()
+        elif monotonic() >= self._ages_at:
+            self.refresh()
+
+    def may_have_missed(self, finished_ms: int) -> bool:
+        """Return whether another process's evaluation can have started before the last event."""
+        return finished_ms <= self._heads_ms + 1000 * self._results.limits.timeout
+
+    async def wait_until_current(self, seconds: float) -> bool:
+        """Wait if that will be brief. Return whether the outcome covers the changes until now."""
         needed = self.changes
-        if self._cost < _QUICK and not self._failures and not self._results.slots.locked():
+        starts_soon = self._is_evaluating or self._results.scheduler.can_start_within(
+            self.query.function, _QUICK
+        )
+        if self._cost < _QUICK and not self._failures and starts_soon:
             deadline = min(monotonic() + seconds, self._outdated_at + _POLL_WAIT)
             while self.seen < needed and (left := deadline - monotonic()) > 0:
                 await wait_for_event(self._evaluated, left)
         return self.seen >= needed
+
+    # -- aging -----------------------------------------------------------------------------
+
+    def stop_aging(self) -> None:
+        """Cancel the timer."""
+        self._ages_at = math.inf
+        if self._aging is not None:
+            self._aging.cancel()
+            self._aging = None
+
+    def _start_aging(self, started: float) -> None:
+        max_age = min(self.query.every or math.inf, self._results.max_age)
+        if max_age < math.inf:
+            self._ages_at = started + max_age * random.uniform(_EARLIEST_AGE, 1)  # noqa: S311
+            delay = max(self._ages_at - monotonic(), 0)
+            self._aging = asyncio.get_running_loop().call_later(delay, self._refresh_for_streams)
+
+    def _refresh_for_streams(self) -> None:
+        """Leave a result without streams to its next poll, which may never come."""
+        if self.viewers:
+            self.refresh()
 
     # -- evaluation ------------------------------------------------------------------------
 
@@ -285,7 +355,8 @@ class SharedResult:
                     await asyncio.sleep(backoff * random.uniform(0.5, 1))  # noqa: S311
                     # The retry comes now for streams, and otherwise with the next poll.
                     self._heads = None
-                    self.changes += bool(self.viewers)
+                    if self.viewers:
+                        self.changes += 1
                 else:
                     self._failures = 0
                     await asyncio.sleep(max(self._cost, _MIN_PAUSE))
@@ -294,23 +365,30 @@ class SharedResult:
             self._results.release(self)
 
     async def _evaluate_in_turn(self) -> None:
-        results = self._results
         try:
-            async with asyncio.timeout(_SLOT_SECONDS):
-                await results.slots.acquire()
-        except TimeoutError:
+            async with self._results.scheduler.take_turn(self.query.function):
+                if self._results.is_followed(self):
+                    await self._update()
+        except Stalled:
             raise _LimitExceeded(
-                f"other queries took every slot for {_SLOT_SECONDS:g} s. Make them faster, or "
+                f"other queries took every slot for {STALL_SECONDS:g} s. Make them faster, or "
                 "raise concurrency in the option queries"
             ) from None
-        try:
-            if results.is_followed(self):
-                changes, now_ms, started = self.changes, results.node.now_ms(), monotonic()
-                outcome = self._build_outcome(await self._evaluate())
-                self._cost, self.evaluated_ms = monotonic() - started, now_ms
-                self._publish(outcome, changes)
         finally:
-            results.slots.release()
+            self._is_evaluating = False
+
+    async def _update(self) -> None:
+        node = self._results.node
+        changes, started_ms, started = self.changes, node.now_ms(), monotonic()
+        self._is_evaluating = True
+        self.stop_aging()
+        encoded = await self._evaluate()
+        finished_ms = node.now_ms() + 1
+        outcome = await self._build_outcome(encoded, finished_ms)
+        self._cost = monotonic() - started
+        self.started_ms, self.finished_ms = started_ms, finished_ms
+        self._start_aging(started)
+        self._publish(outcome, changes)
 
     async def _evaluate(self) -> bytes:
         timeout = self._results.limits.timeout
@@ -333,30 +411,31 @@ class SharedResult:
         finally:
             evaluation.cancel()
 
-    def _build_outcome(self, encoded: bytes) -> Outcome:
+    async def _build_outcome(self, encoded: bytes, now_ms: int) -> Outcome:
         if len(encoded) > (limit := self._results.limits.max_bytes):
             raise _LimitExceeded(
                 f"its result has {len(encoded)} bytes, and the limit is {limit}. Return one page "
                 "of it, or raise max_bytes in the option queries"
             )
-        digest = hashlib.blake2b(encoded, digest_size=12).hexdigest()
-        if self.outcome is not None and self.outcome.digest == digest:
-            return self.outcome
-        data = {"result": msgspec.Raw(encoded)}
-        frame = ControlFrame("query_result", data, self._results.node.now_ms())
-        self._results.make_room(self, len(frame.sse))
-        return Outcome(frame.sse, digest)
+        previous, digest = self.outcome, compute_digest(encoded)
+        if previous is not None and previous.digest == digest:
+            return previous
+        outcome = build_result(encoded, digest, now_ms)
+        if self.keeps_edits and previous and previous.text and len(encoded) >= _MIN_EDITED_BYTES:
+            # Comparing a megabyte of shuffled values would hold up the event loop.
+            outcome.edits = await start_thread(partial(extend_edits, previous, encoded))
+        self._results.make_room(self, len(outcome.sse))
+        return outcome
 
     def _fail(self, error: BaseException) -> None:
         self._results.log_failure(self.query, error)
         if (outcome := self.outcome) is None or not outcome.failed:
-            data = {"code": "load_failed", "error": "The query failed; see the server's log."}
-            frame = ControlFrame("query_failed", data, self._results.node.now_ms())
-            outcome = Outcome(frame.sse, _FAILED)
+            outcome = build_failure(self._results.node.now_ms())
         self._publish(outcome, self.changes)
 
     def _publish(self, outcome: Outcome, seen: int) -> None:
-        self._results.size += len(outcome.sse) - self.size
+        if outcome is not self.outcome:
+            self._results.count(self, outcome)
         self.outcome, self.seen = outcome, seen
         evaluated, self._evaluated = self._evaluated, asyncio.Event()
         evaluated.set()

@@ -29,6 +29,8 @@ _sessions: Final[ContextVar[WeakSet[Session] | None]] = ContextVar("tidegate que
 _cursors: Final[ContextVar[WeakKeyDictionary[sqlite3.Cursor, int]]] = ContextVar("tidegate cursors")
 """The SQLite cursors that the current evaluation has executed, each with its thread's id."""
 
+_is_encoding: Final = ContextVar("tidegate encoding", default=False)
+
 _CHANGED_BY: Final = "tidegate.changed_by"
 _SETTING: Final = re.compile(
     r"""(?x) ; (?: \s | --.*\n | /\* (?: [^*] | \*(?!/) )* \*/ )*
@@ -36,6 +38,23 @@ _SETTING: Final = re.compile(
 )
 _SET_CONFIG: Final = re.compile(r"""set_config"?\s*\(""")
 _LAST_FLAG: Final = re.compile(r",\s*(true|false)\s*\)")
+
+
+class StatementForbidden(Exception):
+    """Something has tried to query the database while a result was being encoded."""
+
+    def __str__(self) -> str:
+        return "Encoding a query's result must not query the database. Load it in the function."
+
+
+@contextmanager
+def forbid_statements() -> Iterator[None]:
+    """Make every statement raise `StatementForbidden`, such as that of a lazy load."""
+    token = _is_encoding.set(True)
+    try:
+        yield
+    finally:
+        _is_encoding.reset(token)
 
 
 @contextmanager
@@ -81,6 +100,7 @@ def _close_cursors() -> Iterator[None]:
 def listen_to_connections() -> None:
     """Start the tracking. Call it when a query is declared, so that it sees every request."""
     sa.event.listen(Session, "after_begin", _note_session)
+    sa.event.listen(sa.Engine, "before_cursor_execute", _check_allowed)
     sa.event.listen(sa.Engine, "before_cursor_execute", _note_setting)
     sa.event.listen(sa.Engine, "before_cursor_execute", _note_cursor)
     sa.event.listen(sa.Pool, "checkout", _check_settings)
@@ -89,6 +109,11 @@ def listen_to_connections() -> None:
 def _note_session(session: Session, *_: object) -> None:
     if (used := _sessions.get()) is not None:
         used.add(session)
+
+
+def _check_allowed(*_: object) -> None:
+    if _is_encoding.get():
+        raise StatementForbidden
 
 
 def _note_cursor(_: object, cursor: object, *__: object) -> None:

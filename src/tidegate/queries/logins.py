@@ -1,0 +1,107 @@
+"""Returns the connection that a WSGI poll's login has used, before the poll waits for a query.
+
+The request would keep it until its teardown, and the query may need that very connection.
+"""
+
+from __future__ import annotations
+
+import re
+from contextvars import ContextVar
+from functools import cache
+from typing import Final
+from weakref import WeakKeyDictionary, WeakSet
+
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import async_session
+from sqlalchemy.orm import Session, SessionTransactionOrigin
+
+_SELECT: Final = re.compile(r"\s*select\b", re.IGNORECASE)
+_LOCKING: Final = re.compile(r"\bfor\s+(update|share|no\s+key|key)\b|\binto\b|;", re.IGNORECASE)
+_CALL: Final = re.compile(r"(\w+)\"?\(")
+_PURE_FUNCTIONS: Final = frozenset(
+    {"cast", "coalesce", "count", "lower", "max", "min", "now", "upper"}
+)
+
+
+class _Login:
+    """What a request has done with SQLAlchemy.
+
+    Attributes:
+        sessions: each with the connections that it has begun.
+        connections: all that have run a statement.
+        writers: those among them that have run more than plain reads.
+    """
+
+    def __init__(self) -> None:
+        self.sessions = WeakKeyDictionary[Session, WeakSet[sa.Connection]]()
+        self.connections = WeakSet[sa.Connection]()
+        self.writers = WeakSet[sa.Connection]()
+
+
+_login: Final[ContextVar[_Login | None]] = ContextVar("tidegate login", default=None)
+
+
+@cache
+def listen_to_logins() -> None:
+    """Add the listeners, which do nothing outside of a poll."""
+    sa.event.listen(Session, "after_begin", _note_session)
+    sa.event.listen(sa.Engine, "before_cursor_execute", _note_statement)
+
+
+def track_login(*, is_poll: bool) -> None:
+    """Call it at the start of every request."""
+    _login.set(_Login() if is_poll else None)
+
+
+def release_login() -> bool:
+    """End the request's transactions that have only read. Their objects stay usable.
+
+    Returns:
+        False if the request still holds a connection of a pool that may have no other.
+    """
+    login = _login.get()
+    _login.set(None)
+    if login is None:
+        return True
+    for session, connections in list(login.sessions.items()):
+        if login.writers.isdisjoint(connections) and _is_idle(session):
+            # A rollback would expire the user's object, and closing would detach it.
+            expires, session.expire_on_commit = session.expire_on_commit, False
+            try:
+                session.commit()
+            finally:
+                session.expire_on_commit = expires
+    pools = [connection.engine.pool for connection in login.connections if not connection.closed]
+    return not any(map(_is_full, pools))
+
+
+def _is_idle(session: Session) -> bool:
+    """Return whether a session has a transaction that nobody asked for, and nothing to flush."""
+    transaction = session.get_transaction()
+    if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
+        return False
+    if not session.is_active or session.in_nested_transaction() or async_session(session):
+        return False
+    return not (session.new or session.dirty or session.deleted)
+
+
+def _is_full(pool: sa.Pool) -> bool:
+    return isinstance(pool, sa.QueuePool) and 0 < pool.size() <= pool.checkedout()
+
+
+def _note_session(session: Session, _: object, connection: sa.Connection) -> None:
+    if (login := _login.get()) is not None:
+        login.sessions.setdefault(session, WeakSet()).add(connection)
+
+
+def _note_statement(connection: sa.Connection, _: object, statement: object, *__: object) -> None:
+    if (login := _login.get()) is not None:
+        login.connections.add(connection)
+        if not _only_reads(str(statement)):
+            login.writers.add(connection)
+
+
+def _only_reads(statement: str) -> bool:
+    calls = {name.lower() for name in _CALL.findall(statement)}
+    is_plain = bool(_SELECT.match(statement)) and not _LOCKING.search(statement)
+    return is_plain and calls <= _PURE_FUNCTIONS

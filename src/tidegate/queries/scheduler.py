@@ -1,0 +1,123 @@
+"""Decides when evaluations start: functions take turns for the slots, and pause between turns.
+
+After an evaluation, its function starts no other for twice as long as that took. So a function with
+any number of bindings is busy for a third of the time. Functions that are busy together share that
+third, and each pauses for longer. A quick function never has to make up for a slow one's time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from tidegate._internal.clock import monotonic
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Hashable
+
+STALL_SECONDS: Final = 30.0
+_ROUND_PER_EVALUATION: Final = 3
+_MAX_PAUSE: Final = 10.0
+
+
+class Stalled(Exception):
+    """No evaluation has started for `STALL_SECONDS`, because none has returned its slot."""
+
+
+@dataclass(slots=True)
+class _Function:
+    """A function that is waiting, running or pausing.
+
+    Attributes:
+        waiting: its evaluations, the oldest first. Each future is resolved when it gets a slot.
+        running: how many slots it has.
+        cost: the seconds of its last evaluation.
+        resumes_at: when its pause ends.
+    """
+
+    waiting: OrderedDict[asyncio.Future[None], None] = field(default_factory=OrderedDict)
+    running: int = 0
+    cost: float = 0.0
+    resumes_at: float = 0.0
+
+
+class Scheduler:
+    """Hands out ``slots`` in one event loop."""
+
+    def __init__(self, slots: int) -> None:
+        self._free = slots
+        self._functions: OrderedDict[Hashable, _Function] = OrderedDict()  # the next in turn first
+        self._granted_at = 0.0  # when a slot was last handed out
+        self._timer: asyncio.TimerHandle | None = None  # for the end of a pause
+
+    def can_start_within(self, key: Hashable, seconds: float) -> bool:
+        """Return whether a function's waiting evaluations, or a new one, can all start soon."""
+        function = self._functions.get(key) or _Function()
+        has_slots = self._free >= max(len(function.waiting), 1)
+        return has_slots and function.resumes_at < monotonic() + seconds
+
+    @asynccontextmanager
+    async def take_turn(self, key: Hashable) -> AsyncIterator[None]:
+        """Hold a slot for an evaluation of the function ``key``. Raises `Stalled`."""
+        if (function := self._functions.get(key)) is None:
+            function = self._functions[key] = _Function()
+            self._functions.move_to_end(key, last=False)  # the others have had a turn
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        function.waiting[turn] = None
+        self._dispatch()
+        try:
+            # A long queue is no failure while it moves.
+            while not turn.done():
+                await asyncio.wait([turn], timeout=STALL_SECONDS)
+                if not turn.done() and monotonic() - self._granted_at >= STALL_SECONDS:
+                    raise Stalled
+            started = monotonic()
+            try:
+                yield
+            finally:
+                self._pause(function, monotonic() - started)
+        finally:
+            if turn.done():
+                function.running -= 1
+                self._free += 1
+            else:
+                del function.waiting[turn]
+            self._dispatch()
+
+    def _pause(self, function: _Function, cost: float) -> None:
+        function.cost = cost
+        round_cost = sum(min(other.cost, cost) for other in self._functions.values())
+        pause = min(_ROUND_PER_EVALUATION * round_cost - cost, _MAX_PAUSE)
+        function.resumes_at = max(function.resumes_at, monotonic() + pause)
+
+    def _dispatch(self) -> None:
+        now = monotonic()
+        while self._free and (key := self._find_next(now)) is not None:
+            function = self._functions[key]
+            self._functions.move_to_end(key)
+            turn, _ = function.waiting.popitem(last=False)
+            turn.set_result(None)
+            function.running += 1
+            self._free -= 1
+            self._granted_at = now
+
+        resumptions = []
+        for key, function in list(self._functions.items()):
+            if function.waiting and function.resumes_at > now:
+                resumptions.append(function.resumes_at)
+            elif not function.waiting and not function.running and function.resumes_at <= now:
+                del self._functions[key]
+        if self._timer is not None:
+            self._timer.cancel()
+        if resumptions:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(min(resumptions) - now, self._dispatch)
+
+    def _find_next(self, now: float) -> Hashable | None:
+        for key, function in self._functions.items():
+            if function.waiting and function.resumes_at <= now:
+                return key
+        return None
