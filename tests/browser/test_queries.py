@@ -22,7 +22,7 @@ async def test_every_tab_ends_equal_to_the_database(page, database_url):
         tabs = [page, *[await page.context.new_page() for _ in range(4)]]  # one gets no slot
         for tab in tabs:
             await tab.goto(site.url)
-            await expect(tab.locator("li")).to_have_count(3, timeout=60_000)
+            await expect(tab.locator("li")).to_have_count(30, timeout=60_000)
         await page.evaluate("lots.firstChild.classList.add('marked')")
         await asyncio.to_thread(bid_through_faults, site, lambda: None)
         await asyncio.to_thread(do, site, "bid")

@@ -27,6 +27,7 @@ class Domain(DomainMixin): pass
     "urls.py": """
 from django.http import HttpResponse
 from django.shortcuts import render
+from notes.live import follow_notes
 from tidegate.django.runtime import get_runtime
 
 def write(request):
@@ -34,6 +35,10 @@ def write(request):
     note.save()
     request.user.note_set.update(text="edited")
     note.delete()
+    return HttpResponse()
+
+def add(request):
+    request.user.note_set.create(text=request.tenant.schema_name)
     return HttpResponse()
 
 def revoke(request):
@@ -44,6 +49,8 @@ def revoke(request):
 urlpatterns[:0] = [
     path("", lambda request: render(request, "notes.html")),
     path("write", write),
+    path("add", add),
+    path("notes", follow_notes),
     path("revoke", revoke),
     path("live/", include("tidegate.django.urls")),
 ]
@@ -110,6 +117,10 @@ def test_the_guide(create_project, limits_calls):
             ("user:south:1", "note.updated", {"id": 1, "text": "edited"}),
             ("user:south:1", "note.deleted", {"id": 1, "text": "edited"}),
         ]
+        with read_stream(south.base_url.join("/notes"), cookies=south.cookies) as results:
+            assert next(results)["data"] == {"result": []}
+            assert post(north, "/add") == post(south, "/add") == 200
+            assert next(results)["data"] == {"result": [{"id": 2, "text": "south"}]}
 
 
 def test_a_database_for_each_tenant(create_project):

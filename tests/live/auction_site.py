@@ -95,7 +95,7 @@ def build_sqlalchemy(framework, url, max_age):
 
     def create():
         Base.metadata.create_all(engine)
-        execute(sa.insert(Lot).values([{"id": n, "auction": n % 2, "price": 0} for n in range(6)]))
+        execute(sa.insert(Lot).values([{"id": n, "auction": n % 2, "price": 0} for n in range(60)]))
 
     @live.query("auction:{auction}")
     def list_lots(auction):
@@ -179,7 +179,7 @@ def build_django(framework, url, max_age):
         with connection.schema_editor() as editor:
             editor.create_model(Lot)
             editor.create_model(Member)
-        Lot.objects.bulk_create(Lot(id=n, auction=n % 2, price=0) for n in range(6))
+        Lot.objects.bulk_create(Lot(id=n, auction=n % 2, price=0) for n in range(60))
         Token.objects.create(user=User.objects.create(id=7), key="secret")
 
     @query("auction:{auction}")

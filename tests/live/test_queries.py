@@ -30,7 +30,7 @@ on_each_writer = pytest.mark.parametrize("http", ["h11", DetachProtocol])
 
 
 @contextmanager
-def serve(engine, function=None, http="auto", **options):
+def serve(engine, function=None, http="auto", every=None, listener=None, **options):
     app, metadata = FastAPI(), sa.MetaData()
     live = Live(engine, metadata=metadata, broker="memory:", **options)
     metadata.create_all(engine)
@@ -45,14 +45,14 @@ def serve(engine, function=None, http="auto", **options):
         site.value = value
         site.sync.publish(f"list:{key}", "changed", "private")
 
-    query, site.change = live.query("list:{key}")(function or read), change
+    query, site.change = live.query("list:{key}", every=every)(function or read), change
 
     @live.channels(app, "/{key}")
     async def choose(key: int):
         caller.set("ada")
         return Grant(user="ada", subscribe=["user:ada", query.bind(key)])
 
-    with serve_app(app, http=http) as site.url:
+    with serve_app(app, http=http, listener=listener) as site.url:
         yield site
 
 

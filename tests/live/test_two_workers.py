@@ -74,14 +74,15 @@ def test_every_viewer_ends_equal_to_the_database(framework, database_url):
         serve_auctions(framework, database_url) as site,
         follow(f"{site.url}/lots/{n % 2}" for n in range(12)) as read,
     ):
-        wait_until(lambda: all(one["results"] for one in read()), TIMEOUT)
+        wait_until(lambda: all(viewer["results"] for viewer in read()), TIMEOUT)
         bid_through_faults(site, lambda: read(random.randrange(8)))
         expected = [[read_lots(database_url, auction)] for auction in (0, 1)] * 6
         assert sum(lot["price"] for lot in expected[0][0]) > 10
-        wait_until(lambda: [one["results"][-1:] for one in read()] == expected, TIMEOUT)
-        for n, one in enumerate(read()):
-            assert {lot["id"] % 2 for result in one["results"] for lot in result} == {n % 2}
-            assert "lot.updated" not in one["events"]
+        wait_until(lambda: [viewer["results"][-1:] for viewer in read()] == expected, TIMEOUT)
+        for n, viewer in enumerate(read()):
+            assert {lot["id"] % 2 for result in viewer["results"] for lot in result} == {n % 2}
+            assert "lot.updated" not in viewer["events"]
+        assert read()[0]["differences"] > 0
 
 
 @pytest.mark.parametrize("framework", ["fastapi", "flask", "django"])
@@ -92,7 +93,9 @@ def test_a_script_changes_membership_and_revokes(framework, database_url):
     ):
 
         def wait_for_all(key, value):
-            wait_until(lambda: all((one[key] or [])[-1:] == [value] for one in read()), TIMEOUT)
+            wait_until(
+                lambda: all((viewer[key] or [])[-1:] == [value] for viewer in read()), TIMEOUT
+            )
 
         wait_for_all("channels", "user:1")
         do(site, "join", 1)
@@ -101,7 +104,7 @@ def test_a_script_changes_membership_and_revokes(framework, database_url):
         wait_for_all("events", "said")
         with read_stream(f"{site.url}/teams/1") as frames:
             site.run("leave", 1)
-            assert {one["type"] for one in frames} <= {"member.deleted"}  # the server ends it
+            assert {frame["type"] for frame in frames} <= {"member.deleted"}  # the server ends it
         wait_for_all("channels", "user:1")
         assert "tidegate_capture_misses" in do(site, "metrics")
         site.run("revoke", 1)
@@ -118,9 +121,9 @@ def test_api_views_stream_behind_tokens(framework, database_url):
             refusal = httpx.get(url, headers=accept, timeout=TIMEOUT)
             assert (refusal.status_code, "json" in refusal.headers["content-type"]) == (401, True)
         with follow(urls) as read:
-            wait_until(lambda: all(one["channels"] for one in read()), TIMEOUT)
+            wait_until(lambda: all(viewer["channels"] for viewer in read()), TIMEOUT)
             do(site, "say", 1)
-            wait_until(lambda: all(one["events"] == ["said"] for one in read()), TIMEOUT)
+            wait_until(lambda: all(viewer["events"] == ["said"] for viewer in read()), TIMEOUT)
         if framework == "django":  # more at once than PostgreSQL has connections
             request = b"GET /teams/1 HTTP/1.0\r\nAccept: text/event-stream\r\n\r\n"
             address = "127.0.0.1", httpx.URL(site.url).port
@@ -129,7 +132,9 @@ def test_api_views_stream_behind_tokens(framework, database_url):
                 for client in crowd:
                     client.sendall(request)
                 assert do(site, "bid") == 1
-                assert all(b" 200 " in read_until(one, b"\r\n\r\n", TIMEOUT)[:20] for one in crowd)
+                assert all(
+                    b" 200 " in read_until(client, b"\r\n\r\n", TIMEOUT)[:20] for client in crowd
+                )
         do(site, "revoke", 7)
         for url in urls[:3]:
             headers = accept | {"Authorization": "Token secret"}

@@ -1,10 +1,19 @@
 // Follows each URL with the shipped client. A line of input prints what each viewer holds, and a
 // number on that line first replaces that viewer.
 import { createInterface } from "node:readline";
-import { follow } from "../../js/test/client.js";
+import { Decoder, follow } from "../../js/test/client.js";
 
 const urls = process.argv.slice(2);
 const held = [];
+
+// Counts the differences, which the client reports as whole results.
+let differences = 0;
+const { feed } = Decoder.prototype;
+Decoder.prototype.feed = function (chunk) {
+  const events = feed.call(this, chunk);
+  differences += events.filter(({ type }) => type === "query_diff").length;
+  return events;
+};
 
 function open(n) {
   const own = (held[n] = { results: [], events: [], channels: null, errors: [] });
@@ -24,6 +33,6 @@ for await (const line of createInterface(process.stdin)) {
     viewers[line].close();
     viewers[line] = open(Number(line));
   }
-  console.log(JSON.stringify(held));
+  console.log(JSON.stringify(held.map((own) => ({ ...own, differences }))));
 }
 process.exit();

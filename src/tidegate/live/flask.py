@@ -24,7 +24,6 @@ from tidegate.live.polling import build_denial, respond_to_poll
 from tidegate.live.requests import find_tracked
 from tidegate.live.submissions import list_fields
 from tidegate.queries.declaration import BoundQuery, UnbindableArgument
-from tidegate.queries.logins import release_login
 
 if TYPE_CHECKING:
     from collections.abc import Callable, MutableMapping
@@ -126,7 +125,6 @@ def add_routes(
             grant,
             login=_describe_login() if grant.user is None else grant.user,
             standby_advice=_STANDBY_ADVICE,
-            release_login=release_login,
         )
 
     mark_view(poll, "poll")

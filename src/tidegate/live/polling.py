@@ -29,6 +29,7 @@ from tidegate.live.responder import (
     describe_failure,
     read_client_options,
 )
+from tidegate.queries.logins import release_login
 from tidegate.stream.cursor import given_cursor, read_query_cursor
 from tidegate.stream.frames import control_bytes, retry_bytes
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
@@ -65,7 +66,6 @@ def respond_to_poll(
     *,
     login: object,
     standby_advice: str,
-    release_login: Callable[[], bool] | None = None,
 ) -> PollResponse:
     """Return what the request's cursor has missed, or a refusal. Blocks for about 2 s at most.
 
@@ -77,8 +77,6 @@ def respond_to_poll(
         grant: the user and the authorized channel names, as for `LiveService.stream`.
         login: its ``repr`` changes when the client should load its data again.
         standby_advice: how to run several processes on a database that is not their broker.
-        release_login: frees the request's database connections before a query's poll. Returns
-            whether the query can get one meanwhile.
     """
     try:
         check_expiry(grant)
@@ -93,7 +91,7 @@ def respond_to_poll(
     if runtime.breaker.is_open:
         return refuse("live updates are unavailable; see the server's log")
     client, cursor = read_client_options(environ.get("QUERY_STRING", "")), _read_cursor(environ)
-    waits = selection.query is None or release_login is None or release_login()
+    waits = selection.query is None or release_login()
     poll = partial(responder.poll, grant, selection, client=client, waits=waits)
     started, polling = monotonic(), runtime.submit(poll(cursor))
     try:

@@ -6,6 +6,7 @@ The request would keep it until its teardown, and the query may need that very c
 from __future__ import annotations
 
 import re
+import sys
 from contextvars import ContextVar
 from functools import cache
 from typing import Final
@@ -59,6 +60,7 @@ def release_login() -> bool:
     Returns:
         False if the request still holds a connection of a pool that may have no other.
     """
+    _close_django_connections()
     login = _login.get()
     _login.set(None)
     if login is None:
@@ -73,6 +75,18 @@ def release_login() -> bool:
                 session.expire_on_commit = expires
     pools = [connection.engine.pool for connection in login.connections if not connection.closed]
     return not any(map(_is_full, pools))
+
+
+def _close_django_connections() -> None:
+    """Close those that the request's end would close."""
+    django_db = sys.modules.get("django.db")
+    if django_db is None or not sys.modules["django.conf"].settings.configured:
+        return
+    for connection in django_db.connections.all(initialized_only=True):
+        is_persistent = connection.settings_dict["CONN_MAX_AGE"] != 0
+        is_open = connection.connection is not None
+        if is_open and not is_persistent and connection.get_autocommit():
+            connection.close()
 
 
 def _is_idle(session: Session) -> bool:

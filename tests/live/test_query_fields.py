@@ -1,0 +1,344 @@
+"""What a query's return annotation and its decorators let viewers see."""
+
+import dataclasses
+import functools
+import inspect
+from collections.abc import Mapping
+from types import SimpleNamespace
+from typing import Annotated, Any, Generic, Literal, NamedTuple, Optional, TypedDict, TypeVar
+
+import msgspec
+import pydantic
+import pytest
+import sqlalchemy as sa
+import sqlmodel
+from fastapi import FastAPI
+from sqlalchemy import orm
+
+from tests.live.helpers import read_stream
+from tests.live.test_queries import receive
+from tests.support.servers import serve_app
+from tidegate import Live
+from tidegate.errors import ConfigError
+
+T = TypeVar("T")
+ANN = {"id": 1, "name": "Ann"}
+ROW = ANN | {"secret": "private"}
+
+
+class Public(pydantic.BaseModel):
+    id: int
+    name: str
+
+
+class Private(Public):
+    secret: str
+
+
+@dataclasses.dataclass
+class Plain:
+    id: int
+    name: "str"
+
+
+@dataclasses.dataclass
+class PrivatePlain(Plain):
+    secret: str
+
+
+class Struct(msgspec.Struct):
+    id: int
+    name: str
+    secret: str
+
+
+class Node(pydantic.BaseModel):
+    id: int
+    children: list["Node"] = []
+
+
+@dataclasses.dataclass
+class Box(Generic[T]):
+    item: T
+    unknown: "Missing" = None  # noqa: F821
+
+
+class Page(pydantic.BaseModel, Generic[T]):
+    items: list[T]
+
+
+class Keys(TypedDict):
+    member: Public
+
+
+class Pair(NamedTuple):
+    total: int
+    member: Public
+
+
+class Cat(pydantic.BaseModel):
+    kind: Literal["cat"]
+    lives: int = 9
+
+
+class Dog(pydantic.BaseModel):
+    kind: Literal["dog"]
+    bark: str = ""
+
+
+class Renamed(pydantic.BaseModel):
+    id: str = pydantic.Field(serialization_alias="key")
+    name: str = pydantic.Field(exclude=True)
+    absent: int = 7
+
+
+class Camel(Private):
+    model_config = pydantic.ConfigDict(serialize_by_alias=True)
+    name: str = pydantic.Field(serialization_alias="fullName")
+
+
+class Open(Public, extra="allow"):
+    pass
+
+
+class PublicTeam(pydantic.BaseModel):
+    id: int
+    members: list[Public]
+
+
+class Circular(pydantic.BaseModel):
+    id: int
+    team: "Circular | None" = None
+    members: "list[Circular]" = []
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    engine = sa.create_engine(f"sqlite:///{tmp_path_factory.mktemp('fields')}/app.db")
+    app, metadata, bound = FastAPI(), sa.MetaData(), []
+    live = Live(engine, metadata=metadata, broker="memory:")
+    metadata.create_all(engine)
+    live.channels(app)(lambda: bound[-1:])
+
+    def send(query):
+        bound.append(query)
+        with read_stream(f"{url}/live", verify=False) as frames:
+            return receive(frames)
+
+    def evaluate(annotation, load):
+        def read():
+            return load()
+
+        read.__annotations__ = {} if annotation is None else {"return": annotation}
+        return send(live.query("news")(read).bind())
+
+    with serve_app(app) as url:
+        yield SimpleNamespace(send=send, evaluate=evaluate)
+    engine.dispose()
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (Public, ROW, ANN),
+        (Plain, Private(**ROW), ANN),
+        (Public, PrivatePlain(**ROW), ANN),
+        (Public, Struct(**ROW), ANN),
+        (Public, SimpleNamespace(**ROW), ANN),
+        (Optional[Public], None, None),  # noqa: UP045
+        ("Sequence[Public] | None", (ROW,), [ANN]),
+        ("Iterable['Public']", [ROW], [ANN]),
+        (Annotated[list[Annotated[Plain, 1]], "text"], [ROW], [ANN]),
+        (Mapping[str, tuple[Public, ...]], {"id": [ROW]}, {"id": [ANN]}),
+        (tuple[dict, Public], (ROW, ROW), [ROW, ANN]),
+        (list[Public | Private], [Public(**ANN), Private(**ROW)], [ANN, ROW]),
+        (Public | dict[str, str], {"error": "none"}, {"error": "none"}),
+        (Cat | Dog, {"kind": "dog", "lives": 1}, {"kind": "dog"}),
+        (Node, {"id": 1, "children": [ROW]}, {"id": 1, "children": [{"id": 1}]}),
+        (Box[Public], Box(Private(**ROW), ROW), {"item": ANN, "unknown": ROW}),
+        (Page[Public], Page[Any](items=[Private(**ROW)]), {"items": [ANN]}),
+        (pydantic.RootModel[list[Public]], pydantic.RootModel([Private(**ROW)]), [ANN]),
+        (Keys, {"member": ROW, "other": 1}, {"member": ANN, "other": 1}),
+        (Pair, Pair(1, ROW), [1, ANN]),
+        (Renamed, ROW, {"id": 1}),
+        (Public, Camel(**ROW), {"id": 1, "fullName": "Ann"}),
+        (Open, ROW, ROW),
+        (Open, Private(**ROW), ANN),
+        (list[Public], ROW, ANN),
+        (list[Public], {"data": [ROW]}, {"data": [ANN]}),
+        (Public, [ROW], [ANN]),
+        (Public, "text", "text"),
+        ("list[Missing]", [ROW], [ROW]),
+        ("not an expression", [Private(**ROW)], [ROW]),
+        (None, [PrivatePlain(**ROW), Struct(**ROW)], [ROW, ROW]),
+    ],
+)
+def test_an_annotation_only_removes_fields(site, annotation, value, expected):
+    assert site.evaluate(annotation, lambda: value) == expected
+
+
+def declare_tables(kind):
+    if kind == "sqlmodel":
+
+        class Base(sqlmodel.SQLModel, registry=orm.registry()):
+            pass
+
+        class Team(Base, table=True):
+            id: int = sqlmodel.Field(primary_key=True)
+            members: list["Member"] = sqlmodel.Relationship(back_populates="team")
+
+        class Member(Base, table=True):
+            id: int = sqlmodel.Field(primary_key=True)
+            name: str
+            secret: str
+            team_id: int = sqlmodel.Field(foreign_key="team.id")
+            team: Team = sqlmodel.Relationship(back_populates="members")
+
+        return Team, Member
+
+    class Base(*([orm.MappedAsDataclass] if kind == "dataclass" else []), orm.DeclarativeBase):
+        pass
+
+    unset = {"init": False} if kind == "dataclass" else {}
+
+    class Team(Base):
+        __tablename__ = "team"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        members: orm.Mapped[list["Member"]] = orm.relationship(back_populates="team", **unset)
+
+    class Member(Base):
+        __tablename__ = "member"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+        name: orm.Mapped[str]
+        secret: orm.Mapped[str]
+        team_id: orm.Mapped[int] = orm.mapped_column(sa.ForeignKey("team.id"))
+        team: orm.Mapped[Team] = orm.relationship(back_populates="members", **unset)
+
+        @property
+        def team_size(self):
+            return len(self.team.members)
+
+    return Team, Member
+
+
+@pytest.fixture(params=["plain", "dataclass", "sqlmodel"])
+def tables(request, tmp_path):
+    team, member = declare_tables(request.param)
+    engine, statements = sa.create_engine(f"sqlite:///{tmp_path}/teams.db"), []
+    team.metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(sa.insert(team), {"id": 5})
+        connection.execute(sa.insert(member), ROW | {"team_id": 5})
+    sa.event.listen(engine, "after_cursor_execute", lambda *call: statements.append(call[2]))
+
+    def load(statement):
+        """Leave the session open, so that a lazy load would succeed."""
+        sessions.append(session := orm.Session(engine))
+        return session.scalars(statement).all()
+
+    sessions = []
+    yield SimpleNamespace(
+        kind=request.param,
+        Team=team,
+        Member=member,
+        load=load,
+        statements=statements,
+        engine=engine,
+    )
+    engine.dispose()
+
+
+def test_rows_send_only_named_and_loaded_attributes(site, tables, caplog):
+    def evaluate(annotation, statement):
+        return site.evaluate(annotation, lambda: tables.load(statement))
+
+    teams, members = sa.select(tables.Team), sa.select(tables.Member)
+    loaded = teams.options(orm.selectinload(tables.Team.members).joinedload(tables.Member.team))
+    assert evaluate(list[Public], members) == [ANN]
+    assert evaluate(list[Node], loaded) == [{"id": 5}]
+    assert evaluate(list[PublicTeam], loaded) == [{"id": 5, "members": [ANN]}]
+    assert evaluate(list[Circular], loaded) == [
+        {"id": 5, "members": [{"id": 1, "team": {"id": 5}}]}
+    ]
+    assert not caplog.messages
+    tables.statements.clear()
+    sized = dataclasses.make_dataclass("Sized", ["id", "name", "team_size"])
+    assert evaluate(list[PublicTeam], teams) == [{"id": 5}]
+    assert evaluate(list[sized], members.options(orm.defer(tables.Member.name))) == [{"id": 1}]
+    assert len(tables.statements) == 2
+    assert "leaves out Team.members, because it is not loaded" in caplog.text
+
+
+def test_selected_columns_are_filtered(site, tables):
+    with tables.engine.connect() as connection:
+        rows = connection.execute(sa.select(tables.Member)).all()
+    assert site.evaluate(list[Public], lambda: [row._mapping for row in rows]) == [ANN]
+    assert site.evaluate(list[Public], lambda: rows) == [[1, "Ann"]]
+
+
+def test_without_an_annotation_rows_send_their_columns_with_one_warning(site, tables, caplog):
+    statement = sa.select(tables.Member).options(orm.joinedload(tables.Member.team))
+    result = site.evaluate(None, lambda: {"members": tables.load(statement) * 2})
+    if tables.kind == "plain":
+        assert (result, "return annotation" in caplog.text) == ("query_failed", True)
+    else:
+        assert result == {"members": [ROW | {"team_id": 5}] * 2}
+        (warning,) = caplog.messages
+        assert "columns of Member" in warning
+        assert all(name in warning for name in ROW)
+
+
+def drop(key):
+    def decorate(function):
+        @functools.wraps(function)
+        def call(*args, **kwargs):
+            return {name: value for name, value in function(*args, **kwargs).items() if name != key}
+
+        return call
+
+    return decorate
+
+
+def test_each_decorator_above_a_query_applies(site):
+    query = Live.query("user:{key}")(lambda key: ROW)
+    public = drop("secret")(query)
+
+    @functools.wraps(public)
+    async def awaited(key):
+        return [public(key)]
+
+    assert inspect.isfunction(query)
+    assert site.send(drop("name")(public).bind(1)) == {"id": 1}
+    assert site.send(functools.cache(public).bind(1)) == ANN
+    assert site.send(awaited.bind(1)) == [ANN]
+    assert site.send(public.bind(1)) == ANN
+    assert site.send(query.bind(1)) == ROW
+
+
+def test_a_decorator_can_supply_an_argument(site):
+    query = Live.query("user:{key}")(lambda session, key: [session, key])
+    assert site.send(functools.wraps(query)(lambda key: query("session", key)).bind(1)) == [
+        "session",
+        1,
+    ]
+
+
+def test_an_async_functions_annotation_applies(site):
+    async def read() -> "list[Public]":
+        return [ROW]
+
+    assert site.send(Live.query("news")(read).bind()) == [ANN]
+
+
+def test_a_decorator_that_cannot_apply_is_refused():
+    query = Live.query("user:{key}")(lambda key: ROW)
+    view = functools.wraps(query)(lambda request, user, *args: query(*args))
+    with pytest.raises(ConfigError, match="needs a request"):
+        view.bind(1)
+
+    def copy(key):
+        return query(key)
+
+    vars(copy).update(vars(query))
+    with pytest.raises(ConfigError, match="below @query"):
+        copy.bind(1)
