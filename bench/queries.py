@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import selectors
 import socket
 import statistics
@@ -27,7 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _ROWS = 1000
-_TIMEOUT = 120
+_TIMEOUT = 30
+_RESULT = re.compile(rb"event: query_(result|diff)")
 _OPENED_AT_ONCE = 200
 
 
@@ -102,7 +104,9 @@ class _Viewers:
 
     def wait_for_results(self, sockets: list[socket.socket] | None = None) -> int:
         """Read until each stream has a complete new result. Return the bytes of all."""
-        waiting, started, size = set(sockets or self._sockets), set(), 0
+        waiting, size = set(sockets or self._sockets), 0
+        started: set[socket.socket] = set()
+        tails: dict[socket.socket, bytes] = {}  # a read can end within a marker
         deadline = time.monotonic() + _TIMEOUT
         while waiting:
             if time.monotonic() > deadline:
@@ -112,9 +116,13 @@ class _Viewers:
                 if not (chunk := client.recv(1 << 17)):
                     raise ConnectionError("a stream has ended")
                 size += len(chunk)
-                if b"event: query_result" in chunk or b"event: query_diff" in chunk:
+                text = tails.get(client, b"") + chunk
+                tails[client] = text[-32:]
+                if client not in started and (found := _RESULT.search(text)):
                     started.add(client)
-                if client in started and b"}}\n\n" in chunk[-32:]:
+                    text = text[found.end() :]
+                    tails[client] = text[-32:]
+                if client in started and b"}}\n\n" in text:
                     waiting.discard(client)
         return size
 

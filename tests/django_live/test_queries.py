@@ -29,6 +29,7 @@ USERS = {
     "loaded": User.objects.prefetch_related("groups"),
     "lazy": User.objects.defer("username"),
     "values": User.objects.values(),
+    "tuples": User.objects.values_list("password", "username"),
 }
 
 @query("users:{kind}")
@@ -65,6 +66,7 @@ loaded = {"username": "ada", "is_authenticated": True, "groups": [{"name": "staf
 assert read("kind=loaded") == read("kind=loaded&async") == [loaded]
 assert read("kind=lazy") == read("kind=lazy&async") == [{"is_authenticated": True}]
 assert read("kind=values") == [{"username": "ada"}]
+assert read("kind=tuples") == [[None, "ada"]]
 assert get("kind=").status_code == get("kind=" + "x" * 9000).status_code == 400
 print("checked")
 """

@@ -97,6 +97,23 @@ class Camel(Private):
     name: str = pydantic.Field(serialization_alias="fullName")
 
 
+class Money(pydantic.BaseModel):
+    cents: int
+
+    @pydantic.model_serializer
+    def write(self):
+        return {"amount": self.cents / 100}
+
+
+class Members(list[Public]):
+    pass
+
+
+class Sparse(msgspec.Struct, omit_defaults=True):
+    tags: tuple = ()
+    names: set = set()
+
+
 class Open(Public, extra="allow"):
     pass
 
@@ -168,6 +185,15 @@ def site(tmp_path_factory):
         (list[Public], {"data": [ROW]}, {"data": [ANN]}),
         (Public, [ROW], [ANN]),
         (Public, "text", "text"),
+        (Money, Money(cents=50), {"amount": 0.5}),
+        (Members, [ROW], [ANN]),
+        ("QuerySet[Public]", [ROW], [ANN]),
+        ("Public | Missing", {"error": "none"}, {"error": "none"}),
+        (Cat | Struct, Struct(**ROW), ROW),
+        (Public | Keys, ROW | {"member": ROW}, ANN | {"member": ANN}),
+        (list[Public], {"id": 1, "secret": "private"}, {"id": 1}),
+        (list[Public], msgspec.Raw(msgspec.json.encode([ROW])), [ANN]),
+        (None, Sparse(), {}),
         ("list[Missing]", [ROW], [ROW]),
         ("not an expression", [Private(**ROW)], [ROW]),
         (None, [PrivatePlain(**ROW), Struct(**ROW)], [ROW, ROW]),
@@ -175,6 +201,15 @@ def site(tmp_path_factory):
 )
 def test_an_annotation_only_removes_fields(site, annotation, value, expected):
     assert site.evaluate(annotation, lambda: value) == expected
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "warning"),
+    [("list[Missing]", [ROW], "Missing in its"), (list[Public], [[1, "Ann"]], "without names")],
+)
+def test_an_annotation_that_cannot_filter_is_logged(site, caplog, annotation, value, warning):
+    assert site.evaluate(annotation, lambda: value) == value
+    assert [warning in message for message in caplog.messages] == [True]
 
 
 def declare_tables(kind):
@@ -269,11 +304,20 @@ def test_rows_send_only_named_and_loaded_attributes(site, tables, caplog):
     assert "leaves out Team.members, because it is not loaded" in caplog.text
 
 
+def test_a_computed_field_of_a_plain_model_may_query(site, tables):
+    class Total(pydantic.BaseModel):
+        @pydantic.computed_field
+        def count(self) -> int:
+            return len(tables.load(sa.select(tables.Member)))
+
+    assert site.evaluate(Total, Total) == {"count": 1}
+
+
 def test_selected_columns_are_filtered(site, tables):
     with tables.engine.connect() as connection:
         rows = connection.execute(sa.select(tables.Member)).all()
     assert site.evaluate(list[Public], lambda: [row._mapping for row in rows]) == [ANN]
-    assert site.evaluate(list[Public], lambda: rows) == [[1, "Ann"]]
+    assert site.evaluate(list[Public], lambda: rows) == [[1, "Ann", None, None]]
 
 
 def test_without_an_annotation_rows_send_their_columns_with_one_warning(site, tables, caplog):
@@ -323,6 +367,20 @@ def test_a_decorator_can_supply_an_argument(site):
     ]
 
 
+def test_a_cache_above_a_query_does_not_freeze_it(site):
+    values = ["old"]
+    cached = functools.cache(Live.query("user:{key}")(lambda key: values[-1]))
+    assert cached(1) == "old"
+    values.append("new")
+    assert site.send(cached.bind(1)) == "new"
+
+
+def test_a_decorator_can_add_a_keyword(site):
+    query = Live.query("user:{key}")(lambda key, session: [key, session])
+    wrapper = functools.wraps(query)(lambda *args: query(*args, session="session"))
+    assert site.send(wrapper.bind(1)) == [1, "session"]
+
+
 def test_an_async_functions_annotation_applies(site):
     async def read() -> "list[Public]":
         return [ROW]
@@ -332,7 +390,7 @@ def test_an_async_functions_annotation_applies(site):
 
 def test_a_decorator_that_cannot_apply_is_refused():
     query = Live.query("user:{key}")(lambda key: ROW)
-    view = functools.wraps(query)(lambda request, user, *args: query(*args))
+    view = functools.wraps(query)(lambda request, *args: query(*args))
     with pytest.raises(ConfigError, match="needs a request"):
         view.bind(1)
 

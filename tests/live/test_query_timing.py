@@ -66,6 +66,23 @@ def test_functions_take_turns_and_leave_time_between_evaluations(live, monkeypat
     assert busy < (until - min(spans)[0]) / 2  # a busy machine only lengthens the pauses
 
 
+def test_blocked_bindings_leave_a_slot_to_another_function(live):
+    app, started, release = FastAPI(), [], threading.Event()
+    blocked = live.query("crowd")(lambda user: started.append(user) or release.wait(TIMEOUT))
+    other = live.query("other")(release.is_set)
+    live.channels(app, "/other")(lambda: [other.bind()])
+    live.channels(app, "/own/{user}")(lambda user: [blocked.bind(user)])
+    with serve_app(app) as url, ExitStack() as stack:
+        with read_stream(f"{url}/other") as frames:
+            assert receive(frames) is False
+        for user in range(5):
+            stack.enter_context(read_stream(f"{url}/own/{user}"))
+        stack.callback(release.set)
+        wait_until(lambda: len(started) >= 3, TIMEOUT)
+        with read_stream(f"{url}/other") as frames:
+            assert (receive(frames), len(started)) == (False, 3)
+
+
 def test_a_followed_result_ages_without_a_channel(live):
     app, counter = FastAPI(), itertools.count()
     query = live.query(every=0.1)(lambda: next(counter))
@@ -187,7 +204,7 @@ def test_an_argument_that_cannot_be_bound_gives_a_400(live, framework):
     assert statuses == [200] + [400] * 5
 
 
-@pytest.mark.parametrize("login", ["reads", "changes", "flushes"])
+@pytest.mark.parametrize("login", ["reads", "changes", "flushes", "uses_cursor"])
 def test_a_poll_releases_a_login_that_has_only_read(live, engine, models, login):
     app, session, seen = flask.Flask("site"), scoped_session(sessionmaker(engine)), []
     query = live.query("news")(lambda: 0)
@@ -196,7 +213,9 @@ def test_a_poll_releases_a_login_that_has_only_read(live, engine, models, login)
     @app.before_request
     def log_in():
         flask.g.user = session.get(models.User, 1)
-        if login != "reads":
+        if login == "uses_cursor":
+            session.connection().connection.cursor().execute("INSERT INTO items VALUES (1, 1, '')")
+        elif login != "reads":
             session.add(models.Item(owner_id=1))
         if login == "flushes":
             session.flush()

@@ -11,7 +11,7 @@ import typing
 from collections import ChainMap
 from collections.abc import Awaitable, Iterable, Mapping
 from contextlib import suppress
-from types import NoneType, UnionType
+from types import GenericAlias, NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple, get_args, get_origin
 
 import msgspec
@@ -72,8 +72,8 @@ class Model:
 ANY: Final = Shape()
 
 
-def read_return_shape(function: Callable[..., Any]) -> Shape:
-    """Return the shape of a function's result. What cannot be resolved counts as `ANY`."""
+def read_return_shape(function: Callable[..., Any]) -> tuple[Shape, list[str]]:
+    """Return the shape of a function's result, and the unresolved names, which count as `ANY`."""
     annotation = inspect.signature(function).return_annotation
     inner: Any = inspect.unwrap(function)
     while isinstance(inner, functools.partial):
@@ -83,7 +83,8 @@ def read_return_shape(function: Callable[..., Any]) -> Shape:
         for name, cell in zip(inner.__code__.co_freevars, inner.__closure__ or (), strict=True):
             with suppress(ValueError):  # an empty cell
                 names[name] = cell.cell_contents
-    return _Reader().read(annotation, _Scope(names, {}))
+    reader = _Reader()
+    return reader.read(annotation, _Scope(names, {})), reader.unresolved
 
 
 def is_pydantic_model(cls: type) -> bool:
@@ -98,10 +99,21 @@ class _Scope(NamedTuple):
     variables: Mapping[object, Shape]
 
 
+class _Unresolved:
+    """Stands in for a missing name. With arguments, as ``QuerySet[Public]``, it is a collection."""
+
+    def __class_getitem__(cls, arguments: Any) -> Any:
+        return GenericAlias(list, arguments)
+
+
 class _Names(ChainMap[str, Any]):
+    unresolved: list[str]
+
     def __missing__(self, name: str) -> Any:
         """Stand in for an import under ``TYPE_CHECKING``, which is often just ``Sequence``."""
-        return getattr(typing, name, Any)
+        if not hasattr(typing, name):
+            self.unresolved.append(name)
+        return getattr(typing, name, _Unresolved)
 
 
 class _Reader:
@@ -110,6 +122,7 @@ class _Reader:
         self._named: dict[object, Shape] = {}
         self._scopes: list[_Scope] = []  # kept, because those keys contain their ids
         self._depth = 0
+        self.unresolved: list[str] = []
 
     def read(self, annotation: Any, scope: _Scope) -> Shape:
         if self._depth > _MAX_DEPTH:
@@ -147,6 +160,7 @@ class _Reader:
         key = text, id(scope.names), *scope.variables.values()
         if key not in self._named:
             names = _Names(scope.names, vars(builtins))  # type: ignore[arg-type]
+            names.unresolved = self.unresolved
             annotation = eval(text, {}, names)  # noqa: S307 - as typing.get_type_hints does
             self._named[key] = shape = Shape()
             self._scopes.append(scope)
@@ -157,7 +171,7 @@ class _Reader:
         key = cls, *arguments
         if key in self._named:
             return self._named[key]
-        if cls is Any or cls is object:
+        if cls in (Any, object, _Unresolved):
             return ANY
         self._named[key] = shape = Shape()
         parameters = getattr(cls, "__type_params__", ()) or getattr(cls, "__parameters__", ())
@@ -179,6 +193,9 @@ class _Reader:
         elif issubclass(cls, tuple) and hasattr(cls, "_fields"):
             attributes = self._read_attributes(cls, variables)
             shape.positions = [attributes.get(name, ANY) for name in cls._fields]
+        elif not arguments and (bases := vars(cls).get("__orig_bases__")):
+            scope = _Scope(_list_class_names(cls), variables)
+            shape.members += [self.read(base, scope) for base in bases]
         elif issubclass(cls, Mapping):
             shape.value = arguments[-1] if arguments else ANY
         elif issubclass(cls, Awaitable):
@@ -196,6 +213,8 @@ class _Reader:
                 hint = getattr(computed.wrapped_property, "fget", None)
                 returned = getattr(hint, "__annotations__", {}).get("return", Any)
                 model.fields[name] = self.read(returned, scope)
+                if computed.alias:
+                    model.aliases[computed.alias] = name
             model.allows_extra = cls.model_config.get("extra") == "allow"
         elif hasattr(cls, "__pydantic_fields__"):
             self._read_pydantic_fields(model, cls.__pydantic_fields__, variables)

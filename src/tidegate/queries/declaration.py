@@ -87,6 +87,7 @@ class _Declaration(NamedTuple):
     signature: inspect.Signature
     templates: list[ChannelTemplate]
     every: float | None
+    is_wrapped: bool = False  # a decorator above may supply arguments, such as a session
 
     @property
     def fields(self) -> set[str]:
@@ -167,15 +168,19 @@ def _bind_wrapper(
     passes_on = kinds & {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
     if not passes_on and declaration.fields <= own.parameters.keys():
         return _bind(declaration._replace(signature=own), wrapper, *args, **kwargs)
-    bound = _bind(declaration, wrapper, *args, **kwargs)
+    problem = None
+    if "request" in own.parameters and "request" not in declaration.signature.parameters:
+        problem = "it takes a request"
     try:
         own.bind(*args, **kwargs)
     except TypeError as error:
+        problem = str(error)
+    if problem:
         raise ConfigError(
-            f"A decorator above the query {bound.name} cannot be called with its arguments: "
-            f"{error}. If it needs a request, put it on a separate view that calls the function."
-        ) from None
-    return bound
+            f"A decorator above the query {get_name(wrapper)} cannot be called with its arguments: "
+            f"{problem}. If it needs a request, put it on a separate view that calls the function."
+        )
+    return _bind(declaration._replace(is_wrapped=True), wrapper, *args, **kwargs)
 
 
 def _bind(
@@ -183,17 +188,20 @@ def _bind(
 ) -> BoundQuery:
     signature = declaration.signature
     try:
-        bound = signature.bind(*args, **kwargs)
+        bound = signature.bind_partial(*args, **kwargs)
+        bound.apply_defaults()
+        if not declaration.is_wrapped or not declaration.fields <= bound.arguments.keys():
+            signature.bind(*args, **kwargs)  # raises if one is missing
     except TypeError as error:
         raise TypeError(
             f"{get_name(function)}.bind(): {error}. Pass the arguments of the query's function."
         ) from None
-    bound.apply_defaults()
     given = tuple(
         (name, tuple(sorted(value.items())) if parameter.kind is parameter.VAR_KEYWORD else value)
         for name, parameter in signature.parameters.items()
         # A default is the same for all viewers, so it may be any object.
-        if (value := bound.arguments[name]) is not parameter.default or _is_comparable(value)
+        if (value := bound.arguments.get(name, parameter.default)) is not parameter.default
+        or _is_comparable(value)
     )
     try:
         arguments = _freeze(given)

@@ -7,11 +7,11 @@ new text. js/src/results.ts applies it, and needs to know nothing of how the ste
 from __future__ import annotations
 
 import re
-from itertools import pairwise
+from itertools import chain, islice, pairwise
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 Step = tuple[int, int] | str
 
@@ -22,6 +22,9 @@ _MAX_ROW: Final = 256
 
 _MIN_COPY: Final = 32
 """A shorter match saves little, and is probably in the wrong row."""
+
+_MAX_PIECES: Final = 50_000
+"""Bounds the time and memory of a comparison. Later pieces count as new text."""
 
 _MAX_CHUNK: Final = 8192
 
@@ -46,11 +49,11 @@ def compute_edit(old: bytes, new: bytes) -> list[Step]:
 def _match_pieces(old: bytes, new: bytes, offset: int) -> Iterator[Step]:
     """Yield the steps for the part that differs. ``offset`` is where it starts in the old text."""
     starts: dict[bytes, int] = {}
-    for start, piece in _split(old):
+    for start, piece in islice(_split(old), _MAX_PIECES):
         starts.setdefault(piece, start)
     done = 0  # the bytes of `new` that the steps cover
     shift = 0  # from the last copy's place in `new` to its place in `old`
-    for start, piece in _split(new):
+    for start, piece in islice(_split(new), _MAX_PIECES):
         if start < done:
             continue
         # Among equal pieces, the one in the same place is the most likely to start a long match.
@@ -68,12 +71,12 @@ def _match_pieces(old: bytes, new: bytes, offset: int) -> Iterator[Step]:
 
 def _split(text: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield each row or word with its offset. A short one includes some of what follows it."""
-    row_ends = [found.end() for found in _ROW_END.finditer(text)]
-    for row_start, row_end in pairwise([0, *row_ends, len(text)]):
-        word_ends = []
+    row_ends = (found.end() for found in _ROW_END.finditer(text))
+    for row_start, row_end in pairwise(chain([0], row_ends, [len(text)])):
+        word_ends: Iterable[int] = ()
         if row_end - row_start > _MAX_ROW:
-            word_ends = [found.end() for found in _WORD_END.finditer(text, row_start, row_end - 1)]
-        for start, end in pairwise([row_start, *word_ends, row_end]):
+            word_ends = (found.end() for found in _WORD_END.finditer(text, row_start, row_end - 1))
+        for start, end in pairwise(chain([row_start], word_ends, [row_end])):
             if start + _MIN_COPY <= len(text):
                 yield start, text[start : max(end, start + _MIN_COPY)]
 

@@ -7,7 +7,7 @@ import inspect
 import threading
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
-from contextvars import Context
+from contextvars import Context, copy_context
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
@@ -77,7 +77,10 @@ async def _run_in_loop(
     try:
         async with scopes.in_loop():
             result = await call()
-            return await scopes.to_async(encode)(result) if scopes.to_async else encode(result)
+            if scopes.to_async:
+                return await scopes.to_async(encode)(result)
+            # Filtering a large result would hold up the application's requests.
+            return await start_thread(partial(copy_context().run, encode, result))
     except SystemExit as error:
         raise RuntimeError("the function tried to exit") from error
 

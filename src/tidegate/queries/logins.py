@@ -7,14 +7,18 @@ from __future__ import annotations
 
 import re
 import sys
+from contextlib import closing
 from contextvars import ContextVar
 from functools import cache
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session, SessionTransactionOrigin
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 _SELECT: Final = re.compile(r"\s*select\b", re.IGNORECASE)
 _LOCKING: Final = re.compile(r"\bfor\s+(update|share|no\s+key|key)\b|\binto\b|;", re.IGNORECASE)
@@ -29,7 +33,7 @@ class _Login:
 
     Attributes:
         sessions: each with the connections that it has begun.
-        connections: all that have run a statement.
+        connections: all that it has used.
         writers: those among them that have run more than plain reads.
     """
 
@@ -66,13 +70,8 @@ def release_login() -> bool:
     if login is None:
         return True
     for session, connections in list(login.sessions.items()):
-        if login.writers.isdisjoint(connections) and _is_idle(session):
-            # A rollback would expire the user's object, and closing would detach it.
-            expires, session.expire_on_commit = session.expire_on_commit, False
-            try:
-                session.commit()
-            finally:
-                session.expire_on_commit = expires
+        if _is_idle(session) and login.writers.isdisjoint(connections):
+            _end_transaction(session, connections)
     pools = [connection.engine.pool for connection in login.connections if not connection.closed]
     return not any(map(_is_full, pools))
 
@@ -99,6 +98,28 @@ def _is_idle(session: Session) -> bool:
     return not (session.new or session.dirty or session.deleted)
 
 
+def _end_transaction(session: Session, connections: Iterable[sa.Connection]) -> None:
+    transaction = session.get_transaction()
+    if transaction is not None and not any(map(_has_written, connections)):
+        # It rolls back. Unlike the session's own methods, it neither expires nor detaches objects.
+        transaction.close()
+
+
+def _has_written(connection: sa.Connection) -> bool:
+    """Ask the database, because no listener sees a driver's own cursor or what a view calls."""
+    try:
+        driver_connection: Any = connection.connection
+        if connection.dialect.name == "sqlite":
+            return bool(driver_connection.in_transaction)
+        if connection.dialect.name != "postgresql":
+            return False
+        with closing(driver_connection.cursor()) as cursor:
+            cursor.execute("SELECT txid_current_if_assigned()")
+            return cursor.fetchone()[0] is not None
+    except Exception:  # noqa: BLE001 - any driver's error; the request's teardown will meet it too
+        return True
+
+
 def _is_full(pool: sa.Pool) -> bool:
     return isinstance(pool, sa.QueuePool) and 0 < pool.size() <= pool.checkedout()
 
@@ -106,6 +127,7 @@ def _is_full(pool: sa.Pool) -> bool:
 def _note_session(session: Session, _: object, connection: sa.Connection) -> None:
     if (login := _login.get()) is not None:
         login.sessions.setdefault(session, WeakSet()).add(connection)
+        login.connections.add(connection)
 
 
 def _note_statement(connection: sa.Connection, _: object, statement: object, *__: object) -> None:

@@ -171,6 +171,11 @@ class Results:
             if isinstance(error, ThreadFailure):
                 error = error.__cause__ or error
             trace = None if isinstance(error, _LimitExceeded) else error
+            if trace is not None and hasattr(query.function, "__wrapped__"):
+                trace.add_note(
+                    "The query's decorators run outside of any request. Move one that needs a "
+                    "request, such as login_required, to the route."
+                )
             _LOG.error("The query %s failed and is retried: %r", query.name, error, exc_info=trace)
 
     async def stop(self) -> None:
@@ -359,7 +364,7 @@ class SharedResult:
                         self.changes += 1
                 else:
                     self._failures = 0
-                    await asyncio.sleep(max(self._cost, _MIN_PAUSE))
+                    await asyncio.sleep(max(2 * self._cost, _MIN_PAUSE))
         finally:
             self.task = None
             self._results.release(self)
@@ -371,7 +376,7 @@ class SharedResult:
                     await self._update()
         except Stalled:
             raise _LimitExceeded(
-                f"other queries took every slot for {STALL_SECONDS:g} s. Make them faster, or "
+                f"other evaluations took every slot for {STALL_SECONDS:g} s. Make them faster, or "
                 "raise concurrency in the option queries"
             ) from None
         finally:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from sqlalchemy.orm.exc import DetachedInstanceError
 
-from tidegate.queries.sqlalchemy import StatementForbidden
+from tidegate.queries.sqlalchemy import StatementForbidden, forbid_statements
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -38,6 +38,13 @@ def is_queryset(cls: type) -> bool:
     return _inherits(cls, "django.db.models.query.QuerySet")
 
 
+def list_columns(queryset: Any) -> list[str]:
+    """Return the names of the items in a tuple of Django's ``values_list``."""
+    query, given = queryset.query, list(queryset._fields or ())
+    selected = [*query.extra_select, *query.values_select, *query.annotation_select]
+    return given + [name for name in selected if name not in given]
+
+
 def is_lazy_text(cls: type) -> bool:
     """Return whether a class is one of Django's lazy translations."""
     return _inherits(cls, "django.utils.functional.Promise")
@@ -60,10 +67,11 @@ def is_unloaded(row: object, name: str) -> bool:
 def read_loaded(row: object, names: Iterable[str]) -> list[tuple[str, object]]:
     """Return the attributes that an object has, each as its value, `UNLOADED` or its exception.
 
-    Call it inside `forbid_statements`, because a property can do anything.
+    Statements are forbidden meanwhile, because a property can do anything.
     """
     attributes: list[tuple[str, object]] = []
     with ExitStack() as stack:
+        stack.enter_context(forbid_statements())
         if _is_django_row(row):
             for connection in sys.modules["django.db"].connections.all():
                 stack.enter_context(connection.execute_wrapper(_forbid))

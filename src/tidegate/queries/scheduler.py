@@ -3,6 +3,8 @@
 After an evaluation, its function starts no other for twice as long as that took. So a function with
 any number of bindings is busy for a third of the time. Functions that are busy together share that
 third, and each pauses for longer. A quick function never has to make up for a slow one's time.
+
+Once a process has evaluated two functions, neither can take every slot.
 """
 
 from __future__ import annotations
@@ -21,10 +23,12 @@ if TYPE_CHECKING:
 STALL_SECONDS: Final = 30.0
 _ROUND_PER_EVALUATION: Final = 3
 _MAX_PAUSE: Final = 10.0
+_MAX_IDLE_PAUSE: Final = 0.25
+"""For a function with no queue, so that one slow binding does not hold up its quick ones."""
 
 
 class Stalled(Exception):
-    """No evaluation has started for `STALL_SECONDS`, because none has returned its slot."""
+    """A function has had no turn for `STALL_SECONDS`, because no slot was returned."""
 
 
 @dataclass(slots=True)
@@ -36,12 +40,14 @@ class _Function:
         running: how many slots it has.
         cost: the seconds of its last evaluation.
         resumes_at: when its pause ends.
+        granted_at: when it last got a slot.
     """
 
     waiting: OrderedDict[asyncio.Future[None], None] = field(default_factory=OrderedDict)
     running: int = 0
     cost: float = 0.0
     resumes_at: float = 0.0
+    granted_at: float = 0.0
 
 
 class Scheduler:
@@ -50,18 +56,25 @@ class Scheduler:
     def __init__(self, slots: int) -> None:
         self._free = slots
         self._functions: OrderedDict[Hashable, _Function] = OrderedDict()  # the next in turn first
-        self._granted_at = 0.0  # when a slot was last handed out
+        self._slots = self._slots_each = slots
+        self._first_key: Hashable | None = None  # any other lowers `_slots_each` for good
         self._timer: asyncio.TimerHandle | None = None  # for the end of a pause
 
     def can_start_within(self, key: Hashable, seconds: float) -> bool:
         """Return whether a function's waiting evaluations, or a new one, can all start soon."""
         function = self._functions.get(key) or _Function()
-        has_slots = self._free >= max(len(function.waiting), 1)
+        has_slots = min(self._free, self._slots_each - function.running) >= max(
+            len(function.waiting), 1
+        )
         return has_slots and function.resumes_at < monotonic() + seconds
 
     @asynccontextmanager
     async def take_turn(self, key: Hashable) -> AsyncIterator[None]:
         """Hold a slot for an evaluation of the function ``key``. Raises `Stalled`."""
+        if self._first_key is None:
+            self._first_key = key
+        elif key != self._first_key:
+            self._slots_each = max(self._slots - 1, 1)
         if (function := self._functions.get(key)) is None:
             function = self._functions[key] = _Function()
             self._functions.move_to_end(key, last=False)  # the others have had a turn
@@ -72,7 +85,7 @@ class Scheduler:
             # A long queue is no failure while it moves.
             while not turn.done():
                 await asyncio.wait([turn], timeout=STALL_SECONDS)
-                if not turn.done() and monotonic() - self._granted_at >= STALL_SECONDS:
+                if not turn.done() and monotonic() - function.granted_at >= STALL_SECONDS:
                     raise Stalled
             started = monotonic()
             try:
@@ -90,7 +103,8 @@ class Scheduler:
     def _pause(self, function: _Function, cost: float) -> None:
         function.cost = cost
         round_cost = sum(min(other.cost, cost) for other in self._functions.values())
-        pause = min(_ROUND_PER_EVALUATION * round_cost - cost, _MAX_PAUSE)
+        longest = _MAX_PAUSE if function.waiting else _MAX_IDLE_PAUSE
+        pause = min(_ROUND_PER_EVALUATION * round_cost - cost, longest)
         function.resumes_at = max(function.resumes_at, monotonic() + pause)
 
     def _dispatch(self) -> None:
@@ -102,7 +116,7 @@ class Scheduler:
             turn.set_result(None)
             function.running += 1
             self._free -= 1
-            self._granted_at = now
+            function.granted_at = now
 
         resumptions = []
         for key, function in list(self._functions.items()):
@@ -118,6 +132,10 @@ class Scheduler:
 
     def _find_next(self, now: float) -> Hashable | None:
         for key, function in self._functions.items():
-            if function.waiting and function.resumes_at <= now:
+            if (
+                function.waiting
+                and function.resumes_at <= now
+                and function.running < self._slots_each
+            ):
                 return key
         return None

@@ -43,9 +43,6 @@ _LAST_FLAG: Final = re.compile(r",\s*(true|false)\s*\)")
 class StatementForbidden(Exception):
     """Something has tried to query the database while a result was being encoded."""
 
-    def __str__(self) -> str:
-        return "Encoding a query's result must not query the database. Load it in the function."
-
 
 @contextmanager
 def forbid_statements() -> Iterator[None]:

@@ -42,6 +42,8 @@ class _Attributes(dict[str, Any]):
             return _refuse
         wrapper = caller.f_locals["wrapper"]
         bind = functools.partial(self._bind_through, wrapper)
+        if hasattr(wrapper, "cache_info"):  # it changes no value, but would freeze the result
+            bind = super().__getitem__(name)
         # The copy in progress fills the wrapper's old dict, so the new one needs all of it.
         attributes = {**vars(wrapper), **dict(self.items()), "bind": bind}
         with suppress(AttributeError, TypeError):
