@@ -335,10 +335,12 @@ def test_a_second_process_with_the_memory_broker_names_another(build_site, datab
     ],
 )
 def test_a_server_without_threads_is_refused(
-    build_site, database_url, monkeypatch, module, attributes, advice
+    build_site, database_url, monkeypatch, caplog, module, attributes, advice
 ):
     client = build_site().create_app(database_url).test_client()
     monkeypatch.setitem(sys.modules, module, SimpleNamespace(**attributes))
     refusal = client.get("/ada/live")
     assert (refusal.status_code, count_threads()) == (503, 0)
     assert advice in refusal.json["error"]
+    # The manual's troubleshooting steps search the log for these words.
+    assert f"Live updates are not running: {refusal.json['error']}" in caplog.messages

@@ -90,6 +90,16 @@ def test_viewers_share_each_evaluation(engine, http):
 
 
 @on_sqlite
+@pytest.mark.parametrize("query", ["?tidegate_poll=1", ""], ids=["poll", "stream"])
+def test_the_cursor_header_repeats_a_polls_last_id(engine, query):
+    with serve(engine) as site:
+        _, cursor = poll(f"{site.url}/1")
+        headers = {"last-event-id": cursor}
+        with httpx.stream("GET", f"{site.url}/1{query}", headers=headers, timeout=60) as response:
+            assert response.headers["last-event-id"] == cursor
+
+
+@on_sqlite
 def test_a_change_during_an_evaluation_causes_another(engine):
     release = threading.Event()
     with serve(engine) as site:

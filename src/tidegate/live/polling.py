@@ -167,5 +167,5 @@ def find_thread_problem() -> str | None:
 @cache
 def _log_once(problem: str) -> str:
     enable_loggers()
-    _LOG.error("%s", problem)
+    _LOG.error("Live updates are not running: %s", problem)
     return problem

@@ -147,7 +147,8 @@ class Responder:
         loop, node, query = asyncio.get_running_loop(), self._gateway.node, selection.query
         deadline = loop.time() + _READ_SECONDS
         await self._admit(grant)
-        cursor, held = split_cursor(cursor)
+        given = cursor
+        cursor, held = split_cursor(given)
         request, now_ms = replace(selection.request, cursor=cursor), node.now_ms()
         watched = () if query is None else query.channels
         if unknown := node.namespaces.unknown(watched):
@@ -160,6 +161,8 @@ class Responder:
             if client.reports_quiet and cursor is None:
                 return polled._replace(headers=await build_quiet_header(node, polled.heads))
             return polled
+        if given is not None and polled.start == cursor:
+            polled = polled._replace(start=given)  # Another header would report a loss.
         shared = self._results.find_for_poll(query)
         heads = {name: polled.heads[name] for name in watched}
         poll = QueryPoll(shared, held, now_ms, takes_differences=client.takes_differences)

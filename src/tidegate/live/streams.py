@@ -10,7 +10,7 @@ from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.gaps import GAP
 from tidegate.gateway.reauthorization import read_meta, reauthorizes
-from tidegate.gateway.streams import StreamSubscription, denial
+from tidegate.gateway.streams import StreamSubscription, build_start_headers, denial
 from tidegate.live.quiet import build_quiet_header
 from tidegate.queries.feed import QueryFeed
 from tidegate.queries.polling import split_cursor
@@ -65,7 +65,8 @@ class AuthorizedSource(StreamSubscription):
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
         """Subscribe, and end the stream at once if its authorization is already outdated."""
-        cursor, _ = split_cursor(cursor)
+        given = cursor
+        cursor, _ = split_cursor(given)
         opened = await super().open_wire(cursor, max_queued=max_queued)
         stream = cast("Subscription", opened.feed)
         try:
@@ -77,7 +78,12 @@ class AuthorizedSource(StreamSubscription):
                     feed = QueryFeed(stream, shared, takes_differences=self._takes_differences)
                     opened.feed = feed
                     channels += await feed.join()
-                if await self._is_outdated(channels, cursor or ""):
+                is_outdated = await self._is_outdated(channels, cursor or "")
+                # Again, because more may be known after these waits.
+                opened.headers = build_start_headers(stream, self._build_request(cursor, None))
+                if given is not None and opened.headers.get("last-event-id") == cursor:
+                    opened.headers = {"last-event-id": given}  # Another would report a loss.
+                if is_outdated:
                     stream.end()
                 elif self._reports_quiet and not cursor:
                     heads = {
