@@ -190,7 +190,7 @@ export class Connection {
     const asksForPoll = Date.now() < this.#pollUntil;
     const bufferTimer = setTimeout(() => {
       if (asksForPoll || !this.#options.avoidsBuffering) return;
-      console.warn(`Tidegate polls, because a proxy seems to buffer ${this.#url.pathname}.`);
+      console.warn(`Tidegate polls: ${this.#url.pathname} is slow, or a proxy buffers it.`);
       this.#pollUntil = Date.now() + Math.min(POLLS_MS * 2 ** this.#buffered++, MAX_POLLS_MS);
       this.#interrupt.abort();
     }, BUFFERED_MS);

@@ -72,6 +72,16 @@ test("behind a buffering proxy it polls, and later tries a stream again", async 
   assert.deepEqual([events, server.polls], [["1", "2"], false]);
 });
 
+test("the warning about a silent request also names a slow server as a cause", async (t) => {
+  const { wait } = await start(t);
+  const warn = t.mock.method(console, "warn", () => {});
+  // Gunicorn accepts connections before its workers have started.
+  globalThis.fetch.mock.mockImplementationOnce(() => new Promise(() => {}));
+  await wait(15_000);
+  const warnings = warn.mock.calls.map((call) => call.arguments[0]);
+  assert.deepEqual(warnings, ["Tidegate polls: /live is slow, or a proxy buffers it."]);
+});
+
 test("without load, a route that has no query is reported once", async (t) => {
   const { server, wait } = simulate(t);
   server.polls = true;

@@ -231,15 +231,15 @@ def test_a_client_that_leaves_its_group_gets_the_result_that_it_lacks(engine, co
     path = "/1?tidegate_diff=1"
     with (
         serve(engine, http="h11") as site,
-        read_stream(f"{site.url}/1") as plain,
+        read_stream(f"{site.url}{path}") as fast,  # a group needs two
         open_stream(site.url.address, path, receive_buffer=16384) as slow,
     ):
         received = read_until(slow, b'"result":0')
-        assert receive(plain) == 0
+        assert receive(fast) == 0
         for letter in "abcde"[:count]:
-            site.change(value := "same " * 200 + letter * 400_000 + f" end {count} {letter}")
-            assert receive(plain) == value
-        received += read_until(slow, f" end {count} {letter}".encode())
+            site.change(value := "same " * 200 + letter * 400_000 + f" end {letter}")
+            assert letter * 1000 in str(next(fast))
+        received += read_until(slow, f"{letter} end {letter}".encode())
         if not received.endswith(b"\n\n\r\n"):
             received += read_until(slow, b"\n\r\n")
     text = b""
