@@ -67,8 +67,9 @@ INTERNAL_MEMBERS = {
 }
 INTERNAL_NAMES = {
     "tidegate.testing": """
-        Appended At BadRelay FaultyBroker FaultySink FaultyStore LossyBroker ManualClock MessageFaults
-        RecordingSink Resync SimulatedClock SimulatedLoop StoreFaults StreamWatch run_simulated
+        Appended At BadRelay FaultyBroker FaultySink FaultyStore LossyBroker ManualClock
+        MessageFaults RecordingSink Resync SimulatedClock SimulatedLoop StoreFaults StreamWatch
+        run_simulated
     """,
 }
 METHOD_WRAPPERS = (classmethod, staticmethod, property)

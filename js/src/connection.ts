@@ -311,7 +311,8 @@ export class Connection {
     if (Date.now() < this.#pollUntil) query.append("tidegate_poll", "1");
 
     if (FULL_CLIENT && this.#options.results) {
-      query.set("tidegate_diff", "1");
+      // Not in the URL, whose parameters the application's route may validate or sign.
+      headers.append("Accept", "application/vnd.tidegate.diff");
       if (this.cursor) headers.set("Last-Event-ID", this.#options.results.extend(this.cursor));
     }
 

@@ -12,6 +12,7 @@ import pydantic
 import pytest
 import sqlalchemy as sa
 import sqlmodel
+import wrapt
 from fastapi import FastAPI
 from sqlalchemy import orm
 
@@ -357,6 +358,31 @@ def test_each_decorator_above_a_query_applies(site):
     assert site.send(awaited.bind(1)) == [ANN]
     assert site.send(public.bind(1)) == ANN
     assert site.send(query.bind(1)) == ROW
+
+
+@wrapt.decorator
+def hide_secret(wrapped, _instance, args, kwargs):
+    return {name: value for name, value in wrapped(*args, **kwargs).items() if name != "secret"}
+
+
+@hide_secret
+@Live.query("user:{key}")
+def read_behind_proxy(key):
+    return ROW
+
+
+def test_an_object_proxy_above_a_query_applies(site):
+    @hide_secret
+    @drop("name")
+    @Live.query("user:{key}")
+    def read(key):
+        return ROW
+
+    def route():
+        return read.bind(1)
+
+    assert site.send(read_behind_proxy.bind(1)) == ANN
+    assert site.send(route()) == {"id": 1}
 
 
 def test_a_decorator_can_supply_an_argument(site):

@@ -179,9 +179,12 @@ def test_an_argument_that_cannot_be_bound_gives_a_400(live, framework):
         "long": "x" * 9000,
         "list": [],
         "big": 10**5000,
+        "keyword": "a",
     }
 
     def bind(parameters):
+        if parameters["room"] == "keyword":
+            return [query.bind(room="a", unknown="b")]
         return [query.bind(rooms[parameters["room"]])]
 
     def choose_in_litestar(request: Request) -> list:
@@ -201,7 +204,7 @@ def test_an_argument_that_cannot_be_bound_gives_a_400(live, framework):
                 live.channels(app := Litestar(logging_config=None))(choose_in_litestar)
             url, get = stack.enter_context(serve_app(app)), stack.enter_context(httpx.Client()).get
         statuses = [get(f"{url}/live?tidegate_poll=1&room={room}").status_code for room in rooms]
-    assert statuses == [200] + [400] * 5
+    assert statuses == [200] + [400] * 6
 
 
 @pytest.mark.parametrize("login", ["reads", "changes", "flushes", "uses_cursor"])

@@ -90,7 +90,8 @@ def respond_to_poll(
     refuse = partial(_refuse, environ, responder.meter.interval)
     if runtime.breaker.is_open:
         return refuse("live updates are unavailable; see the server's log")
-    client, cursor = read_client_options(environ.get("QUERY_STRING", "")), _read_cursor(environ)
+    client = read_client_options(environ.get("QUERY_STRING", ""), environ.get("HTTP_ACCEPT", ""))
+    cursor = _read_cursor(environ)
     waits = selection.query is None or release_login()
     poll = partial(responder.poll, grant, selection, client=client, waits=waits)
     started, polling = monotonic(), runtime.submit(poll(cursor))

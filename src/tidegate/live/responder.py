@@ -54,7 +54,7 @@ _READ_SECONDS: Final = 1.75
 
 
 class ClientOptions(NamedTuple):
-    """What a client has asked for in its query string.
+    """What a client has asked for in its request.
 
     Attributes:
         reports_quiet: it wants the header of `build_quiet_header`.
@@ -65,9 +65,13 @@ class ClientOptions(NamedTuple):
     takes_differences: bool = False
 
 
-def read_client_options(query_string: str) -> ClientOptions:
-    """Read a request's query string."""
-    return ClientOptions(asks_for_quiet(query_string), "tidegate_diff=1" in query_string.split("&"))
+def read_client_options(query_string: str, accept: str) -> ClientOptions:
+    """Read a request's query string and its ``Accept`` header."""
+    # `EventSource` cannot set a header, so a parameter works too.
+    takes_differences = (
+        "application/vnd.tidegate.diff" in accept or "tidegate_diff=1" in query_string.split("&")
+    )
+    return ClientOptions(asks_for_quiet(query_string), takes_differences)
 
 
 class Responder:
@@ -227,7 +231,8 @@ def describe_failure(error: Exception) -> str:
 
 
 def _read_options(request: Request) -> ClientOptions:
-    return read_client_options(request.scope["query_string"].decode("latin-1"))
+    query_string = request.scope["query_string"].decode("latin-1")
+    return read_client_options(query_string, request.headers.get("accept", ""))
 
 
 def _hash_login(request: Request, user: str | None) -> str:

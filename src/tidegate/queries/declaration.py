@@ -193,9 +193,12 @@ def _bind(
         if not declaration.is_wrapped or not declaration.fields <= bound.arguments.keys():
             signature.bind(*args, **kwargs)  # raises if one is missing
     except TypeError as error:
-        raise TypeError(
+        problem = (
             f"{get_name(function)}.bind(): {error}. Pass the arguments of the query's function."
-        ) from None
+        )
+        if args and not kwargs:  # only the application decides the number of these
+            raise TypeError(problem) from None
+        raise _create_error(TypeError, problem) from None  # as after ``bind(**request.args)``
     given = tuple(
         (name, tuple(sorted(value.items())) if parameter.kind is parameter.VAR_KEYWORD else value)
         for name, parameter in signature.parameters.items()
@@ -210,12 +213,14 @@ def _bind(
         channels = _fill_channels(declaration, bound.arguments)
     except (TypeError, ValueError) as error:
         kind = TypeError if isinstance(error, TypeError) else ValueError
-        django_errors = sys.modules.get("django.core.exceptions")
-        raise _create_error_class(kind, getattr(django_errors, "BadRequest", None))(
-            str(error)
-        ) from None
+        raise _create_error(kind, str(error)) from None
     call = partial(function, *args, **kwargs)
     return BoundQuery(function, arguments, call, channels, every=declaration.every)
+
+
+def _create_error(kind: type, problem: str) -> Exception:
+    django_errors = sys.modules.get("django.core.exceptions")
+    return _create_error_class(kind, getattr(django_errors, "BadRequest", None))(problem)
 
 
 @cache

@@ -63,12 +63,18 @@ class QueryFeed:
         if watcher.denied:
             raise StreamDenied(dict(watcher.denied))
         for channel in watcher.channels:
-            limit, others = channel.options.max_subscribers, channel.streams - 1
-            if limit and others + sum(viewer.stream.weight for viewer in shared.viewers) > limit:
+            limit = channel.options.max_subscribers
+            others = channel.streams - 1  # without the query's own subscription
+            if limit and others + self._count_open_streams() > limit:
                 raise StreamDenied({channel.name: "subscriber_limit"})
         shared.read_changes()
         self._needed = shared.changes
         return watcher.channels
+
+    def _count_open_streams(self) -> int:
+        """An ended stream stays a viewer until its response closes, maybe after it reconnects."""
+        streams = [viewer.stream for viewer in self._shared.viewers]
+        return sum(stream.weight for stream in streams if not stream.backlog.closed)
 
     def notify(self) -> None:
         if self._find_unsent() is not None:

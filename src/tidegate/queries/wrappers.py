@@ -3,11 +3,15 @@
 `functools.wraps` copies a function's attributes to its wrapper. A copy of ``bind`` would skip the
 wrapper, even one that removes private data. Python has no hook for being wrapped, and a query must
 stay a real function for the frameworks that route to it. So its ``__dict__`` notices the copy.
+
+An object proxy, such as a decorator made with wrapt, copies nothing and forwards ``bind``. Only the
+query's name leads to it, so ``bind`` looks that name up.
 """
 
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -20,7 +24,40 @@ if TYPE_CHECKING:
 
 def add_bind(function: Any, bind: Callable[..., Any], bind_through: Callable[..., Any]) -> None:
     """Set ``function.bind``. That of a wrapper calls ``bind_through(wrapper, ...)``."""
-    function.__dict__ = _Attributes({**vars(function), "bind": bind}, bind_through)
+    function.__dict__ = _Attributes(
+        {**vars(function), "bind": _create_bind(function, function, bind, bind_through)},
+        bind_through,
+    )
+
+
+def _create_bind(
+    owner: Any, wrapped: Any, bind_owner: Callable[..., Any], bind_through: Callable[..., Any]
+) -> Callable[..., Any]:
+    """Return the ``bind`` of ``owner``, which prefers a proxy that has taken the query's name."""
+    name = getattr(wrapped, "__name__", "")
+    module_names = getattr(inspect.unwrap(wrapped), "__globals__", {})
+
+    def bind(*args: Any, **kwargs: Any) -> Any:
+        caller = sys._getframe(1)  # noqa: SLF001 - a query in a factory has no global name
+        for named in (caller.f_locals.get(name), module_names.get(name)):
+            if named is not owner and _is_proxy(named, bind):
+                return bind_through(named, *args, **kwargs)
+        return bind_owner(*args, **kwargs)
+
+    return bind
+
+
+def _is_proxy(value: object, bind: Callable[..., Any]) -> bool:
+    """Return whether a callable forwards ``bind``. A cache is skipped on purpose."""
+    try:
+        return callable(value) and getattr(value, "bind", None) is bind and not _is_cache(value)
+    except Exception:  # noqa: BLE001 - another object of that name, such as an unbound context local
+        return False
+
+
+def _is_cache(wrapper: object) -> bool:
+    """A cache changes no value, but would freeze the result."""
+    return hasattr(wrapper, "cache_info")
 
 
 class _Attributes(dict[str, Any]):
@@ -41,9 +78,12 @@ class _Attributes(dict[str, Any]):
         if caller.f_code is not functools.update_wrapper.__code__:
             return _refuse
         wrapper = caller.f_locals["wrapper"]
-        bind = functools.partial(self._bind_through, wrapper)
-        if hasattr(wrapper, "cache_info"):  # it changes no value, but would freeze the result
+        if _is_cache(wrapper):
             bind = super().__getitem__(name)
+        else:
+            bind_wrapper = functools.partial(self._bind_through, wrapper)
+            wrapped = caller.f_locals["wrapped"]
+            bind = _create_bind(wrapper, wrapped, bind_wrapper, self._bind_through)
         # The copy in progress fills the wrapper's old dict, so the new one needs all of it.
         attributes = {**vars(wrapper), **dict(self.items()), "bind": bind}
         with suppress(AttributeError, TypeError):
