@@ -69,15 +69,10 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   const read = load ?? (() => latest?.result as T);
   const loader = createLoader({ ...options, load: read, minInterval }, report);
   const common = { ...streamOptions, onError: report };
+  const forQuery: ConnectionOptions = { onControl: receiveResult, results: new ResultText() };
   const stream = load
     ? watchChanges(url, common, loader)
-    : connect(url, {
-        ...DEFAULTS,
-        ...common,
-        onEvent,
-        onControl: receiveResult,
-        results: new ResultText(),
-      });
+    : connect(url, { ...DEFAULTS, ...common, onEvent, ...forQuery });
   signal?.addEventListener("abort", close);
   if (signal?.aborted) close();
 

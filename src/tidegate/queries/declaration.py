@@ -196,7 +196,7 @@ def _bind(
         problem = (
             f"{get_name(function)}.bind(): {error}. Pass the arguments of the query's function."
         )
-        if args and not kwargs:  # only the application decides the number of these
+        if not kwargs:  # only the application decides the number of positional arguments
             raise TypeError(problem) from None
         raise _create_error(TypeError, problem) from None  # as after ``bind(**request.args)``
     given = tuple(
