@@ -49,13 +49,13 @@ def get_runtime(
         if _process.runtime is None and _is_test():
             _process.service = None  # it may predate the test database
         service = get_service()
-        if _process.runtime is None or (loop and service.spare_runtime is _process.runtime):
+        if _process.runtime is None or (loop and service.interim_runtime is _process.runtime):
             _process.runtime = Runtime(service, loop)
             if loop is None:
-                service.spare_runtime = _process.runtime
+                service.interim_runtime = _process.runtime
                 setting_changed.connect(_stop_after_live_server)
         if loop is None and for_clients:
-            service.spare_runtime = None
+            service.interim_runtime = None
         return _process.runtime
 
 

@@ -194,7 +194,9 @@ def _start_poll(
     invalid = request.cursor is not None and parsed is None
 
     def find(name: str) -> list[tuple[str, str]]:
-        return parsed.find(name) if parsed else [(UNKNOWN_EPOCH, "")] if invalid else []
+        if parsed:
+            return parsed.find(name)
+        return [(UNKNOWN_EPOCH, "")] if invalid else []
 
     # As in a stream, the cursor keeps a denied channel's position, unless its hash is ambiguous.
     taken = set(map(name_hash, heads)) if denied else set()
@@ -207,7 +209,12 @@ def _start_poll(
         channel = _PolledChannel(name, node.namespaces.of(name), node, monotonic)
         channel.ready(head)
         locations = find(name)
-        mode = StartMode.INVALID if invalid else StartMode.RESUME if locations else StartMode.LIVE
+        if invalid:
+            mode = StartMode.INVALID
+        elif locations:
+            mode = StartMode.RESUME
+        else:
+            mode = StartMode.LIVE
         followers.append(ChannelFollower(poll, channel, index, mode, candidates=locations))
     covers_channels = parsed is not None and parsed.count == len(heads) and all(map(find, heads))
     poll.begin(followers, honoured=covers_channels)

@@ -94,9 +94,9 @@ class Binding:
             if self._runtime is None or not self._runtime.usable:
                 if self._runtime is not None:
                     self._assemble()  # after a fork, the old service has the parent's connections
-                self.service.spare_runtime = self._runtime = Runtime(self.service)
+                self.service.interim_runtime = self._runtime = Runtime(self.service)
             if for_clients:
-                self.service.spare_runtime = None
+                self.service.interim_runtime = None
                 _time_flask_requests()
             return self._runtime
 

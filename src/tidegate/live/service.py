@@ -133,7 +133,7 @@ class LiveService:
         scopes = Scopes(close_sessions, close_async_sessions, None)
         self.results = Results(self.gateway.node, _read_query_limits(queries or {}), scopes)
         self.responder = Responder(self.gateway, self.results, StreamShares())
-        self.spare_runtime: Runtime[Any] | None = None
+        self.interim_runtime: Runtime[Any] | None = None
         """A thread that runs the service only for gateway operations. An ASGI server takes over."""
         self._url, self._schema = url, schema
         self._routes, self._transports = [*routes, _ROUTE], [*transports]
@@ -199,7 +199,7 @@ class LiveService:
         """
         enable_loggers()
         loop = asyncio.get_running_loop()
-        await self._leave_spare_thread()
+        await self._leave_interim_thread()
         if (task := self._find_task()) is None:
             self._started: asyncio.Future[None] = loop.create_future()
             self._stopping = asyncio.Event()
@@ -250,7 +250,7 @@ class LiveService:
             MissingExtra: a driver is not installed.
         """
         self.gateway.start_elsewhere = None
-        await self._leave_spare_thread()
+        await self._leave_interim_thread()
         task = self._find_task()
         if self._in_lifespan or (task and task.get_loop() is not asyncio.get_running_loop()):
             yield
@@ -296,11 +296,11 @@ class LiveService:
         )
         return await self.responder.respond(request, grant, options)
 
-    async def _leave_spare_thread(self) -> None:
-        spare = self.spare_runtime
-        if spare is not None and spare.loop is not asyncio.get_running_loop():
-            await asyncio.to_thread(spare.stop)
-            self.spare_runtime = None
+    async def _leave_interim_thread(self) -> None:
+        interim = self.interim_runtime
+        if interim is not None and interim.loop is not asyncio.get_running_loop():
+            await asyncio.to_thread(interim.stop)
+            self.interim_runtime = None
 
     def _create_runs(self, options: Mapping[str, Any]) -> Runs:
         from tidegate.runs import Runs  # noqa: PLC0415 - most applications have none

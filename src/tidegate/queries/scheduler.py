@@ -57,7 +57,7 @@ class Scheduler:
         self._free = slots
         self._functions: OrderedDict[Hashable, _Function] = OrderedDict()  # the next in turn first
         self._slots = self._slots_each = slots
-        self._first_key: Hashable | None = None  # any other lowers `_slots_each` for good
+        self._first_key: Hashable | None = None  # any other lowers `_slots_each` permanently
         self._timer: asyncio.TimerHandle | None = None  # for the end of a pause
 
     def can_start_within(self, key: Hashable, seconds: float) -> bool:

@@ -154,9 +154,14 @@ def _summarize(
             rates = {key: (n - before.totals[key]) / seconds for key, n in node.totals.items()}
             buckets = zip(latency, node.latency, before.latency, strict=True)
             latency = [total + new - old for total, new, old in buckets]
-        state = "draining" if node.draining else "ready" if node.healthy else "unhealthy"
-        if state == "ready" and node.faults:
+        if node.draining:
+            state = "draining"
+        elif not node.healthy:
+            state = "unhealthy"
+        elif node.faults:
             state = "degraded"
+        else:
+            state = "ready"
         fields = ("id", "name", "since", "streams", "channels", "totals")
         rows.append({key: getattr(node, key) for key in fields} | {"state": state, "rates": rates})
     return {

@@ -374,7 +374,7 @@ class DirectStreams:
     """ASGI middleware that serves streams ahead of the router.
 
     Every layer around a stream runs for each event and lives as long as the stream. Behind the
-    router, a delivery costs 3 µs more, and 10,000 streams add 0.3 s to a garbage collection.
+    router, each delivery would cost more, and each stream would slow the garbage collector.
 
     Args:
         app: handles all other requests.

@@ -108,7 +108,7 @@ def raw_header(scope: Mapping[str, Any], name: bytes) -> bytes | None:
     if FIRST in scope:
         first: Mapping[bytes, bytes] = scope[FIRST]
         return first.get(name)
-    # Headers(scope=scope).get() takes 3 µs for a missing header.
+    # Headers(scope=scope).get() is slow for a missing header.
     for given, value in scope["headers"]:
         if given == name:
             found: bytes = value
