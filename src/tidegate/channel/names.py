@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import re
 
+DEFAULT_NAMESPACE = "default"
+"""The namespace of a channel name without ``:``."""
+
 STREAM_OPEN = "stream_open"
 STATE_RESYNC_REQUIRED = "state_resync_required"
 REPLAY_COMPLETE = "replay_complete"

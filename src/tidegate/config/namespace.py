@@ -10,10 +10,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from tidegate.channel.names import DEFAULT_NAMESPACE
 from tidegate.channel.options import checked_integer
-
-DEFAULT_NAMESPACE: Final = "default"
-"""The namespace of a name without ``:``."""
 
 SNAPSHOT_TTL: Final = 30 * 86_400.0
 """The default of `HistoryPolicy.snapshot_ttl`."""

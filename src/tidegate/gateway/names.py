@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tidegate.config.namespace import DEFAULT_NAMESPACE
+from tidegate.channel.names import DEFAULT_NAMESPACE
 from tidegate.errors import InvalidChannelName
 
 __all__ = ["DEFAULT_NAMESPACE", "checked_name", "is_channel_name", "namespace_of"]
