@@ -30,7 +30,6 @@ def poll_until(url, value, cursor=""):
     return responses[-1][1]
 
 
-@pytest.mark.slow
 def test_functions_take_turns_and_leave_time_between_evaluations(live, monkeypatch):
     app, calls, spans, release = FastAPI(), [], [], threading.Event()
     monkeypatch.setattr(scheduler, "STALL_SECONDS", 1.0)
@@ -107,7 +106,6 @@ def test_a_query_needs_a_channel_or_an_interval(live, every):
         live.query(every=every)
 
 
-@pytest.mark.slow
 def test_polls_recover_from_a_failure_without_an_event(engine):
     with serve(engine) as site:
         site.value = lambda: 1 / 0
