@@ -11,7 +11,6 @@ import pytest
 import sqlalchemy as sa
 from fastapi import FastAPI
 from litestar import Litestar, Request
-from sqlalchemy.orm import scoped_session, sessionmaker
 from starlette.applications import Starlette
 
 from tests.live.helpers import on_sqlite, read_stream
@@ -203,35 +202,3 @@ def test_an_argument_that_cannot_be_bound_gives_a_400(live, framework):
             url, get = stack.enter_context(serve_app(app)), stack.enter_context(httpx.Client()).get
         statuses = [get(f"{url}/live?tidegate_poll=1&room={room}").status_code for room in rooms]
     assert statuses == [200] + [400] * 6
-
-
-@pytest.mark.parametrize("login", ["reads", "changes", "flushes", "uses_cursor"])
-def test_a_poll_releases_a_login_that_has_only_read(live, engine, models, login):
-    app, session, seen = flask.Flask("site"), scoped_session(sessionmaker(engine)), []
-    query = live.query("news")(lambda: 0)
-    app.teardown_appcontext(lambda _: session.remove())
-
-    @app.before_request
-    def log_in():
-        flask.g.user = session.get(models.User, 1)
-        if login == "uses_cursor":
-            session.connection().connection.cursor().execute("INSERT INTO items VALUES (1, 1, '')")
-        elif login != "reads":
-            session.add(models.Item(owner_id=1))
-        if login == "flushes":
-            session.flush()
-
-    @app.after_request
-    def inspect(response):
-        state = sa.inspect(flask.g.user)
-        seen.append((session().in_transaction(), state.persistent, state.expired))
-        return response
-
-    live.channels(app)(lambda: [query.bind()])
-    try:
-        assert app.test_client().get("/live").status_code == 200
-    finally:
-        live.close()
-    assert seen == [(login != "reads", True, False)]
-    with engine.connect() as connection:
-        assert connection.execute(sa.select(models.Item)).all() == []

@@ -100,19 +100,19 @@ def _is_idle(session: Session) -> bool:
 
 def _end_transaction(session: Session, connections: Iterable[sa.Connection]) -> None:
     transaction = session.get_transaction()
-    if transaction is not None and not any(map(_has_written, connections)):
+    if transaction is not None and not any(map(_may_have_written, connections)):
         # It rolls back. Unlike the session's own methods, it neither expires nor detaches objects.
         transaction.close()
 
 
-def _has_written(connection: sa.Connection) -> bool:
+def _may_have_written(connection: sa.Connection) -> bool:
     """Ask the database, because no listener sees a driver's own cursor or what a view calls."""
     try:
         driver_connection: Any = connection.connection
         if connection.dialect.name == "sqlite":
             return bool(driver_connection.in_transaction)
         if connection.dialect.name != "postgresql":
-            return False
+            return True  # MySQL tells only privileged users, and a rollback could lose a write
         with closing(driver_connection.cursor()) as cursor:
             cursor.execute("SELECT txid_current_if_assigned()")
             return cursor.fetchone()[0] is not None
