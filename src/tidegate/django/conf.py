@@ -14,6 +14,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
 
     broker: str | None = None
     databases: Annotated[list[str], msgspec.Meta(min_length=1)] | None = None
+    hide_sql: bool = False  # `tidegate.capture.django.query_log` reads this key
     max_age: Annotated[float, msgspec.Meta(gt=0)] = 300.0
     options: dict[str, Any] = {}
     renew_sessions: bool = False

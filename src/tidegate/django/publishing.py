@@ -11,6 +11,7 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 
+from tidegate.capture.django.query_log import hide_statements
 from tidegate.capture.django.recording import Recording
 from tidegate.capture.recording import is_capturing
 from tidegate.django.conf import read_settings
@@ -93,7 +94,7 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
 
     connection = connections[alias]
     writer = _get_writer(alias, build_url(connection), in_tests=is_test_database(connection))
-    with join_transaction(alias):
+    with hide_statements(connection), join_transaction(alias):
         try:
             writer.write_sync(connection, [build_outbox_row(frame) for _, frame in events])
         except SchemaMismatch as error:

@@ -12,6 +12,7 @@ from django.db import Error
 from tidegate.capture.catalog import Catalog
 from tidegate.capture.cursors import accept_any_text
 from tidegate.capture.database import Database
+from tidegate.capture.django.query_log import hide_statements
 from tidegate.errors import SchemaMismatch
 
 if TYPE_CHECKING:
@@ -32,7 +33,11 @@ class DjangoDatabase(Database):
 
     def fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """Run a query through the connection's wrappers, so that it is logged."""
-        with self.connection.cursor() as cursor, accept_any_text(self.connection.connection):
+        with (
+            hide_statements(self.connection),
+            self.connection.cursor() as cursor,
+            accept_any_text(self.connection.connection),
+        ):
             cursor.execute(sql, list(parameters))
             return list(cursor.fetchall())
 

@@ -10,6 +10,7 @@ from django.db import transaction
 
 from tidegate.capture.changes import Changes
 from tidegate.capture.django.database import DjangoDatabase
+from tidegate.capture.django.query_log import hide_transaction
 from tidegate.capture.django.raw_sql import in_orm
 
 if TYPE_CHECKING:
@@ -135,7 +136,7 @@ def enclose_statement(connection: Any) -> AbstractContextManager[None]:
         return nullcontext()
     if _has_begun(connection):
         return _join_transaction(connection)
-    return _open_transaction(connection)
+    return hide_transaction(connection, _open_transaction(connection))
 
 
 def _has_begun(connection: Any) -> bool:

@@ -1,0 +1,101 @@
+"""HIDE_SQL, and what assertNumQueries counts. Run by test_writes.py."""
+
+from contextlib import nullcontext
+
+import pytest
+from django.db import IntegrityError, connection, transaction
+from django.test import TestCase, TransactionTestCase, override_settings
+from django.test.utils import CaptureQueriesContext
+
+from tidegate.django import publish, suppress
+from tidegate.testing import capture_published
+from writes.models import Board, Bug, Card, Comment, Epic, Label, Team
+
+hides_sql = override_settings(TIDEGATE={"HIDE_SQL": True})
+
+
+def write_in_every_way():
+    board = Board.objects.create(team=Team.objects.create(owner=1))
+    card = Card.objects.create(board=board, lane=1, slug="a")
+    Comment.objects.create(card=card)
+    card.lane = 2
+    card.save()
+    card.labels.add(Label.objects.create())
+    Card.objects.bulk_create([Card(lane=3), Card(lane=4)])
+    Card.objects.update(lane=5)
+    Team.objects.update(owner=2)
+    Bug.objects.create(board=board)
+    Epic.objects.create(lane=6)
+    Epic.objects.update(size=1, points=1)  # two tables
+    with pytest.raises(IntegrityError), transaction.atomic():
+        Card.objects.create(slug="a")
+    if not connection.in_atomic_block:
+        with pytest.raises(IntegrityError):
+            Card.objects.create(slug="a")
+    board.team.delete()
+    Card.objects.all().delete()
+
+
+def list_verbs(context):
+    """Return the first word of each statement that Django logs for the writes."""
+    with context, CaptureQueriesContext(connection) as queries:
+        write_in_every_way()
+    return [query["sql"].split()[0] for query in queries]
+
+
+def assert_only_the_applications_statements_are_logged():
+    unwatched = list_verbs(suppress())
+    with capture_published() as visible_events:
+        assert len(list_verbs(nullcontext())) > len(unwatched)
+    with capture_published() as hidden_events:
+        assert list_verbs(hides_sql) == unwatched
+    assert visible_events
+    assert sorted(event.type for event in hidden_events) == sorted(
+        event.type for event in visible_events
+    )
+
+
+def pass_through(execute, *arguments):
+    return execute(*arguments)
+
+
+class InATransaction(TestCase):
+    def test_watched_writes(self):
+        assert_only_the_applications_statements_are_logged()
+
+
+class InAutocommit(TransactionTestCase):
+    def test_watched_writes(self):
+        assert_only_the_applications_statements_are_logged()
+
+    def test_beside_an_execute_wrapper(self):
+        with connection.execute_wrapper(pass_through):
+            assert_only_the_applications_statements_are_logged()
+
+    def test_a_failed_write_is_logged_once_without_the_setting(self):
+        Card.objects.create(slug="a")
+        logs = []
+        for wrapping in nullcontext(), connection.execute_wrapper(pass_through):
+            with (
+                wrapping,
+                CaptureQueriesContext(connection) as queries,
+                pytest.raises(IntegrityError),
+            ):
+                Card.objects.create(slug="a")
+            logs.append([query["sql"] for query in queries])
+        without_wrapper, with_wrapper = logs
+        assert with_wrapper == without_wrapper
+
+    def test_publish(self):
+        with hides_sql, capture_published() as events, self.assertNumQueries(0):
+            publish("lane:1", "card.pinned")
+        assert [event.type for event in events] == ["card.pinned"]
+
+    def test_the_logger_still_shows_the_statements(self):
+        with (
+            hides_sql,
+            self.assertLogs("django.db.backends", "DEBUG") as logs,
+            self.assertNumQueries(1),
+        ):
+            Card.objects.create(lane=1)
+        assert any("tidegate_outbox" in line for line in logs.output)
