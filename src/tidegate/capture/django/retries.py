@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import Error, InterfaceError
 
+from tidegate.capture.django.query_log import skip_entry
 from tidegate.capture.django.raw_sql import read_text
 from tidegate.capture.raw_sql import find_written_tables
 from tidegate.capture.returning import LABEL
@@ -117,9 +118,14 @@ class Replay:
     def _note_cursor(
         self, execute: Execute, sql: Any, params: Any, many: bool, context: Any
     ) -> Any:
-        if self._cursor is None and self._is_statement(sql):
-            self._cursor = context["cursor"]
-        return execute(sql, params, many, context)
+        if self._cursor is not None or not self._is_statement(sql):
+            return execute(sql, params, many, context)
+        self._cursor = context["cursor"]
+        try:
+            return execute(sql, params, many, context)
+        finally:
+            # Django has logged the first attempt. A second entry would have no SQL on psycopg.
+            skip_entry(self._cursor)
 
     def _fail_or_retry(
         self, execute: Execute, sql: Any, params: Any, many: bool, context: Any

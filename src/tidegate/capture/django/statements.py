@@ -18,7 +18,6 @@ from tidegate.capture.django.internals import (
     find_origin,
     find_update_compiler,
 )
-from tidegate.capture.django.query_log import pause_query_log
 from tidegate.capture.django.raw_sql import in_orm, notice_raw_sql
 from tidegate.capture.django.retries import FirstAttempt, Replay, RolledBack
 from tidegate.capture.django.transactions import (
@@ -214,10 +213,7 @@ class _Compiler:
             raise error  # in autocommit, the statements before the failed one would remain
         self._run, self._is_replaying = None, True
         retry = partial(self._retry, table)
-        replay = Replay(self.connection, error, table.name, self._is_compiled, retry)
-        # Django has logged the first attempt. A second entry would have no SQL on psycopg.
-        with pause_query_log(self.connection):
-            return replay.run(execute)
+        return Replay(self.connection, error, table.name, self._is_compiled, retry).run(execute)
 
     def _is_compiled(self, sql: Any) -> bool:
         if self._compiled is None:

@@ -1,15 +1,17 @@
 """HIDE_SQL, and what assertNumQueries counts. Run by test_writes.py."""
 
+import threading
 from contextlib import nullcontext
+from unittest import mock
 
 import pytest
-from django.db import IntegrityError, connection, transaction
-from django.test import TestCase, TransactionTestCase, override_settings
+from django.db import IntegrityError, connection, connections, transaction
+from django.test import TestCase, TransactionTestCase, override_settings, tag
 from django.test.utils import CaptureQueriesContext
 
 from tidegate.django import publish, suppress
 from tidegate.testing import capture_published
-from writes.models import Board, Bug, Card, Comment, Epic, Label, Team
+from writes.models import Board, Bug, Card, Comment, Epic, Label, Log, Team
 
 hides_sql = override_settings(TIDEGATE={"HIDE_SQL": True})
 
@@ -63,6 +65,25 @@ class InATransaction(TestCase):
     def test_watched_writes(self):
         assert_only_the_applications_statements_are_logged()
 
+    @tag("sqlite")
+    def test_another_thread_that_shares_the_connection_is_still_logged(self):
+        shared = connections["default"]
+        shared.inc_thread_sharing()
+        self.addCleanup(shared.dec_thread_sharing)
+
+        def read():
+            connections["default"] = shared
+            Log.objects.count()
+
+        def read_meanwhile(execute, sql, *arguments):
+            if sql.startswith("INSERT") and "tidegate_outbox" in sql:
+                (thread := threading.Thread(target=read)).start()
+                thread.join(60)
+            return execute(sql, *arguments)
+
+        with hides_sql, connection.execute_wrapper(read_meanwhile), self.assertNumQueries(2):
+            Card.objects.create(lane=1)
+
 
 class InAutocommit(TransactionTestCase):
     def test_watched_writes(self):
@@ -85,6 +106,38 @@ class InAutocommit(TransactionTestCase):
             logs.append([query["sql"] for query in queries])
         without_wrapper, with_wrapper = logs
         assert with_wrapper == without_wrapper
+
+    def test_a_wrappers_response_to_a_failed_write_is_logged(self):
+        def note_failure(execute, *arguments):
+            try:
+                return execute(*arguments)
+            except IntegrityError:
+                Log.objects.create()
+                raise
+
+        Card.objects.create(slug="a")
+        with (
+            hides_sql,
+            connection.execute_wrapper(note_failure),
+            self.assertNumQueries(2),
+            pytest.raises(IntegrityError),
+        ):
+            Card.objects.create(slug="a")
+
+    def test_the_applications_commit_callback_is_logged(self):
+        def pre_save(instance, add):
+            transaction.on_commit(Log.objects.create)
+            return 1
+
+        for context in suppress(), hides_sql:
+            with (
+                mock.patch.object(Card._meta.get_field("points"), "pre_save", pre_save),
+                context,
+                CaptureQueriesContext(connection) as queries,
+            ):
+                Card.objects.create(lane=1)
+            assert len(queries) == 1 + Log.objects.count() > 1
+            Log.objects.all().delete()
 
     def test_publish(self):
         with hides_sql, capture_published() as events, self.assertNumQueries(0):
