@@ -445,6 +445,17 @@ async def test_wal_mode_is_read_outside_of_the_applications_process(
 
 
 @slow
+async def test_wal_mode_without_an_interpreter_warns_once(start, say, execute, monkeypatch, caplog):
+    execute("PRAGMA journal_mode = WAL")
+    monkeypatch.setattr("sys.executable", "/missing/python")
+    _, cursor = await read(service := await start(), None, 0)
+    for number in range(12):
+        say(str(number))
+        _, cursor = await read(service, cursor, 1)
+    assert caplog.text.count("cannot run its Python child process") == 1
+
+
+@slow
 async def test_a_deleted_row_between_unread_rows_causes_a_resync(start, say, execute):
     cursor = await stop_after_one_event(start, say)
     say("a", "deleted", "c")

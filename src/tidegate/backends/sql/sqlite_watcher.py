@@ -8,6 +8,7 @@ another process deletes the WAL that is in use. So every read here opens, reads 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 import threading
@@ -26,6 +27,8 @@ from tidegate.backends.sql.sqlite_process import ReadingProcess, fetch_row
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+
+_LOG: Final = logging.getLogger("tidegate.events")
 
 _SLOWEST_SECONDS: Final = 5.0
 _MAX_FAILURES: Final = 10
@@ -133,9 +136,9 @@ class SqliteWatcher:
         if (child := self._child) is not None:
             try:
                 response = child.read_row(query, values)
-            except OSError:
+            except OSError as error:
                 self._child = None
-                self._count_failure()
+                self._count_failure(error)
                 child.close()
             else:
                 self._failures = 0
@@ -146,14 +149,21 @@ class SqliteWatcher:
             try:
                 with _get_fork_guard(os.getpid()).lock:
                     self._child = ReadingProcess(self._path)
-            except OSError:  # perhaps only a passing lack of memory or descriptors
-                self._count_failure()
+            except OSError as error:  # perhaps only a passing lack of memory or descriptors
+                self._count_failure(error)
         return row
 
-    def _count_failure(self) -> None:
+    def _count_failure(self, error: OSError) -> None:
         self._failures += 1
         if self._failures >= _MAX_FAILURES:
             self._isolates = False
+            _LOG.warning(
+                "Tidegate cannot run its Python child process (%s), so it reads %r from this "
+                "process. If your application also opens that file with open(), SQLite can lose "
+                "commits. Serve a copy from VACUUM INTO instead, or fix the cause and restart.",
+                error,
+                self._path,
+            )
 
     def _compare(self, now: float) -> None:
         wal = _read_state(self._wal, is_wal=True)
