@@ -41,7 +41,7 @@ async def list_users_async(kind) -> list[PublicUser]:
     return USERS[kind].all()
 
 def follow(request):
-    User.objects.first()
+    connection.cursor().execute("CREATE TEMP TABLE tenant (name)")  # ends with the connection
     function = list_users_async if "async" in request.GET else list_users
     return stream(request, [function.bind(request.GET["kind"])])
 
@@ -52,7 +52,8 @@ settings.DEBUG_PROPAGATE_EXCEPTIONS = True
 def get(parameters):
     environ = RequestFactory().get(f"/users?{parameters}", SERVER_NAME="127.0.0.1").environ
     response = application(environ, lambda *_: None)
-    assert response.status_code != 200 or connection.connection is None
+    if response.status_code == 200:  # a 400 has rolled the view's transaction back
+        connection.cursor().execute("DROP TABLE tenant")  # as middleware would, after the poll
     response.close()
     return response
 

@@ -1,12 +1,14 @@
 """Returns the connection that a WSGI poll's login has used, before the poll waits for a query.
 
 The request would keep it until its teardown, and the query may need that very connection.
+A login that has done anything but read keeps it, because the request may continue with that work.
+
+This concerns only SQLAlchemy. In Django, a query opens connections of its own, outside any pool.
 """
 
 from __future__ import annotations
 
 import re
-import sys
 from contextlib import closing
 from contextvars import ContextVar
 from functools import cache
@@ -15,14 +17,20 @@ from weakref import WeakKeyDictionary, WeakSet
 
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_session
-from sqlalchemy.orm import Session, SessionTransactionOrigin
+from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
+
+from tidegate.capture.sqlalchemy.sessions import has_unwritten_events
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _SELECT: Final = re.compile(r"\s*select\b", re.IGNORECASE)
 _LOCKING: Final = re.compile(r"\bfor\s+(update|share|no\s+key|key)\b|\binto\b|;", re.IGNORECASE)
-_CALL: Final = re.compile(r"(\w+)\"?\(")
+_CALL: Final = re.compile(r"(\w+)\"?\s*\(")
+_KEYWORDS: Final = frozenset(
+    {"and", "any", "as", "by", "exists", "from", "in", "join", "not", "on", "or", "select", "where"}
+)
+"""These precede a parenthesis without being functions."""
 _PURE_FUNCTIONS: Final = frozenset(
     {"cast", "coalesce", "count", "lower", "max", "min", "now", "upper"}
 )
@@ -32,7 +40,8 @@ class _Login:
     """What a request has done with SQLAlchemy.
 
     Attributes:
-        sessions: each with the connections that it has begun.
+        sessions: those whose transaction has started in this request, each with its connections.
+            Nobody has seen what an older transaction did, as in WSGI middleware.
         connections: all that it has used.
         writers: those among them that have run more than plain reads.
     """
@@ -49,7 +58,8 @@ _login: Final[ContextVar[_Login | None]] = ContextVar("tidegate login", default=
 @cache
 def listen_to_logins() -> None:
     """Add the listeners, which do nothing outside of a poll."""
-    sa.event.listen(Session, "after_begin", _note_session)
+    sa.event.listen(Session, "after_transaction_create", _note_transaction)
+    sa.event.listen(Session, "after_begin", _note_connection)
     sa.event.listen(sa.Engine, "before_cursor_execute", _note_statement)
 
 
@@ -64,38 +74,32 @@ def release_login() -> bool:
     Returns:
         False if the request still holds a connection of a pool that may have no other.
     """
-    _close_django_connections()
     login = _login.get()
     _login.set(None)
     if login is None:
         return True
-    for session, connections in list(login.sessions.items()):
-        if _is_idle(session) and login.writers.isdisjoint(connections):
+    for session, begun in list(login.sessions.items()):
+        connections = [connection for connection in begun if not connection.closed]
+        has_only_read = _is_idle(session) and login.writers.isdisjoint(connections)
+        if has_only_read and not any(map(_has_own_options, connections)):
             _end_transaction(session, connections)
     pools = [connection.engine.pool for connection in login.connections if not connection.closed]
     return not any(map(_is_full, pools))
 
 
-def _close_django_connections() -> None:
-    """Close those that the request's end would close."""
-    django_db = sys.modules.get("django.db")
-    if django_db is None or not sys.modules["django.conf"].settings.configured:
-        return
-    for connection in django_db.connections.all(initialized_only=True):
-        is_persistent = connection.settings_dict["CONN_MAX_AGE"] != 0
-        is_open = connection.connection is not None
-        if is_open and not is_persistent and connection.get_autocommit():
-            connection.close()
-
-
 def _is_idle(session: Session) -> bool:
-    """Return whether a session has a transaction that nobody asked for, and nothing to flush."""
+    """Return whether a session has a transaction that nobody asked for, and nothing to write."""
     transaction = session.get_transaction()
     if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
         return False
     if not session.is_active or session.in_nested_transaction() or async_session(session):
         return False
-    return not (session.new or session.dirty or session.deleted)
+    return not (session.new or session.dirty or session.deleted or has_unwritten_events(session))
+
+
+def _has_own_options(connection: sa.Connection) -> bool:
+    """Return whether the session's next connection would lack an option, such as a schema map."""
+    return connection.get_execution_options() != connection.engine.get_execution_options()
 
 
 def _end_transaction(session: Session, connections: Iterable[sa.Connection]) -> None:
@@ -124,10 +128,16 @@ def _is_full(pool: sa.Pool) -> bool:
     return isinstance(pool, sa.QueuePool) and 0 < pool.size() <= pool.checkedout()
 
 
-def _note_session(session: Session, _: object, connection: sa.Connection) -> None:
+def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
+    if (login := _login.get()) is not None and transaction.parent is None:
+        login.sessions[session] = WeakSet()
+
+
+def _note_connection(session: Session, _: object, connection: sa.Connection) -> None:
     if (login := _login.get()) is not None:
-        login.sessions.setdefault(session, WeakSet()).add(connection)
         login.connections.add(connection)
+        if session in login.sessions:
+            login.sessions[session].add(connection)
 
 
 def _note_statement(connection: sa.Connection, _: object, statement: object, *__: object) -> None:
@@ -140,4 +150,4 @@ def _note_statement(connection: sa.Connection, _: object, statement: object, *__
 def _only_reads(statement: str) -> bool:
     calls = {name.lower() for name in _CALL.findall(statement)}
     is_plain = bool(_SELECT.match(statement)) and not _LOCKING.search(statement)
-    return is_plain and calls <= _PURE_FUNCTIONS
+    return is_plain and calls - _KEYWORDS <= _PURE_FUNCTIONS

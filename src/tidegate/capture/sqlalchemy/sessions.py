@@ -242,6 +242,14 @@ def publish_event(
         add_events(connection, [numbered], by_hand=True)
 
 
+def has_unwritten_events(session: Session) -> bool:
+    """Return whether a session's commit would insert events that the database has not seen."""
+    state = session.info.get(_STATE)
+    if state is not None and any(state.waiting.values()):
+        return True
+    return any(map(delayed.has_delayed, delayed.list_connections(session)))
+
+
 def _find_connection(
     session: Session, transaction: SessionTransaction, outbox: Outbox
 ) -> sa.Connection | None:
