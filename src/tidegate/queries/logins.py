@@ -81,7 +81,8 @@ def release_login() -> bool:
     for session, begun in list(login.sessions.items()):
         connections = [connection for connection in begun if not connection.closed]
         has_only_read = _is_idle(session) and login.writers.isdisjoint(connections)
-        if has_only_read and not any(map(_has_own_options, connections)):
+        has_options = any(_has_own_options(session, connection) for connection in connections)
+        if has_only_read and not has_options:
             _end_transaction(session, connections)
     pools = [connection.engine.pool for connection in login.connections if not connection.closed]
     return not any(map(_is_full, pools))
@@ -97,9 +98,11 @@ def _is_idle(session: Session) -> bool:
     return not (session.new or session.dirty or session.deleted or has_unwritten_events(session))
 
 
-def _has_own_options(connection: sa.Connection) -> bool:
+def _has_own_options(session: Session, connection: sa.Connection) -> bool:
     """Return whether the session's next connection would lack an option, such as a schema map."""
-    return connection.get_execution_options() != connection.engine.get_execution_options()
+    sessions_options = getattr(session, "execution_options", {})  # since SQLAlchemy 2.1
+    inherited = {**connection.engine.get_execution_options(), **sessions_options}
+    return connection.get_execution_options() != inherited
 
 
 def _end_transaction(session: Session, connections: Iterable[sa.Connection]) -> None:

@@ -59,6 +59,11 @@ def skip_entry(cursor: Any) -> None:
         _skips_next.set(True)
 
 
+def cancel_skip() -> None:
+    """Undo `skip_entry`. On a closed connection, Django raises before it writes the entry."""
+    _skips_next.set(False)
+
+
 def _is_hiding_enabled(connection: Any) -> bool:
     if not connection.queries_logged:
         return False

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import Error, InterfaceError
 
-from tidegate.capture.django.query_log import skip_entry
+from tidegate.capture.django.query_log import cancel_skip, skip_entry
 from tidegate.capture.django.raw_sql import read_text
 from tidegate.capture.raw_sql import find_written_tables
 from tidegate.capture.returning import LABEL
@@ -39,8 +39,9 @@ class RolledBack(Exception):
 class FirstAttempt:
     """Keeps the errors of a write's transaction from the application's wrappers."""
 
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
+    def __init__(self, connection: Any, is_statement: Callable[[Any], bool]) -> None:
+        self._connection, self._is_statement = connection, is_statement
+        self.has_sent_statement = False  # it stays false if BEGIN or a read of ours fails
         self._is_committed = False
         self._held: Exception | None = None  # the error of the statement that is in the wrappers
 
@@ -67,12 +68,14 @@ class FirstAttempt:
                 self._held = error
         raise HeldError(f"Tidegate rolls back, and then raises this error again: {self._held}")
 
-    def _release(self, execute: Execute, *arguments: Any) -> Any:
+    def _release(self, execute: Execute, sql: Any, *arguments: Any) -> Any:
         """Raise the real error, whatever the wrappers have made of the `HeldError`."""
+        if self._is_statement(sql):
+            self.has_sent_statement = True
         outer, self._held = self._held, None  # a wrapper's own statement has its own error
         result = None
         try:
-            result = execute(*arguments)
+            result = execute(sql, *arguments)
         except Exception:
             if self._held is None:
                 raise
@@ -92,6 +95,7 @@ class Replay:
         table: the name of the written table.
         is_statement: tells the compiled statement from other SQL, before a wrapper has changed it.
         retry: runs and observes the statement, given the arguments of a wrapper.
+        is_logged: whether Django's query log has the statement from the first attempt.
     """
 
     def __init__(
@@ -101,7 +105,10 @@ class Replay:
         table: str,
         is_statement: Callable[[Any], bool],
         retry: Wrapper,
+        *,
+        is_logged: bool,
     ) -> None:
+        self._is_logged = is_logged
         self._connection, self._table = connection, table.lower()
         self._is_statement, self._retry = is_statement, retry
         self._error: Exception | None = error  # until the wrappers have seen it
@@ -109,11 +116,14 @@ class Replay:
 
     def run(self, execute: Callable[[], Any]) -> Any:
         """Call the compiler's ``execute_sql`` again, and return its result."""
-        with (
-            _surround_wrappers(self._connection, self._note_cursor, self._fail_or_retry),
-            _postpone_reconnect(self._connection),
-        ):
-            return execute()
+        try:
+            with (
+                _surround_wrappers(self._connection, self._note_cursor, self._fail_or_retry),
+                _postpone_reconnect(self._connection),
+            ):
+                return execute()
+        finally:
+            cancel_skip()
 
     def _note_cursor(
         self, execute: Execute, sql: Any, params: Any, many: bool, context: Any
@@ -124,8 +134,8 @@ class Replay:
         try:
             return execute(sql, params, many, context)
         finally:
-            # Django has logged the first attempt. A second entry would have no SQL on psycopg.
-            skip_entry(self._cursor)
+            if self._is_logged:  # a second entry would have no SQL on psycopg
+                skip_entry(self._cursor)
 
     def _fail_or_retry(
         self, execute: Execute, sql: Any, params: Any, many: bool, context: Any

@@ -205,15 +205,23 @@ class _Compiler:
         return sql
 
     def _observe_with_retries(self, table: Table, execute: Callable[[], Any]) -> Any:
+        attempt = FirstAttempt(self.connection, self._is_compiled)
         try:
-            return self._observe(table, execute, FirstAttempt(self.connection))
+            return self._observe(table, execute, attempt)
         except RolledBack as failure:
             error = failure.error
         if self.verb == "insert" and len(self._compiled or ()) > 1:
             raise error  # in autocommit, the statements before the failed one would remain
         self._run, self._is_replaying = None, True
-        retry = partial(self._retry, table)
-        return Replay(self.connection, error, table.name, self._is_compiled, retry).run(execute)
+        replay = Replay(
+            self.connection,
+            error,
+            table.name,
+            self._is_compiled,
+            partial(self._retry, table),
+            is_logged=attempt.has_sent_statement,
+        )
+        return replay.run(execute)
 
     def _is_compiled(self, sql: Any) -> bool:
         if self._compiled is None:

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from unittest import mock
 
 import pytest
-from django.db import IntegrityError, connection, connections, transaction
+from django.db import IntegrityError, OperationalError, connection, connections, transaction
 from django.test import TestCase, TransactionTestCase, override_settings, tag
 from django.test.utils import CaptureQueriesContext
 
@@ -123,6 +123,31 @@ class InAutocommit(TransactionTestCase):
             pytest.raises(IntegrityError),
         ):
             Card.objects.create(slug="a")
+
+    @tag("sqlite")
+    def test_a_write_whose_begin_failed_is_logged(self):
+        def retry(execute, *arguments):
+            try:
+                return execute(*arguments)
+            except OperationalError:
+                return execute(*arguments)
+
+        begin, attempts = connections["default"]._start_transaction_under_autocommit, []
+
+        def fail_once():
+            attempts.append(1)
+            if len(attempts) == 1:
+                raise OperationalError("database is locked")
+            begin()
+
+        with (
+            mock.patch.object(connection, "_start_transaction_under_autocommit", fail_once),
+            hides_sql,
+            connection.execute_wrapper(retry),
+            self.assertNumQueries(1),
+        ):
+            Card.objects.create(lane=1)
+        assert len(attempts) == 2
 
     def test_the_applications_commit_callback_is_logged(self):
         def pre_save(instance, add):
