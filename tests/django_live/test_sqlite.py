@@ -205,3 +205,35 @@ for _ in range(2):
     print(*run("SELECT min(id) FROM tidegate_outbox_history")[0])
 """
     assert execute(source) == ["1", "151"]
+
+
+@pytest.mark.parametrize("journal", ["delete", "wal"])
+def test_with_djangos_own_mode_a_watched_write_waits_for_the_lock(execute, journal):
+    """A transaction that starts with a write never fails in plain Django. Capture reads first."""
+    source = f"""
+@broadcasts("lane:{{lane}}")
+class Card(models.Model):
+    lane = models.IntegerField()
+    class Meta:
+        app_label, db_table = "notes", "card"
+
+def write(number):
+    try:
+        Card.objects.create(id=number, lane=0)
+        with transaction.atomic():
+            Card.objects.filter(id=number).update(lane=1)
+            threading.Event().wait(0.005)
+        Card(id=number, lane=2).save()
+        with transaction.atomic():
+            Card.objects.filter(id=number).delete()
+    finally:
+        connection.close()
+
+run("CREATE TABLE card (id INTEGER PRIMARY KEY, lane)")
+run("PRAGMA journal_mode = {journal}")
+with ThreadPoolExecutor(4) as pool:
+    list(pool.map(write, range(20)))
+print(*run("SELECT count(*) FROM tidegate_outbox_history")[0])
+"""
+    events_per_card = 6  # each of the two moves reaches two channels
+    assert execute(source, transaction_mode=None, timeout=100) == [str(20 * events_per_card)]
