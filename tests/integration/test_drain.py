@@ -97,6 +97,16 @@ def refusal(url):
         return None if answer.status_code == 200 else json.loads(answer.read())["code"]
 
 
+def is_draining(url, arguments):
+    try:
+        return refusal(url) == "draining"
+    except (httpx.ReadError, httpx.RemoteProtocolError):
+        if "--workers" not in arguments:
+            raise
+        # A worker without streams exits at once, and uvicorn drops what it has just accepted.
+        return False
+
+
 def is_over(stream):
     """Tell whether the last chunk of a stream has come; nothing is taken."""
     stream.setblocking(False)
@@ -117,7 +127,7 @@ def test_long_drain_rejects_only_new_streams(arguments):
                 assert count_subscribers(url) == {"bare": 6, "session": 6}
             wait_until(lambda: count_subscribers(url) == {"bare": 3, "session": 3})
         url.process.terminate()
-        wait_until(lambda: refusal(url) == "draining")
+        wait_until(lambda: is_draining(url, arguments))
         # The first stream of each process ends at once, and no other for minutes.
         assert not all(is_over(stream) for stream in streams)
         # Nobody is left to wait for.
@@ -131,7 +141,7 @@ def test_long_drain_rejects_only_new_streams(arguments):
 def test_a_second_signal_ends_a_long_drain_at_once(arguments):
     with serve(arguments, DRAIN_SECONDS="1000") as url, open_streams(url) as streams:
         url.process.terminate()
-        wait_until(lambda: refusal(url) == "draining")
+        wait_until(lambda: is_draining(url, arguments))
 
         def ended():
             # As Ctrl-C does it. What comes within a second may be the parent's echo of the first.

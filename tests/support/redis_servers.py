@@ -30,7 +30,7 @@ SLOTS = 16384
 def free_port() -> int:
     """Pick a port below the ephemeral range, so no client takes it while a server restarts."""
     while True:
-        port = random.SystemRandom().randrange(10_000, 32_000)
+        port = random.SystemRandom().randrange(10_081, 32_000)  # browsers refuse port 10080
         with suppress(OSError), socket.create_server((HOST, port)):
             return port
 
