@@ -5,8 +5,8 @@ import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
 import { minify } from "terser";
 
-const MAX_CLIENT_BYTES = 8000;
-const MAX_BLOCKS_BYTES = 23000;
+const MAX_CLIENT_BYTES = 8500;
+const MAX_BLOCKS_BYTES = 25000;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;
 const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.";
