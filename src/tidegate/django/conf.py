@@ -8,6 +8,10 @@ import msgspec
 from django import conf
 from django.core.exceptions import ImproperlyConfigured
 
+from tidegate.live.wsgi_options import MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, POLL_INTERVAL
+
+_PollInterval = Annotated[float, msgspec.Meta(ge=MIN_POLL_INTERVAL, le=MAX_POLL_INTERVAL)]
+
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="upper"):
     """The keys of ``TIDEGATE``, which docs/reference/live.md describes."""
@@ -17,11 +21,13 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
     hide_sql: bool = False  # `tidegate.capture.django.query_log` reads this key
     max_age: Annotated[float, msgspec.Meta(gt=0)] = 300.0
     options: dict[str, Any] = {}
+    poll_interval: _PollInterval = POLL_INTERVAL
     renew_sessions: bool = False
     replica_lag: Annotated[float, msgspec.Meta(ge=0, le=3600)] | None = None
     runs: dict[str, Any] = {}
     unwatched: list[str] = []
     user_id: Any = None
+    wsgi_push: bool = False
 
 
 def read_settings() -> Settings:

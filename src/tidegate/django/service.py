@@ -41,7 +41,12 @@ class ProjectService(LiveService):
         given = read_settings()
         urls = {build_url(connections[alias]): alias for alias in list_aliases()}
         first = next(iter(urls))
-        options: dict[str, Any] = {"runs": given.runs} | given.options
+        options: dict[str, Any] = {
+            "runs": given.runs,
+            "wsgi_push": given.wsgi_push,
+            "poll_interval": given.poll_interval,
+            **given.options,
+        }
         broker, connection = broker or given.broker, connections[urls[first]]
         if not broker and connection.vendor == "sqlite" and is_test_database(connection):
             broker = "memory:"  # the test runner would not delete a history file

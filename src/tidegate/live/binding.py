@@ -18,6 +18,7 @@ from tidegate.live.engines import MEMORY, build_engine_url, describe_engine
 from tidegate.live.outbox import Outbox
 from tidegate.live.runtime import Runtime
 from tidegate.live.sqlite import protect_database
+from tidegate.live.wsgi_options import WSGI_SETTINGS
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -64,7 +65,7 @@ class Binding:
         self._locks: dict[int, threading.RLock] = {}
         # Only the service can check these, and a mistake must show at once.
         chosen = {name for name, value in options.items() if (name, value) != ("broker", None)}
-        self._has_service_options = url is not None or not chosen <= OUTBOX_SETTINGS
+        self._has_service_options = url is not None or not chosen <= OUTBOX_SETTINGS | WSGI_SETTINGS
         log = choose_log(self._url, broker=options.get("broker"), routes=options.get("routes"))
         self.outbox = Outbox(engine, self._url, read_outbox_config(options), log)
         self.use_schema(schema)

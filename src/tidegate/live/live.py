@@ -28,6 +28,7 @@ from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.binding import Binding
 from tidegate.live.schema import add_tables, create_with_any_metadata
 from tidegate.live.sqlite import listen_to_sqlite
+from tidegate.live.wsgi_options import POLL_INTERVAL, check_poll_interval, check_wsgi_push
 from tidegate.queries.declaration import Query, query
 from tidegate.queries.logins import listen_to_logins
 from tidegate.queries.sqlalchemy import listen_to_connections
@@ -71,6 +72,9 @@ class Live:
             and ``connect_args``.
         unwatched: models or table names that Flask's debug log and ``assert_watched`` leave out.
         renew_sessions: let refreshes and streams renew the login session, as for a wall display.
+        wsgi_push: stream under gunicorn, uWSGI and ``flask run``, where clients otherwise poll. A
+            stream holds no worker. It is authorized every ``max_age`` seconds, not at every poll.
+        poll_interval: the seconds between a client's polls. A busy process lengthens it.
         options: those of `LiveService`, such as ``max_age``, ``runs``, ``routes`` and the outbox's
             ``completed_ttl``, and any of `Gateway`.
 
@@ -88,6 +92,8 @@ class Live:
         url: str | None = None,
         unwatched: Sequence[Any] = (),
         renew_sessions: bool = False,
+        wsgi_push: bool = False,
+        poll_interval: float = POLL_INTERVAL,
         **options: Any,
     ) -> None:
         given: Any = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
@@ -96,6 +102,8 @@ class Live:
         self._unwatched = parse_tables(unwatched)
         self._renew_sessions = renew_sessions
         options["broker"] = broker
+        options["wsgi_push"] = check_wsgi_push(wsgi_push)
+        options["poll_interval"] = check_poll_interval(poll_interval)
         bind = partial(Binding, url=url, watches=self._watches, options=options)
         self._find_binding: Callable[[], Binding]
         self._get_outbox: Callable[[], Outbox]

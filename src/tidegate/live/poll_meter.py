@@ -8,12 +8,12 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate.gateway.audience import round_audience
+from tidegate.live.wsgi_options import POLL_INTERVAL
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-MIN_INTERVAL: Final = 2.0
 _MAX_INTERVAL: Final = 60.0
 _MAX_SHARE: Final = 0.2
 _MIN_WINDOW: Final = 4.0
@@ -34,11 +34,17 @@ class Pace(NamedTuple):
 
 
 class PollMeter:
-    """Adjusts the interval after each window, in which every client has polled. Thread-safe."""
+    """Adjusts the interval after each window, in which every client has polled. Thread-safe.
 
-    def __init__(self, now: float) -> None:
+    Args:
+        now: the monotonic time.
+        min_interval: the interval of a process that is not busy.
+    """
+
+    def __init__(self, now: float, min_interval: float = POLL_INTERVAL) -> None:
         self._lock = threading.Lock()
-        self.interval = MIN_INTERVAL
+        self._min_interval = min_interval
+        self.interval = min_interval
         self._window_start = now
         self._busy = 0.0  # the window's seconds with a poll in progress, in any thread
         self._last_end = now
@@ -79,6 +85,6 @@ class PollMeter:
         self._clients = {name: polls / rounds for name, polls in self._polls.items()}
         needed = self._busy / rounds / _MAX_SHARE
         # Clients learn of a shorter interval only at their next poll, so it falls gradually.
-        lowest = max(MIN_INTERVAL, self.interval * 0.7**rounds)
-        self.interval = min(max(needed, lowest), _MAX_INTERVAL)
+        lowest = max(self._min_interval, self.interval * 0.7**rounds)
+        self.interval = max(min(needed, _MAX_INTERVAL), lowest)
         self._window_start, self._busy, self._polls = now, 0.0, Counter()

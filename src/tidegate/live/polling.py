@@ -19,7 +19,6 @@ from tidegate.errors import TidegateError
 from tidegate.gateway.reauthorization import STARTED
 from tidegate.live.grants import select_channels
 from tidegate.live.logs import enable_loggers
-from tidegate.live.poll_meter import MIN_INTERVAL
 from tidegate.live.responder import (
     NO_STORE,
     POLL_HEADERS,
@@ -29,6 +28,7 @@ from tidegate.live.responder import (
     describe_failure,
     read_client_options,
 )
+from tidegate.live.wsgi_options import POLL_INTERVAL
 from tidegate.queries.logins import release_login
 from tidegate.stream.cursor import given_cursor, read_query_cursor
 from tidegate.stream.frames import control_bytes, retry_bytes
@@ -84,7 +84,7 @@ def respond_to_poll(
     except OpeningDenied as denied:
         return build_denial(denied.status, denied.code, denied.error)
     if problem := find_thread_problem():
-        return _refuse(environ, MIN_INTERVAL, _log_once(problem))
+        return _refuse(environ, POLL_INTERVAL, _log_once(problem))
     runtime = get_runtime()
     responder: Responder = runtime.service.responder
     refuse = partial(_refuse, environ, responder.meter.interval)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
+from tidegate._internal.clock import monotonic
 from tidegate.backends.sql.missing_tables import TablesMissing
 from tidegate.capture import misses
 from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
@@ -36,8 +37,15 @@ from tidegate.live.default_broker import choose_broker, choose_log
 from tidegate.live.grants import IDLE_CHANNEL, IDLE_NAMESPACE
 from tidegate.live.logs import enable_loggers
 from tidegate.live.outbox import MIGRATION_ADVICE
+from tidegate.live.poll_meter import PollMeter
 from tidegate.live.responder import Responder
 from tidegate.live.shares import StreamShares
+from tidegate.live.wsgi_options import (
+    POLL_INTERVAL,
+    WSGI_SETTINGS,
+    check_poll_interval,
+    check_wsgi_push,
+)
 from tidegate.queries.evaluation import Scopes
 from tidegate.queries.results import QueryLimits, Results
 from tidegate.queries.sqlalchemy import close_async_sessions, close_sessions
@@ -90,6 +98,8 @@ class LiveService:
         transports: the additional transports that ``routes`` name.
         runs: the options of `runs`.
         queries: the limits of live queries; see `QueryLimits`.
+        wsgi_push: stream under a WSGI server that hands over the request's socket.
+        poll_interval: the seconds between a client's polls, unless the process is busy.
         options: the outbox's settings, such as ``completed_ttl``, and arguments of `Gateway`.
             Without ``authorize`` or ``access``, the gateway's own routes deny every request.
 
@@ -111,8 +121,12 @@ class LiveService:
         transports: Iterable[Transport] = (),
         runs: Mapping[str, Any] | None = None,
         queries: Mapping[str, Any] | None = None,
+        wsgi_push: bool = False,
+        poll_interval: float = POLL_INTERVAL,
         **options: Any,
     ) -> None:
+        self.wsgi_push = check_wsgi_push(wsgi_push)
+        self.poll_interval = check_poll_interval(poll_interval)
         self.outbox_settings = _take_outbox_settings(options)
         self._max_connections = _check_max_connections(max_connections)
         defaults: dict[str, Any] = {
@@ -133,6 +147,7 @@ class LiveService:
         scopes = Scopes(close_sessions, close_async_sessions, None)
         self.results = Results(self.gateway.node, _read_query_limits(queries or {}), scopes)
         self.responder = Responder(self.gateway, self.results, StreamShares())
+        self.responder.meter = PollMeter(monotonic(), self.poll_interval)
         self.interim_runtime: Runtime[Any] | None = None
         """A thread that runs the service only for gateway operations. An ASGI server takes over."""
         self._url, self._schema = url, schema
@@ -358,7 +373,7 @@ class LiveService:
 def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
     """Remove the outbox's settings from ``options``, and check them and the remaining names."""
     known = {*OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters}
-    known |= {"runs", "queries", "max_connections"}
+    known |= {"runs", "queries", "max_connections", *WSGI_SETTINGS}
     for name in sorted(options.keys() - known):
         similar = difflib.get_close_matches(str(name).lower(), known, 1)
         advice = f"Did you mean {similar[0]}? " if similar else ""

@@ -1,0 +1,37 @@
+"""The options for WSGI servers. Checking them imports no gateway."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidegate.errors import ConfigError
+
+WSGI_SETTINGS: Final = frozenset({"wsgi_push", "poll_interval"})
+
+POLL_INTERVAL: Final = 2.0
+"""The default seconds between a client's polls."""
+
+MIN_POLL_INTERVAL: Final = 0.1
+MAX_POLL_INTERVAL: Final = 3600.0
+"""The JavaScript client does not wait for longer."""
+
+
+def check_wsgi_push(enabled: object) -> bool:
+    """Return the option, or raise `ConfigError`. A string such as ``"false"`` would enable it."""
+    if isinstance(enabled, bool):
+        return enabled
+    raise ConfigError(f"wsgi_push is {enabled!r:.80}. Use True or False.")
+
+
+def check_poll_interval(seconds: object) -> float:
+    """Return the option, or raise `ConfigError`."""
+    if (
+        isinstance(seconds, int | float)
+        and not isinstance(seconds, bool)
+        and MIN_POLL_INTERVAL <= seconds <= MAX_POLL_INTERVAL
+    ):
+        return float(seconds)
+    raise ConfigError(
+        f"poll_interval is {seconds!r:.80}. Use a number of seconds from {MIN_POLL_INTERVAL:g} "
+        f"to {MAX_POLL_INTERVAL:g}."
+    )
