@@ -1,6 +1,7 @@
 import { QUERY_CHANNEL } from "./connection.js";
 import { TidegateError } from "./errors.js";
 import { createLoader, type Loader, type LoadOptions } from "./loader.js";
+import { createLoopBrake } from "./loops.js";
 import { ResultText } from "./results.js";
 import { connect, type Stream } from "./stream.js";
 import type { Address, ConnectionOptions, Options, StreamEvent } from "./types.js";
@@ -115,6 +116,7 @@ export function watchChanges(
   let openedAt = 0;
   /** By channel, the position up to which every change has been noticed. */
   const positions = new Map<string | undefined, unknown>();
+  const brake = createLoopBrake();
 
   /** Returns the size of a channel's audience, or without one the largest. */
   function findAudience(channel?: string): number {
@@ -125,6 +127,7 @@ export function watchChanges(
   function invalidate(audience = 0, isSideEffect = false): void {
     waiting = false;
     clearTimeout(timer);
+    brake.cancel();
     loader.setAudience(audience);
     loader.invalidate(isSideEffect);
   }
@@ -148,7 +151,8 @@ export function watchChanges(
       // A channel that sends only its latest event may have skipped an ordinary one.
       const isNext = (event.prev ?? "") === (positions.get(event.channel) ?? "");
       positions.set(event.channel, event.id);
-      if (mark !== 2 || !isNext) invalidate(audience, mark === 1 || mark === 2);
+      if (mark === 2 && isNext) brake.postpone(() => invalidate(audience, true));
+      else invalidate(audience, mark === 1 || mark === 2);
       return options.onEvent?.(event);
     },
     onControl(frame) {
@@ -177,6 +181,7 @@ export function watchChanges(
     close() {
       waiting = false;
       clearTimeout(timer);
+      brake.cancel();
       stream.close();
     },
   };

@@ -56,7 +56,7 @@ test("events during a load cause one more load, after it", async (t) => {
   assert.equal(load.mock.callCount(), 2);
 });
 
-test("an event that a poll or an echoed refresh has published causes no load", async (t) => {
+test("an event that a poll or an echoed refresh has published causes no load at once", async (t) => {
   const { next, load, finishLoad } = await start(t);
   const marked = (id, mark, prev = "") =>
     frame({ id, prev, type: "tick", channel: "a", _meta: { "tidegate-side-effect": mark } });

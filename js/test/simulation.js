@@ -48,8 +48,8 @@ export function simulate(t) {
     /** The size of each large audience, which every response starts with. */
     audiences: {},
     announce: (channel, size) => body.enqueue(Buffer.from(`: audience ${size} ${channel}\n\n`)),
-    publish(channel = "a") {
-      const frame = { id: `${++position}`, type: "tick", channel };
+    publish(channel = "a", fields = {}) {
+      const frame = { id: `${++position}`, type: "tick", channel, ...fields };
       if (server.polls) missed.push(frame);
       else write(frame);
     },

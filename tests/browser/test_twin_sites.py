@@ -5,6 +5,7 @@ The same users visit a small site with Tidegate and its twin without. See twins/
 
 import asyncio
 import itertools
+import math
 import re
 
 import httpx
@@ -81,7 +82,9 @@ def list_differences(plain, live):
         if value != plain.seen[name]
     ]
     before, after = plain.measured, live.measured
-    if after["hits"] > before["hits"] + MAX_REFRESHES_OF_A_COUNTER or after["loop warnings"] != 1:
+    pauses = math.log2(after["seconds of hits"] / 2 + 1)  # of 2 s, 4 s, 8 s and so on
+    allowed_hits = before["hits"] + MAX_REFRESHES_OF_A_COUNTER + pauses
+    if after["hits"] > allowed_hits or after["loop warnings"] != 1:
         found.append(f"one visit made {after['hits']} hits and {after['loop warnings']} warnings")
     if len(log := after["idle log"]) > len(before["idle log"]) + MAX_IDLE_LOG_LINES:
         found.append(f"an idle page logged {len(log)} lines, such as {log[-3:]}")

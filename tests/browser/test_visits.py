@@ -243,17 +243,17 @@ async def test_no_commit_before_the_stream_opens_is_missed(site, broker, rounds)
 
 
 @pytest.mark.parametrize("framework", ["django-wsgi", "django-asgi", "flask", "fastapi"])
-async def test_two_tabs_that_count_their_visits_settle(site, framework):
+async def test_two_tabs_that_count_their_visits_slow_down(site, framework):
     site.start(framework)
     tabs = [await site.open("a", "?count") for _ in range(2)]
     await eventually(lambda: "A refresh of /pages/" in site.server.output, 60)
     async with asyncio.timeout(90):
         while True:
             before = await site.count_renders("a")
-            await asyncio.sleep(8)  # longer than a poll and a pause
+            await asyncio.sleep(6)  # longer than a poll and the first pause
             if await site.count_renders("a") == before:
                 break
-    assert before <= 12
+    assert before <= 12 + 2 * 4  # each tab may have had its pauses of 2, 4, 8 and 16 s
     # An ordinary write still refreshes both.
     await site.do("write", "a")
     for tab in tabs:

@@ -1,15 +1,16 @@
-"""Marks the events that an open page causes, so that the page does not refresh itself for ever.
+"""Marks the events that an open page causes, so that a loop of refreshes slows down.
 
 ======================================  ==============  ======================
 The event is published during           Its mark        Pages and ``follow``
 ======================================  ==============  ======================
 A refresh                               `FIRST_ORDER`   load again
-A refresh that only such events caused  `SECOND_ORDER`  ignore it
-A poll, or the opening of a stream      `SECOND_ORDER`  ignore it
+A refresh that only such events caused  `SECOND_ORDER`  load after a pause
+A poll, or the opening of a stream      `SECOND_ORDER`  load after a pause
 ======================================  ==============  ======================
 
-With a single mark, other pages would miss a read receipt that a refresh writes. The mark travels
-like that of `reauthorization`. It never keeps an event from a handler or a stream.
+The pause grows while such events continue; see js/src/loops.ts. With a single mark, it would also
+delay a read receipt that a refresh writes. The mark travels like that of `reauthorization`. It
+never keeps an event from a handler or a stream.
 """
 
 from __future__ import annotations
@@ -104,7 +105,7 @@ def read_mark(headers: Mapping[str, str]) -> int:
 
 
 def log_loop(origin: Origin, event_type: str, *, reauthorize: bool) -> None:
-    """Explain an event that would have caused a loop, once per route."""
+    """Explain an event that can cause a loop, once per route."""
     ends_streams = origin.is_stream and reauthorize
     if (origin.route, ends_streams) in _logged or len(_logged) >= _MAX_LOGGED:
         return
@@ -116,12 +117,13 @@ def log_loop(origin: Origin, event_type: str, *, reauthorize: bool) -> None:
         )
     elif origin.is_stream:
         problem = (
-            "A poll or the opening of a stream at %s published %s. Pages ignore such events, "
-            "because each poll would cause a refresh."
+            "A poll or the opening of a stream at %s published %s. Pages show such events after "
+            "a pause that grows to 5 minutes, because each poll could cause a refresh."
         )
     else:
         problem = (
-            "A refresh of %s published %s, and another refresh had caused it. Pages ignore such "
-            "events, because they would refresh each other for ever."
+            "A refresh of %s published %s, and another refresh had caused it. Pages show such "
+            "events after a pause that grows to 5 minutes, because they could refresh each other "
+            "for ever."
         )
     _LOG.warning("%s %s Logged only once.", problem % (origin.route, event_type), _IGNORE_ADVICE)

@@ -60,7 +60,7 @@ class Script:
         await self.open_a_page_that_counts_hits()
         await self.read_during_an_export()
         await self.keep_a_message()
-        await self.let_the_hits_settle()
+        await self.count_the_hits()
         await self.visit_and_stay_idle()
         await self.list_what_is_installed()
         await self.log_out_during_a_refresh()
@@ -90,6 +90,7 @@ class Script:
 
     async def open_a_page_that_counts_hits(self):
         self._popular_tab = await self._context.new_page()
+        self._popular_since = time.monotonic()
         await self._visit(self._popular_tab, "/popular")
 
     async def read_during_an_export(self):
@@ -104,12 +105,14 @@ class Script:
         await self._post_as_ada("/notes", text="second")
         await self._expect_notes("first", "second")
 
-    async def let_the_hits_settle(self):
+    async def count_the_hits(self):
         def count_warnings():
             return sum(line.startswith(LOOP_WARNING) for line in self._site.read_log())
 
         if self._site.is_live:
             await wait_for(count_warnings)
+        await self._popular_tab.close()  # its loop slows down, but never ends
+        self.measured["seconds of hits"] = time.monotonic() - self._popular_since
         await asyncio.sleep(QUIET_SECONDS)
         self.measured["loop warnings"] = count_warnings()
 
@@ -129,7 +132,6 @@ class Script:
         self.seen["idle: renders of one visit"] = site.count("render") - renders
         self.measured["idle log"] = site.read_log()[logged:]
         self.measured["hits"] = site.count("hit")
-        await self._popular_tab.close()
 
     async def list_what_is_installed(self):
         self.inventory = (await self._client.get("/inventory")).json()
