@@ -11,6 +11,10 @@ from typing import TYPE_CHECKING, Any, Final
 from django import conf
 from django.db import connections
 
+# First: it names a missing extra, and threads that load SQLAlchemy wait for each other there.
+import tidegate.backends.sql.database  # noqa: F401
+
+# isort: split
 from tidegate._internal.tasks import wait_for_event
 from tidegate.capture.django.warnings import list_collisions, list_unseen_cascades
 from tidegate.django.conf import read_settings

@@ -18,13 +18,14 @@ import threading
 import time
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
-
-import sqlalchemy as sa
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.forking import warn_of_open_connection
+
+if TYPE_CHECKING:
+    from sqlalchemy import Engine
 
 FILE: Final = "tidegate.file"  # a key of a pooled connection's `record_info`
 _FORK_WAIT_SECONDS: Final = 1.0
@@ -77,8 +78,10 @@ def is_old_file_in_use(path: str) -> bool:
     return any(file.is_old() for file in own)
 
 
-def follow_file(engine: sa.Engine, path: str) -> None:
+def follow_file(engine: Engine, path: str) -> None:
     """Keep an unpooled engine off a replaced file, and never create a deleted one again."""
+    import sqlalchemy as sa  # noqa: PLC0415 - a Django process that only writes needs none
+
     existed = False
     _register_fork_hooks()
 
