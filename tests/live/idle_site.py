@@ -4,6 +4,7 @@
 numbers are files in the working directory, so that they survive a restart.
 """
 
+import json
 import os
 import pickle
 import shutil
@@ -13,6 +14,7 @@ from collections import Counter
 from contextlib import chdir, contextmanager
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 renders = Counter()
 SESSIONS = os.environ.get("SESSIONS", "cookie")
@@ -47,9 +49,18 @@ def increment(name, publish):
     return ""
 
 
+def change_session(query, session):
+    """Apply ``set=JSON`` and ``remove=KEY``, as middleware would."""
+    for key, value in json.loads(query.get("set", "{}")).items():
+        session[key] = value
+    if "remove" in query:
+        del session[query["remove"]]
+
+
 def run_view(name, query, session, publish):
     """Return the page's context, or `None` if it needs a login."""
     renders[name] += 1
+    change_session(query, session)
     user = session.get("user")
     if "touch" in query and user:
         session["user"] = user
@@ -73,6 +84,7 @@ def hold(name):
 
 
 def choose(name, query, session, publish):
+    change_session(query, session)
     user = session.get("user")
     if user:
         session["user"] = user
@@ -244,6 +256,20 @@ def pickle_scripts(get_response):
     return handle
 
 
+def write_session_early(get_response):
+    """Django middleware that writes before any view, and reports whether the session is empty."""
+
+    def handle(request):
+        before_view = request.session.is_empty()
+        if "early" in request.GET:
+            request.session["early"] = request.GET["early"]
+        response = get_response(request)
+        response["Is-Empty"] = f"{before_view} {request.session.is_empty()}"
+        return response
+
+    return handle
+
+
 def serve_django(port, server):
     import django
     from django.conf import settings
@@ -254,7 +280,7 @@ def serve_django(port, server):
     from django.views.decorators.csrf import csrf_exempt
 
     guard = ["tidegate.django.middleware.SessionGuardMiddleware"] if "GUARD" in os.environ else []
-    engine = "db" if SESSIONS == "stored" else "signed_cookies"
+    engine = {"cookie": "signed_cookies", "stored": "db", "cache": "cache"}[SESSIONS]
     settings.configure(
         SECRET_KEY="test",
         DEBUG="DEBUG" in os.environ,
@@ -266,6 +292,7 @@ def serve_django(port, server):
             "django.contrib.sessions.middleware.SessionMiddleware",
             *guard,
             "django.middleware.csrf.CsrfViewMiddleware",
+            f"{__name__}.write_session_early",
         ],
         SESSION_ENGINE=f"django.contrib.sessions.backends.{engine}",
         SESSION_SAVE_EVERY_REQUEST=True,
@@ -303,6 +330,10 @@ def serve_django(port, server):
             request.session.cycle_key()
         if request.method == "POST":
             request.session["note"] = "posted"
+        if "busy" in request.GET:
+            busy = HttpResponse(status=503)
+            with mock.patch("tidegate.django.views.respond", return_value=busy):
+                return live.stream(request, choose(name, request.GET, request.session, publish))
         if "reauthorize" in request.GET:
             live.publish(name, "user.seen", reauthorize=True)
         return live.stream(request, choose(name, request.GET, request.session, publish))

@@ -2,9 +2,11 @@
 
 import json
 import re
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from urllib.parse import quote
 
 import httpx
 import pytest
@@ -26,6 +28,8 @@ SITES = [
     "litestar SESSIONS=stored",
     "litestar SESSIONS=auth",
 ]
+CACHE_SITES = ["django-wsgi SESSIONS=cache", "django-wsgi SESSIONS=cache GUARD=1"]
+DJANGO_SITES = [*(site for site in SITES if "django" in site), *CACHE_SITES]
 
 
 def on(*sites):
@@ -136,9 +140,92 @@ def test_a_refresh_stores_its_own_change(site):
     assert site.read_session("note") == "anonymous"
 
 
+def assign(**values):
+    return "set=" + quote(json.dumps(values))
+
+
+@on(*SITES, *CACHE_SITES)
+def test_a_poll_and_a_stream_store_a_renewed_token(site):
+    site.poll(assign(token={"refresh": "second-secret", "expires": 2}))
+    assert "second-secret" in site.read_session("token")
+    with site.stream("GET", f"/live/{site.name}?{assign(token='third-secret')}") as stream:
+        assert stream.status_code == 200
+    assert site.read_session("token") == "third-secret"
+    wait_until(lambda: "'token'" in site.server.output)
+    (line,) = [line for line in site.server.lines if "'token'" in line]
+    assert "stored" in line
+    assert "secret" not in line
+
+
+@on(*SITES, *CACHE_SITES)
+def test_a_poll_discards_numbers_and_times(site):
+    site.visit(assign(seen=1.5, requests=1))
+    for values in {"seen": time.time()}, {"requests": 2}, {"seen": "2030-01-02T03:04:05Z"}:
+        assert "set-cookie" not in site.poll(assign(**values)).headers
+    assert site.read_session("seen") == "1.5"
+    wait_until(lambda: "'requests'" in site.server.output)
+    (line,) = [line for line in site.server.lines if "'seen'" in line]
+    assert "discarded" in line
+
+
+@on(*SITES, *CACHE_SITES)
+def test_a_refresh_stores_a_number_but_no_time(site):
+    assert "set-cookie" not in site.visit(assign(active=time.time()), REFRESH).headers
+    assert site.read_session("active") == "None"
+    site.visit(assign(last_read=7), REFRESH)
+    assert site.read_session("last_read") == "7"
+
+
+@on(*SITES, *CACHE_SITES)
+def test_a_refused_poll_stores_its_logout(site):
+    assert site.poll("remove=user&private").status_code == 403
+    assert site.read_session("user") == "None"
+
+
+@on(*SITES, "django-wsgi SESSIONS=cache GUARD=1")
+def test_a_poll_with_a_timestamp_restores_no_old_token(site):
+    site.visit(assign(token="old"))
+    with site.in_flight(lambda: site.poll(assign(polled=time.time()))):
+        site.get(f"/pages/other?{assign(token='new')}")
+    assert site.read_session("token") == "new"
+
+
+@on("django-wsgi SESSIONS=stored", "litestar SESSIONS=stored", *CACHE_SITES)
+def test_a_poll_with_a_new_token_restores_no_deleted_session(site):
+    with site.in_flight(lambda: site.poll(assign(token="new"))):
+        site.get("/do/logout/ann")
+    assert site.read_session("user") == "None"
+
+
+@on(*DJANGO_SITES)
+def test_a_write_in_middleware_is_stored_except_for_a_script(site):
+    site.poll("early=poll")
+    assert site.read_session("early") == "poll"
+    site.visit("early=refresh", REFRESH)
+    assert site.read_session("early") == "refresh"
+    assert "set-cookie" not in site.get("/blocks/live.js?early=script").headers
+    assert site.read_session("early") == "refresh"
+
+
+@on("django-wsgi", "django-wsgi SESSIONS=stored")
+def test_a_busy_gateway_costs_no_token(site):
+    assert site.poll("busy&" + assign(token="new")).status_code == 503
+    assert site.read_session("token") == "new"
+
+
+@on(*DJANGO_SITES)
+def test_is_empty_is_truthful(site, request):
+    before_view, after_view = site.visit("", REFRESH).headers["is-empty"].split()
+    assert before_view == "False"
+    assert after_view == "False" or "GUARD" not in request.node.name
+    assert site.poll().headers["is-empty"] == "False False"
+
+
 @on(*[f"{framework} RENEWS=1" for framework in FRAMEWORKS])
 def test_renew_sessions(site):
-    assert "set-cookie" in site.visit("touch", REFRESH).headers
+    refresh = site.visit("touch", REFRESH)
+    assert "set-cookie" in refresh.headers
+    assert "set-cookie" not in site.get(re.search(r'src="(.*?)"', refresh.text)[1]).headers
 
 
 @on("django-wsgi", "flask")

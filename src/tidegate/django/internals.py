@@ -7,16 +7,23 @@ from functools import cache
 
 import django
 from django.contrib.messages import get_messages
+from django.contrib.sessions.backends.signed_cookies import SessionStore
 from django.db import transaction
 from django.http import HttpRequest
 from django.middleware.cache import FetchFromCacheMiddleware
+from django.middleware.csrf import get_token
 
 
 @cache
 def check_internals() -> None:
     """Log a warning, once, for each name that this Django no longer uses."""
     request = HttpRequest()
-    request.method, request._messages = "POST", object()
+    request.method = "POST"
+    request._messages = object()
+    get_token(request)
+    session = SessionStore()
+    session["key"] = "value"
+    session._session_key = "a session's key"
     FetchFromCacheMiddleware(lambda _: None).process_request(request)
     view = transaction.non_atomic_requests(lambda _: None)
     for name, works, effect in (
@@ -34,6 +41,21 @@ def check_internals() -> None:
             "_non_atomic_requests",
             hasattr(view, "_non_atomic_requests"),
             "with ATOMIC_REQUESTS, each request for a stream opens a transaction",
+        ),
+        (
+            "_session_cache",
+            getattr(session, "_session_cache", None) == {"key": "value"},
+            "what a refresh or a poll writes to the session is discarded",
+        ),
+        (
+            "_session_key",
+            session.session_key == "a session's key",
+            "a refresh or a poll may misjudge whether it has changed the session",
+        ),
+        (
+            "CSRF_COOKIE_NEEDS_UPDATE",
+            {"CSRF_COOKIE", "CSRF_COOKIE_NEEDS_UPDATE"} <= request.META.keys(),
+            "a slow refresh may restore the CSRF cookie that a login has replaced",
         ),
     ):
         if not works:

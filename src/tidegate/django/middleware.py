@@ -7,7 +7,14 @@ from typing import Any
 from django.utils.deprecation import MiddlewareMixin
 
 from tidegate.django.requests import get_tracked
-from tidegate.django.sessions import guard_refresh, leave_session_alone
+from tidegate.django.sessions import (
+    guard_response,
+    is_guarded_refresh,
+    keep_csrf_cookie,
+    leave_session_alone,
+    watch_session,
+)
+from tidegate.live.session_changes import RequestKind
 
 __all__ = ["SessionGuardMiddleware"]
 
@@ -19,8 +26,13 @@ class SessionGuardMiddleware(MiddlewareMixin):  # type: ignore[misc]
     """
 
     def process_request(self, request: Any) -> None:
-        """Copy the session of a refresh before the view can change it."""
-        guard_refresh(request, before_view=True)
+        """Note what a refresh or a poll loads, before other middleware can change it."""
+        tracked = get_tracked(request)
+        if is_guarded_refresh(request):
+            keep_csrf_cookie(request)
+            watch_session(request)
+        elif tracked and tracked.asks_for_stream:
+            watch_session(request)
 
     def process_view(self, request: Any, *_: object) -> None:
         """Store no message of a refresh, such as "Please log in". The user did not cause it."""
@@ -29,7 +41,9 @@ class SessionGuardMiddleware(MiddlewareMixin):  # type: ignore[misc]
             request._messages.update = lambda _response: None
 
     def process_response(self, request: Any, response: Any) -> Any:
-        """Cover a stream's view that has returned before it called ``stream``."""
+        """Cover a refresh, and a stream's view that has returned before it called ``stream``."""
+        if is_guarded_refresh(request):
+            return guard_response(request, response, RequestKind.REFRESH)
         tracked = get_tracked(request)
         is_refused = tracked and tracked.is_stream and response.status_code >= 300
         return leave_session_alone(request, response) if is_refused else response

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
+
+from django.apps import apps
+from django.db.models.signals import post_init
 
 from tidegate.gateway.side_effects import context_origin, find_origin, thread_origin
 from tidegate.live.requests import (
@@ -15,6 +19,7 @@ from tidegate.live.requests import (
 
 def start_request(environ: Any = None, scope: Any = None, **_: object) -> None:
     """Receive ``request_started``."""
+    _listen_to_session_rows()
     finish_request()  # a test client may not have closed the last response
     if scope is not None:
         thread_origin.origin = track_asgi_request(scope)
@@ -28,6 +33,25 @@ def finish_request(**_: object) -> None:
         tracked.finish()
         thread_origin.origin = None
         context_origin.set(None)
+
+
+@cache
+def _listen_to_session_rows() -> None:
+    # Importing a model needs the app registry.
+    from django.contrib.sessions.base_session import AbstractBaseSession  # noqa: PLC0415
+
+    for model in apps.get_models():
+        if issubclass(model, AbstractBaseSession):
+            post_init.connect(_note_session_row, sender=model)
+
+
+def _note_session_row(instance: Any, **_: object) -> None:
+    """Keep a request's first row, because middleware may change the data before any view runs."""
+    tracked = find_origin()
+    if isinstance(tracked, TrackedRequest) and not tracked.loaded_sessions:
+        fields = vars(instance)  # reading a deferred field would send a query
+        if fields.get("session_key") and fields.get("session_data"):
+            tracked.loaded_sessions[fields["session_key"]] = fields["session_data"]
 
 
 def get_tracked(request: Any) -> TrackedRequest | None:

@@ -1,56 +1,174 @@
-"""Keeps Django from saving the session of a poll or a stream, and the unchanged one of a refresh.
+"""Applies `tidegate.live.session_changes` to Django's sessions.
 
-Such a request carries the session as it was at its start. Saving that, or deleting its cookie,
-would undo a change that has happened meanwhile, and an open page would keep its session from ever
-expiring. Only the objects of the one request are changed.
+``SessionMiddleware`` has no way to skip a save. Where the response exists, its ``set_cookie`` and
+the session's ``save`` are replaced. A block renders before that, so without
+``SessionGuardMiddleware`` it replaces ``is_empty``. Only the objects of the one request change.
 """
 
 from __future__ import annotations
 
-import time
 from copy import copy, deepcopy
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Final
 
 from django import conf
 from django.contrib.sessions.backends import signed_cookies
+from django.contrib.sessions.backends.base import SessionBase
+from django.contrib.sessions.middleware import SessionMiddleware
+from django.http import HttpResponse
 
 from tidegate.django.conf import read_settings
 from tidegate.django.requests import get_tracked
 from tidegate.live.blocks import REFRESH_HEADER
+from tidegate.live.session_changes import RequestKind, should_store
 
 _NOT_DATA: Final = ("_messages", "_session_expiry")
 """Nobody sees the messages of a refresh, and ``set_expiry`` only renews the session."""
 
 
 def leave_session_alone(request: Any, response: Any) -> Any:
-    """Return a stream's or a poll's response, after which only a moved session is stored."""
+    """Return a stream's or a poll's response, after which only a changed session is stored."""
     is_stream = response.streaming or hasattr(request, "scope")
     is_activity = request.method not in ("GET", "HEAD") or read_settings().renew_sessions
     if is_stream and is_activity:
         return response
-    _keep_csrf_cookie(request)
-    if (session := getattr(request, "session", None)) is None:
-        return response
-    save = session.save
+    guard_response(request, response, RequestKind.STREAM)
+    if response.status_code >= 500:
+        _store_despite_error(request, response)
+    return response
 
-    def save_if_moved(*args: Any, **options: Any) -> None:
-        if _has_moved(request):
+
+def guard_response(request: Any, response: Any, kind: RequestKind) -> Any:
+    """Return the response, for which ``SessionMiddleware`` now stores only what ``kind`` allows."""
+    keep_csrf_cookie(request)
+    watch = watch_session(request)
+    if watch is None or isinstance(response.set_cookie, _CookieFilter):
+        return response
+    save = request.session.save
+
+    def save_changes(*args: Any, **options: Any) -> None:
+        if watch.should_store(kind):
             save(*args, **options)
 
-    session.save = save_if_moved
-    response.set_cookie = _CookieFilter(request, response)
+    request.session.save = save_changes
+    response.set_cookie = _CookieFilter(response, partial(watch.should_store, kind))
     return response
+
+
+def guard_block(request: Any) -> None:
+    """If a refresh renders this block, store its session only after a change. Idempotent.
+
+    This sends no query, because an async view renders in the event loop.
+    """
+    if not is_guarded_refresh(request) or hasattr(request, "_tidegate_session"):
+        return  # an earlier block or ``SessionGuardMiddleware`` takes care of it
+    keep_csrf_cookie(request)
+    if (watch := watch_session(request)) is None:
+        return
+    session = request.session
+    is_empty = session.is_empty
+    name = conf.settings.SESSION_COOKIE_NAME
+
+    def skip_if_unchanged() -> bool:
+        """``SessionMiddleware`` does nothing for an empty session that came without a cookie."""
+        would_act = is_empty() or session.modified or conf.settings.SESSION_SAVE_EVERY_REQUEST
+        if would_act and not watch.should_store(RequestKind.REFRESH):
+            request.COOKIES.pop(name, None)
+            return True
+        if watch.sent_key is not None:
+            request.COOKIES[name] = watch.sent_key  # an earlier call may have removed it
+        return bool(is_empty())
+
+    session.is_empty = skip_if_unchanged
+
+
+def is_guarded_refresh(request: Any) -> bool:
+    """Return whether the request is a refresh that does not count as its user's activity."""
+    is_refresh = request.method == "GET" and REFRESH_HEADER in request.headers
+    return is_refresh and not read_settings().renew_sessions
+
+
+def watch_session(request: Any) -> SessionWatch | None:
+    """Start to note what the request loads, if it has a session of Django's. Idempotent."""
+    if not isinstance(getattr(request, "session", None), SessionBase):
+        return None
+    if not hasattr(request, "_tidegate_session"):
+        request._tidegate_session = SessionWatch(request)
+    watch: SessionWatch = request._tidegate_session
+    return watch
+
+
+class SessionWatch:
+    """Compares a request's session with the data that the request has loaded."""
+
+    def __init__(self, request: Any) -> None:
+        session = request.session
+        self.sent_key: str | None = request.COOKIES.get(conf.settings.SESSION_COOKIE_NAME)
+        self._session = session
+        self._is_signed = isinstance(session, signed_cookies.SessionStore)
+        self._reader = copy(session)  # reads the store again, and leaves the session as it is
+        # The data as loaded. It is `None` before the load, or if the application may have changed
+        # the data before this object could copy it.
+        self._original: dict[str, Any] | None = None
+
+        tracked = get_tracked(request)
+        row = tracked.loaded_sessions.get(self.sent_key or "") if tracked else None
+        if not hasattr(session, "_session_cache"):
+            self._copy_at_load()
+        elif row is not None:
+            self._original = session.decode(row)
+        elif not session.modified and not self._is_signed:
+            self._original = deepcopy(session._session_cache)
+
+    def should_store(self, kind: RequestKind) -> bool:
+        """Return whether to save the session, and to set or delete its cookie."""
+        session = self._session
+        if not self._is_signed and session.session_key not in (None, self.sent_key):
+            return True  # ``cycle_key`` has deleted the old key, so the user needs the new cookie
+        if not hasattr(session, "_session_cache"):
+            return False
+        if self._original is None:
+            self._original = self._read_store()
+        return should_store(
+            kind, _select_data(self._original), _select_data(session._session_cache)
+        )
+
+    def _copy_at_load(self) -> None:
+        load = self._session.load
+        load_async = self._session.aload
+
+        def keep_copy(data: dict[str, Any]) -> dict[str, Any]:
+            if self._original is None:
+                self._original = deepcopy(data)
+            return data
+
+        async def load_and_copy() -> dict[str, Any]:
+            return keep_copy(await load_async())
+
+        self._session.load = lambda: keep_copy(load())
+        self._session.aload = load_and_copy
+
+    def _read_store(self) -> dict[str, Any]:
+        """A signed cookie gives the loaded data. A cache or a file may have changed since."""
+        self._reader._session_key = self.sent_key
+        if self._reader.session_key is None:
+            return {}
+        if self._is_signed or self._reader.exists(self.sent_key):
+            return dict(self._reader.load())
+        if self._session.session_key is None:  # it had expired, or this request has ended it
+            return {}
+        return deepcopy(self._session._session_cache)  # a logout elsewhere must not be undone
 
 
 class _CookieFilter:
     """Replaces a response's ``set_cookie``, which ``delete_cookie`` calls too."""
 
-    def __init__(self, request: Any, response: Any) -> None:
-        self._request, self._response = request, response
+    def __init__(self, response: Any, allows_session: partial[bool]) -> None:
+        self._response = response
+        self._allows_session = allows_session
 
     def __call__(self, key: str, *args: Any, **options: Any) -> None:
-        if key != conf.settings.SESSION_COOKIE_NAME or _has_moved(self._request):
+        if key != conf.settings.SESSION_COOKIE_NAME or self._allows_session():
             type(self._response).set_cookie(self._response, key, *args, **options)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -58,93 +176,23 @@ class _CookieFilter:
         return partial, (type(self._response).set_cookie, self._response)
 
 
-def guard_refresh(request: Any, *, before_view: bool) -> None:
-    """If the request is a refresh, store its session only after a change. Idempotent.
-
-    Without ``before_view`` this sends no query, because an async view renders in the event loop.
-    """
-    is_refresh = request.method == "GET" and REFRESH_HEADER in request.headers
-    if not is_refresh or hasattr(request, "_tidegate_guarded") or read_settings().renew_sessions:
-        return
-    request._tidegate_guarded = True
-    _keep_csrf_cookie(request)
-    if hasattr(getattr(request, "session", None), "is_empty"):
-        _RefreshGuard(request, before_view=before_view).install()
+def _store_despite_error(request: Any, response: Any) -> None:
+    """Django saves no session after a 503. But a busy gateway must not cost the user a token."""
+    watch = watch_session(request)
+    if watch is not None and watch.should_store(RequestKind.STREAM):
+        success = HttpResponse()
+        SessionMiddleware(lambda _: success).process_response(request, success)
+        response.cookies.update(success.cookies)
 
 
-class _RefreshGuard:
-    """Works without the response, which does not exist yet when a block renders."""
-
-    def __init__(self, request: Any, *, before_view: bool) -> None:
-        self._request, self._session = request, (session := request.session)
-        self._unguarded = copy(session)  # reads the store again
-        self._save, self._is_empty = session.save, session.is_empty
-        self._sent_key = request.COOKIES.get(conf.settings.SESSION_COOKIE_NAME)
-        # The data as it is now, and whether that is also what the request has loaded.
-        has_data = before_view or hasattr(session, "_session_cache")
-        self._snapshot = deepcopy(_select_data(session)) if has_data else None
-        self._is_original = before_view and not session.modified
-
-    def install(self) -> None:
-        self._session.save, self._session.is_empty = self._save_changes, self._skip_if_unchanged
-
-    def _save_changes(self, *args: Any, **options: Any) -> None:
-        if self._session.session_key is None or self._has_changed():
-            self._save(*args, **options)
-
-    def _skip_if_unchanged(self) -> bool:
-        """``SessionMiddleware`` does nothing for an empty session that came without a cookie."""
-        cookies, name = self._request.COOKIES, conf.settings.SESSION_COOKIE_NAME
-        if not self._has_changed():
-            cookies.pop(name, None)
-            return True
-        if self._sent_key is not None:
-            cookies[name] = self._sent_key  # an earlier call may have removed it
-        return bool(self._is_empty())
-
-    def _has_changed(self) -> bool:
-        session = self._session
-        if _has_new_key(session, self._sent_key):
-            return True
-        if not hasattr(session, "_session_cache"):
-            return False
-        data = _select_data(session)
-        if self._snapshot is not None and data != self._snapshot:
-            return True
-        would_save = session.modified or conf.settings.SESSION_SAVE_EVERY_REQUEST
-        if self._is_original or not would_save or data == _select_data(self._stored):
-            return False
-        # Either the view has changed the data before its first block, or another request has since.
-        if _is_signed(session) or self._sent_key is None or session.session_key is None:
-            return True
-        has_ended = self._unguarded.session_key is None
-        return not has_ended and self._is_own_change()
-
-    @cached_property
-    def _stored(self) -> dict[str, Any]:
-        self._unguarded._session_key = self._sent_key
-        return dict(self._unguarded.load()) if self._unguarded.session_key else {}
-
-    def _is_own_change(self) -> bool:
-        """A session in the database was saved at its expiry date minus its lifetime."""
-        session, tracked = self._session, get_tracked(self._request)
-        lifetime = self._stored.get("_session_expiry") or session.get_session_cookie_age()
-        if tracked is None or not hasattr(session, "model") or not isinstance(lifetime, int):
-            return bool(session.modified)
-        rows = session.model.objects.filter(session_key=self._sent_key)
-        return not any(
-            tracked.started < expiry.timestamp() - lifetime <= time.time()
-            for expiry in rows.values_list("expire_date", flat=True)
-        )
+def _select_data(data: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in data.items() if key not in _NOT_DATA}
 
 
-def _select_data(session: Any) -> dict[str, Any]:
-    return {key: value for key, value in session.items() if key not in _NOT_DATA}
-
-
-def _keep_csrf_cookie(request: Any) -> None:
+def keep_csrf_cookie(request: Any) -> None:
     """Sending the old secret again would undo its rotation by a login."""
-    if sent := request.COOKIES.get(conf.settings.CSRF_COOKIE_NAME):
+    sent = request.COOKIES.get(conf.settings.CSRF_COOKIE_NAME)
+    if sent and not isinstance(request.META, _Meta):
         request.META = _Meta(request.META, sent)
 
 
@@ -159,24 +207,3 @@ class _Meta(dict[str, Any]):
         if key == "CSRF_COOKIE_NEEDS_UPDATE" and super().get("CSRF_COOKIE") == self._sent:
             return False
         return super().get(key, default)
-
-
-def _has_moved(request: Any) -> bool:
-    """Return whether ``cycle_key`` has run, as after a rotation of ``SECRET_KEY``.
-
-    Without the new cookie, the user would be logged out.
-    """
-    session, sent = request.session, request.COOKIES.get(conf.settings.SESSION_COOKIE_NAME)
-    if not _is_signed(session):
-        return _has_new_key(session, sent)
-    is_rotating = bool(conf.settings.SECRET_KEY_FALLBACKS)
-    return is_rotating and session.session_key != sent and "_auth_user_id" in session
-
-
-def _has_new_key(session: Any, sent: str | None) -> bool:
-    """An expired session has lost its key, and a signed cookie's key is its data and a time."""
-    return not _is_signed(session) and session.session_key not in (None, sent)
-
-
-def _is_signed(session: Any) -> bool:
-    return isinstance(session, signed_cookies.SessionStore)

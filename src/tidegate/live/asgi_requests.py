@@ -1,20 +1,20 @@
 """Tracks the requests of a Starlette, FastAPI or Litestar application, and protects its sessions.
 
-A refresh stores the session only if its data changed, and a poll or a stream never does. Otherwise
-an open page would keep its session from expiring, and a late response would undo a logout.
+`tidegate.live.session_changes` has the rule for storing a session.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from typing import TYPE_CHECKING, Any, Final
 
 from starlette.requests import HTTPConnection
 
 from tidegate.gateway.side_effects import context_origin
-from tidegate.live.requests import TrackedRequest, find_tracked, track_asgi_request
+from tidegate.live.requests import find_tracked, track_asgi_request
+from tidegate.live.session_changes import RequestKind, should_store
 from tidegate.live.timing import format_server_timing
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-    CookieFilter = Callable[[Scope, TrackedRequest, list[str]], Awaitable[list[str]]]
+    CookieFilter = Callable[[Scope, RequestKind, list[str]], Awaitable[list[str]]]
 
 _SIGNED: Final = re.compile(r"(.+)\.[\w-]{6}\.[\w-]{27,}")
 """The cookie of Starlette's ``SessionMiddleware``: a payload, a timestamp and a signature."""
@@ -36,12 +36,14 @@ class RequestHook:
     Args:
         app: the application's middleware stack.
         filter_cookies: returns the ``Set-Cookie`` headers that a refresh, a poll or a stream may
-            send. ``None`` allows all.
+            send.
+        renew_sessions: filter only the cookies of requests for scripts.
     """
 
-    def __init__(self, app: ASGIApp, filter_cookies: CookieFilter | None) -> None:
+    def __init__(self, app: ASGIApp, filter_cookies: CookieFilter, *, renew_sessions: bool) -> None:
         self.app = app  # by this name, other libraries walk through a stack
         self._filter_cookies = filter_cookies
+        self._renew_sessions = renew_sessions
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an ASGI connection."""
@@ -50,11 +52,12 @@ class RequestHook:
         if tracked is None:
             await self.app(scope, receive, send)
             return
+        tracked.renews_session = self._renew_sessions
 
         async def send_filtered(message: Message) -> None:
             if message["type"] == "http.response.start":
-                if tracked.discards_session or tracked.is_refresh:
-                    message = await self._protect_session(scope, tracked, message)
+                if (kind := tracked.session_rule) is not None:
+                    message = await self._protect_session(scope, kind, message)
                 if tracked.is_refresh:
                     duration = format_server_timing(tracked.measure_duration()).encode()
                     headers = [*message.get("headers", ()), (b"server-timing", duration)]
@@ -70,18 +73,15 @@ class RequestHook:
             tracked.finish()
             context_origin.reset(token)
 
-    async def _protect_session(
-        self, scope: Scope, tracked: TrackedRequest, start: Message
-    ) -> Message:
-        if self._filter_cookies is None:
-            return start
-        headers, cookies = [], []
+    async def _protect_session(self, scope: Scope, kind: RequestKind, start: Message) -> Message:
+        headers = []
+        cookies = []
         for name, value in start.get("headers", ()):
             if name.lower() == b"set-cookie":
                 cookies.append(value.decode("latin-1"))
             else:
                 headers.append((name, value))
-        kept = await self._filter_cookies(scope, tracked, cookies)
+        kept = await self._filter_cookies(scope, kind, cookies)
         headers += [(b"set-cookie", cookie.encode("latin-1")) for cookie in kept]
         return {**start, "headers": headers}
 
@@ -91,7 +91,7 @@ def track_requests(app: Any, *, renew_sessions: bool) -> None:
     stack = getattr(app, "middleware_stack", None)
     is_application = hasattr(app, "build_middleware_stack")  # and not a bare router
     if is_application and stack is not None and not isinstance(stack, RequestHook):
-        app.middleware_stack = RequestHook(stack, None if renew_sessions else _filter_cookies)
+        app.middleware_stack = RequestHook(stack, _filter_cookies, renew_sessions=renew_sessions)
 
 
 def note_stream(scope: Scope) -> None:
@@ -113,32 +113,48 @@ def describe_route(scope: Scope) -> str:
     return str(pattern or scope["path"])
 
 
-async def _filter_cookies(scope: Scope, tracked: TrackedRequest, cookies: list[str]) -> list[str]:
-    """Drop the cookie of Starlette's ``SessionMiddleware``, unless a refresh has changed it."""
+async def _filter_cookies(scope: Scope, kind: RequestKind, cookies: list[str]) -> list[str]:
+    """Drop the cookie of Starlette's ``SessionMiddleware``, unless the session is to be stored."""
     session: Any = scope.get("session")
-    payload = _encode_session(session)
-    sent = {name: _read_payload(value) for name, value in HTTPConnection(scope).cookies.items()}
-    if not tracked.discards_session and payload not in sent.values():
+    if not isinstance(session, dict):
         return cookies
-    if getattr(session, "modified", False):
-        session.modified = False  # for middleware outside this application, which has yet to run
+    try:
+        encoded = json.dumps(session)
+    except (TypeError, ValueError):  # the session of another library
+        return cookies
+    payload = b64encode(encoded.encode()).decode()
+    data = json.loads(encoded)
+    sent = _read_sessions(scope)
 
-    def is_session_cookie(cookie: str) -> bool:
+    for cookie in cookies:
         name, _, value = cookie.partition(";")[0].partition("=")
-        is_deletion = session == {} and value == "null" and sent.get(name) is not None
-        return is_deletion or _read_payload(value) == payload
+        is_deletion = not data and value == "null" and name in sent
+        if is_deletion or _read_payload(value) == payload:
+            if should_store(kind, sent.get(name, {}), data):
+                return cookies
+            return [other for other in cookies if other != cookie]
 
-    return [cookie for cookie in cookies if not is_session_cookie(cookie)]
+    if getattr(session, "modified", False):
+        # The middleware is outside this application and has yet to run, so its cookie's name is
+        # unknown. Of several signed cookies, the session's has the most keys in common with it.
+        before = max(sent.values(), key=lambda loaded: len(loaded.keys() & data.keys()), default={})
+        session.modified = should_store(kind, before, data)  # type: ignore[attr-defined]
+    return cookies
+
+
+def _read_sessions(scope: Scope) -> dict[str, dict[str, Any]]:
+    """Return the data in the request's session cookies, by name. It is compared, never trusted."""
+    sessions = {}
+    for name, value in HTTPConnection(scope).cookies.items():
+        try:
+            data = json.loads(b64decode(_read_payload(value) or ""))
+        except (ValueError, RecursionError):
+            continue
+        if isinstance(data, dict):
+            sessions[name] = data
+    return sessions
 
 
 def _read_payload(cookie_value: str) -> str | None:
     match = _SIGNED.fullmatch(cookie_value)
     return match[1] if match else None
-
-
-def _encode_session(session: object) -> str:
-    """Return the payload that Starlette's ``SessionMiddleware`` would sign."""
-    try:
-        return b64encode(json.dumps(session).encode()).decode()
-    except (TypeError, ValueError):  # the session of another library
-        return ""

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import flask
 
 from tidegate.gateway.side_effects import context_origin
+from tidegate.live.flask_context import has_own_app_context
 from tidegate.live.flask_sessions import keep_message_queue, protect_session
 from tidegate.live.requests import find_tracked, track_wsgi_request
+from tidegate.live.session_changes import RequestKind
 from tidegate.live.timing import format_server_timing
 from tidegate.queries.logins import track_login
 
@@ -46,12 +48,15 @@ def _start(app: flask.Flask, **_: object) -> None:
     setattr(flask.g, _OWNER, tracked)
     kind = getattr(app.view_functions.get(request.endpoint or ""), _KIND, None)
     track_login(is_poll=kind == "poll")
-    if tracked and tracked.is_refresh:
+    is_refresh = tracked is not None and tracked.is_refresh
+    if is_refresh or kind == "poll":
         keep_message_queue()
-    if kind is not None:
-        protect_session(stores_changes=False)
-    elif tracked and tracked.is_refresh and not app.extensions[_RENEWS]:
-        protect_session(stores_changes=True)
+    if kind == "script":
+        protect_session(RequestKind.SCRIPT)
+    elif kind == "poll":
+        protect_session(RequestKind.STREAM)
+    elif is_refresh and not app.extensions[_RENEWS]:
+        protect_session(RequestKind.REFRESH)
     if tracked and kind == "poll":
         tracked.note_stream(str(request.url_rule))
 
@@ -63,9 +68,7 @@ def _add_server_timing(_app: flask.Flask, response: flask.Response, **_: object)
 
 def _finish_request(_app: flask.Flask, **_: object) -> None:
     """Leave the mark to ``teardown_appcontext`` functions, which may commit, if they run next."""
-    pushes = getattr(flask.globals.request_ctx, "_cv_tokens", None)
-    has_own_app_context = bool(pushes and pushes[-1][1])
-    if not has_own_app_context:
+    if not has_own_app_context():
         _finish_app_context(_app)
 
 

@@ -1,8 +1,4 @@
-"""Keeps Flask from saving the session of a poll, and the unchanged session of a refresh.
-
-Such a request carries the session as it was at its start. Saving that would undo a logout or a
-login that has happened meanwhile, and an open page would keep its session from ever expiring.
-"""
+"""Applies `tidegate.live.session_changes` to Flask's sessions."""
 
 from __future__ import annotations
 
@@ -12,26 +8,33 @@ from typing import Any, Final, NamedTuple
 import flask
 from flask.sessions import NullSession
 
+from tidegate.live.flask_context import replace_session
+from tidegate.live.session_changes import RequestKind, should_store
+
 _GUARD: Final = "tidegate.session_guard"  # in the WSGI environment
+
+_NOT_DATA: Final = ("_flashes", "_permanent")
+"""Nobody sees the messages of a refresh, and ``permanent = True`` only renews the session."""
 
 
 class _Guard(NamedTuple):
+    kind: RequestKind
     session: Any
     sid: object  # of a server-side session
-    data: dict[str, Any] | None  # a copy, if a change is to be stored
+    data: dict[str, Any]  # a copy of what the request has loaded
 
 
-def protect_session(*, stores_changes: bool) -> None:
+def protect_session(kind: RequestKind) -> None:
     """Apply this to the current request, before the application sees it."""
     session = _get_session()
-    data = deepcopy(_select_data(session)) if stores_changes else None
-    flask.request.environ[_GUARD] = _Guard(session, getattr(session, "sid", None), data)
-    flask.after_this_request(_replace_session)
+    data = deepcopy(_select_data(session))
+    flask.request.environ[_GUARD] = _Guard(kind, session, getattr(session, "sid", None), data)
+    flask.after_this_request(_prevent_save)
     flask.request_finished.connect(_on_finish)
 
 
 def keep_message_queue() -> None:
-    """Undo what the current refresh flashes, such as "Please log in". The user did not cause it."""
+    """Undo what the current request flashes, such as "Please log in". The user did not cause it."""
     before = list(_get_session().get("_flashes", ()))
 
     @flask.after_this_request
@@ -59,20 +62,18 @@ class _UnsavedSession(NullSession):
 
 
 def _get_session() -> Any:
-    return flask.globals.request_ctx.session
+    return flask.session._get_current_object()  # type: ignore[attr-defined]  # noqa: SLF001
 
 
 def _select_data(session: Any) -> dict[str, Any]:
-    """Return what to compare. A session's ``modified`` is also set by ``permanent = True``."""
-    return {key: value for key, value in session.items() if key != "_flashes"}
+    return {key: value for key, value in session.items() if key not in _NOT_DATA}
 
 
-def _replace_session(response: flask.Response) -> flask.Response:
-    context: Any = flask.globals.request_ctx
-    unsaved = _UnsavedSession(context.session)
+def _prevent_save(response: flask.Response) -> flask.Response:
+    """Flask has no public way to skip a save. `_on_finish` saves the session if it has changed."""
+    unsaved = _UnsavedSession(_get_session())
     if flask.current_app.session_interface.is_null_session(unsaved):
-        # Flask has no public way to skip a save. Since 3.1.3, `session` is a property.
-        setattr(context, "_session" if hasattr(context, "_session") else "session", unsaved)
+        replace_session(unsaved)
     return response
 
 
@@ -80,15 +81,14 @@ def _on_finish(app: flask.Flask, response: flask.Response, **_: object) -> None:
     if (guard := flask.request.environ.get(_GUARD)) is None:
         return
     session = _get_session()
-    is_refresh = guard.data is not None
     has_moved = getattr(session, "sid", None) != guard.sid  # the old id is no longer valid
-    if not has_moved and not (is_refresh and _select_data(session) != guard.data):
-        _remove_cookies(app, response, keeps_logout=is_refresh)
+    if not has_moved and not should_store(guard.kind, guard.data, _select_data(session)):
+        _remove_cookies(app, response, keeps_logout=guard.kind is RequestKind.REFRESH)
     elif isinstance(session, _UnsavedSession):
         guard.session.clear()
         guard.session.update(session)
         app.session_interface.save_session(app, guard.session, response)
-    if is_refresh:
+    if guard.kind is RequestKind.REFRESH:
         response.vary.add("Cookie")  # as saving would have
 
 

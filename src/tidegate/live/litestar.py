@@ -193,8 +193,8 @@ def _wrap_stream(app: ASGIApp) -> ASGIApp:
 async def _track_requests(app: Litestar, *, renew_sessions: bool) -> None:
     handler: Any = app.asgi_handler
     if not isinstance(handler, RequestHook):
-        filter_cookies = None if renew_sessions else SessionGuard(app).filter_cookies
-        app.asgi_handler = cast("Any", RequestHook(handler, filter_cookies))
+        hook = RequestHook(handler, SessionGuard(app).filter_cookies, renew_sessions=renew_sessions)
+        app.asgi_handler = cast("Any", hook)
 
 
 def _add_lifespan(app: Litestar, get_service: Callable[[], LiveService]) -> None:

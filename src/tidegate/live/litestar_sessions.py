@@ -1,25 +1,25 @@
-"""Keeps Litestar from storing the unchanged session of a refresh, and any session of a stream.
+"""Applies `tidegate.live.session_changes` to Litestar's sessions.
 
 Its middleware stores the session after every request, and has no way to skip that.
 """
 
 from __future__ import annotations
 
+import json
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from litestar.connection import ASGIConnection
 from litestar.middleware.session.base import BaseBackendConfig
 
 from tidegate.gateway.side_effects import find_origin
-from tidegate.live.requests import TrackedRequest
+from tidegate.live.requests import TrackedRequest, find_tracked
+from tidegate.live.session_changes import RequestKind, should_store
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from litestar import Litestar
-
-_EMPTY_SESSION: Final = b"{}"
 
 
 class SessionGuard:
@@ -31,47 +31,72 @@ class SessionGuard:
             if _is_server_side(config) and "get_store_from_app" not in vars(config):
                 config.get_store_from_app = partial(_choose_store, config.get_store_from_app)
 
-    async def filter_cookies(
-        self, scope: Any, tracked: TrackedRequest, cookies: list[str]
-    ) -> list[str]:
+    async def filter_cookies(self, scope: Any, kind: RequestKind, cookies: list[str]) -> list[str]:
         """See `RequestHook`."""
         connection: ASGIConnection[Any, Any, Any, Any] = ASGIConnection(scope)
         for config in self._configs:
             own = [cookie for cookie in cookies if _belongs_to(config, cookie)]
-            if own and (
-                tracked.discards_session or await _is_unchanged(config, connection, tracked)
-            ):
+            if own and not await _is_stored(config, connection, kind):
                 cookies = [cookie for cookie in cookies if cookie not in own]
         return cookies
 
 
 class _GuardedStore:
-    """A server-side store, as a refresh or a stream sees it."""
+    """A server-side store, as a GET request sees it.
+
+    The session is loaded before the request reaches its route, and so before it is known to be a
+    stream.
+    """
 
     def __init__(self, store: Any, tracked: TrackedRequest) -> None:
-        self._store, self._tracked = store, tracked
+        self._store = store
+        self._tracked = tracked
 
-    async def get(self, key: str, renew_for: object = None) -> Any:  # noqa: ARG002
-        self._tracked.loaded_session = data = await self._store.get(key)
+    async def get(self, key: str, renew_for: object = None) -> Any:
+        if self._tracked.session_rule is not None:
+            renew_for = None
+        data = await self._store.get(key, renew_for=renew_for)
+        if data is not None:
+            self._tracked.loaded_sessions.setdefault(key, data)
         return data
 
     async def set(self, key: str, value: bytes, expires_in: Any = None) -> None:
-        has_changed = value != (self._tracked.loaded_session or _EMPTY_SESSION)
-        if has_changed and not self._tracked.discards_session:
+        if await self._allows(key, value):
             self._tracked.stored_session = True
             await self._store.set(key, value, expires_in=expires_in)
 
     async def delete(self, key: str) -> None:
-        self._tracked.stored_session = True
+        if key in self._tracked.loaded_sessions:  # or the cookie may by now be a new login's
+            self._tracked.stored_session = True
         await self._store.delete(key)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)
 
+    async def _allows(self, key: str, value: bytes) -> bool:
+        if (kind := self._tracked.session_rule) is None:
+            return True
+        loaded = self._tracked.loaded_sessions.get(key)
+        if not should_store(kind, _decode_session(loaded), _decode_session(value)):
+            return False
+        # A logout in another tab may have deleted the session meanwhile.
+        return loaded is None or bool(await self._store.exists(key))
+
+
+def _decode_session(encoded: bytes | None) -> dict[str, Any]:
+    """Data in the format of a custom backend counts as a single value."""
+    if encoded is None:
+        return {}
+    try:
+        data = json.loads(encoded)
+    except ValueError:
+        return {"session": encoded}
+    return data if isinstance(data, dict) else {"session": encoded}
+
 
 def _choose_store(get_store: Callable[[Litestar], Any], app: Litestar) -> Any:
     tracked = find_origin()
-    if isinstance(tracked, TrackedRequest) and (tracked.is_refresh or tracked.discards_session):
+    if isinstance(tracked, TrackedRequest):
         return _GuardedStore(get_store(app), tracked)
     return get_store(app)
 
@@ -101,11 +126,16 @@ def _belongs_to(config: Any, cookie: str) -> bool:
     return bool(name == config.key or name.removeprefix(f"{config.key}-").isdigit())
 
 
-async def _is_unchanged(
-    config: Any, connection: ASGIConnection[Any, Any, Any, Any], tracked: TrackedRequest
+async def _is_stored(
+    config: Any, connection: ASGIConnection[Any, Any, Any, Any], kind: RequestKind
 ) -> bool:
     if _is_server_side(config):
-        return not tracked.stored_session
-    # The cookie is encrypted with a new nonce each time.
+        tracked = find_tracked(connection.scope)
+        return kind is not RequestKind.SCRIPT and tracked is not None and tracked.stored_session
+    # The cookie is encrypted with a new nonce each time, so compare its data.
     backend = config.middleware.kwargs["backend"]
-    return bool(await backend.load_from_connection(connection) == connection.scope.get("session"))
+    session = connection.scope.get("session")
+    after = {}
+    if isinstance(session, dict):  # and not cleared
+        after = backend.deserialize_data(backend.serialize_data(session, connection.scope))
+    return should_store(kind, await backend.load_from_connection(connection), after)

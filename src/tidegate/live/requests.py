@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidegate._internal.clock import monotonic
 from tidegate.gateway.side_effects import FIRST_ORDER, SECOND_ORDER, Origin, log_loop
 from tidegate.live import timing
+from tidegate.live.session_changes import RequestKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, MutableMapping
@@ -34,31 +35,41 @@ class TrackedRequest(Origin):
     Attributes:
         started: a Unix time before the application saw it.
         is_refresh: its headers say so. Any client can send them.
+        asks_for_stream: its headers or its query ask for a stream or a poll.
         page_key: identifies its address among those that have rendered a block.
         stream_key: likewise, among those that have served a stream.
         has_block: it has rendered a block, and has not finished.
         is_script: it asks an ASGI application for one of Tidegate's scripts.
-        loaded_session: under Litestar, what a server-side store has returned.
+        renews_session: under ASGI, the application counts refreshes and streams as activity.
+        loaded_sessions: the encoded data that Django's or Litestar's store has returned, by key.
         stored_session: under Litestar, whether that store was changed.
     """
 
     started: float
     is_refresh: bool
+    asks_for_stream: bool = False
     page_key: int
     stream_key: int
     has_block: bool = False
     is_script: bool = False
-    loaded_session: bytes | None = None
+    renews_session: bool = False
+    loaded_sessions: dict[str, Any] = field(default_factory=dict)
     stored_session: bool = False
     _began: float = field(default_factory=monotonic)
 
     @property
-    def discards_session(self) -> bool:
-        """Whether not even a changed session is stored."""
-        return self.is_stream or self.is_script
+    def session_rule(self) -> RequestKind | None:
+        """The rule for storing its session, or ``None`` if the application decides alone."""
+        if self.is_script:
+            return RequestKind.SCRIPT
+        if self.renews_session:
+            return None
+        if self.is_stream:
+            return RequestKind.STREAM
+        return RequestKind.REFRESH if self.is_refresh else None
 
     def note_block(self, route: str) -> None:
-        """Record that this address renders a block, so that its refreshes can end a loop."""
+        """Record that this address renders a block, so that its refreshes can slow a loop down."""
         _remember(self.page_key, route)
         self.has_block = True
 
@@ -131,18 +142,19 @@ def _track(path: str, query: str, get_header: Callable[[str], str]) -> TrackedRe
     tracked = TrackedRequest(
         started=time.time(),
         is_refresh=bool(get_header("tidegate-refresh")),
+        asks_for_stream=asks_for_stream,
         page_key=hash((host, path, query)),
         stream_key=hash((host, path, stream_query)),
     )
-    # A forged header can hide only the side effects of a known page.
+    # A forged header can delay only the side effects of a known page.
     if tracked.is_refresh and (route := _routes.get(tracked.page_key)) is not None:
         is_echo = get_header("tidegate-cause") == "side-effect"
         tracked.mark, tracked.route = SECOND_ORDER if is_echo else FIRST_ORDER, route
     elif asks_for_stream and (route := _routes.get(tracked.stream_key)) is not None:
         tracked.mark, tracked.route, tracked.is_stream = SECOND_ORDER, route, True
     elif tracked.is_refresh:
-        # Another process may have rendered the page. This mark hides nothing, and with it the
-        # loop ends at the first process that knows the address.
+        # Another process may have rendered the page. This mark delays nothing, and with it the
+        # loop slows down at the first process that knows the address.
         tracked.mark = FIRST_ORDER
     return tracked
 

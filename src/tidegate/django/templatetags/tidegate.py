@@ -15,7 +15,7 @@ from tidegate.capture.channels import ChannelTemplate, check_explicit_name
 from tidegate.django.internals import check_internals
 from tidegate.django.mounts import find_script_url
 from tidegate.django.requests import describe_route, get_tracked
-from tidegate.django.sessions import guard_refresh
+from tidegate.django.sessions import guard_block
 from tidegate.django.signing import sign_channel
 from tidegate.django.unwatched import note_channel
 from tidegate.gateway.names import is_channel_name
@@ -128,7 +128,7 @@ register.tag("live", _parse_live)
 def _prepare_request(request: Any) -> None:
     check_internals()
     plain = getattr(request, "_request", request)  # Django REST Framework wraps it
-    guard_refresh(plain, before_view=False)
+    guard_block(plain)
     request._cache_update_cache = False  # a cached page would never change
     if REFRESH_HEADER in request.headers and hasattr(request, "_messages"):
         # Nobody sees this response's messages, so leave them for the next page.
