@@ -15,9 +15,10 @@ from django.views.decorators.http import require_GET, require_safe
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.requests import note_stream
-from tidegate.django.sessions import leave_session_alone
+from tidegate.django.sessions import guard_response, leave_session_alone
 from tidegate.django.signing import read_lifetime, verify_channels
 from tidegate.django.users import identify_user
+from tidegate.live.session_changes import RequestKind
 
 if TYPE_CHECKING:
     from tidegate.gateway import Grant
@@ -45,7 +46,7 @@ def serve_script(request: Any, script: str, **_: object) -> Any:
     response = HttpResponse(body, "text/javascript", headers={"Cache-Control": "no-cache"})
     set_response_etag(response)
     response = get_conditional_response(request, response["ETag"], response=response)
-    return leave_session_alone(request, response)
+    return guard_response(request, response, RequestKind.SCRIPT)
 
 
 @_exempt
