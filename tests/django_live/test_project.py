@@ -47,9 +47,10 @@ def test_the_first_request_imports_the_writer_before_its_view(create_project):
 import sys
 from django.core.signals import request_started
 
-assert "sqlalchemy" not in sys.modules
+assert "tidegate.events" not in sys.modules
 request_started.send(None)
 assert "tidegate.events.outbox.writer" in sys.modules
+assert "sqlalchemy" not in sys.modules
 """)
 
 

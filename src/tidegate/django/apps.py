@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import Final
 
 from django import conf
@@ -14,6 +13,7 @@ from django.db.models.signals import pre_migrate
 from tidegate.capture.django.graph import list_declarations
 from tidegate.django.checks import check_project
 from tidegate.django.databases import prepare_databases
+from tidegate.django.preloading import import_before_sqlite_writes, import_writer
 from tidegate.django.requests import finish_request, start_request
 from tidegate.django.schema import keep_tables_current
 from tidegate.django.unwatched import start_refresh
@@ -36,7 +36,8 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
             declaration.find_fields()  # raises if a channel's path is invalid
         checks.register(check_project, "tidegate")
         pre_migrate.connect(keep_tables_current, sender=self)
-        request_started.connect(_import_writer)
+        import_before_sqlite_writes()
+        request_started.connect(_prepare_server)
         request_started.connect(note_request_start)
         request_started.connect(start_refresh)
         request_started.connect(start_request)
@@ -48,12 +49,8 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
                 options["builtins"] = list(dict.fromkeys([_TAGS, *options.get("builtins", ())]))
 
 
-def _import_writer(**_: object) -> None:
-    """Load SQLAlchemy and the bus before a server's first request can hold database locks.
-
-    Threads wait for each other at this one module. If a write and a stream entered those packages
-    through different modules at once, Python could fail one import with a deadlock error.
-    """
-    import_module("tidegate.capture.frames")
+def _prepare_server(**_: object) -> None:
+    """Run before the first request's view."""
+    import_writer()
     TidegateConfig.serves_requests = True
-    request_started.disconnect(_import_writer)
+    request_started.disconnect(_prepare_server)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from django import conf
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
@@ -14,16 +12,13 @@ from django.db import connections, transaction
 from tidegate.capture.django.query_log import hide_statements
 from tidegate.capture.django.recording import Recording
 from tidegate.capture.recording import is_capturing
-from tidegate.django.conf import read_settings
-from tidegate.django.databases import build_url, find_log, is_test_database, list_aliases
-from tidegate.errors import ConfigError, SchemaMismatch
+from tidegate.django.databases import list_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tidegate.capture.django.database import DjangoDatabase
     from tidegate.capture.frames import LiveEvent
-    from tidegate.events.outbox.writer import Writer
     from tidegate.events.transports.base import Frame
 
 
@@ -90,43 +85,10 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
             f"No relay reads the database {alias!r}, so its events would be lost. "
             'Add it to TIDEGATE["DATABASES"], and let your routers migrate "tidegate" there.'
         )
-    from tidegate.capture.frames import build_outbox_row  # noqa: PLC0415
+    from tidegate.django.outbox import get_outbox  # noqa: PLC0415
 
     connection = connections[alias]
-    writer = _get_writer(alias, build_url(connection), in_tests=is_test_database(connection))
     with hide_statements(connection), join_transaction(alias):
-        try:
-            writer.write_sync(connection, [build_outbox_row(frame) for _, frame in events])
-        except SchemaMismatch as error:
-            raise SchemaMismatch(
-                f"Tidegate's tables are missing in the database {alias!r}. "
-                f"Run `manage.py migrate --database {alias}`."
-            ) from error
+        get_outbox(connection).write(connection, [frame for _, frame in events])
         if is_capturing():
             Recording(events).schedule(connection)
-
-
-@lru_cache(maxsize=64)
-def _get_writer(alias: str, url: str, *, in_tests: bool) -> Writer:
-    import sqlalchemy as sa  # noqa: PLC0415
-
-    from tidegate.backends.sql.database import Database  # noqa: PLC0415
-    from tidegate.config.live import read_outbox_config  # noqa: PLC0415
-    from tidegate.events.outbox.backlog_check import BacklogCheck  # noqa: PLC0415
-    from tidegate.events.outbox.log import LogWriter  # noqa: PLC0415
-    from tidegate.events.outbox.writer import Writer  # noqa: PLC0415
-    from tidegate.events.sql.tables import Tables  # noqa: PLC0415
-
-    database, table = Database(url, allow_memory=True), Tables(sa.MetaData()).outbox
-    if in_tests:  # they may count their on_commit callbacks, and a relay also polls
-        return Writer(database, table, notify=False)
-    try:
-        config = read_outbox_config(read_settings().options)
-    except ConfigError:  # it must fail no write; the first stream reports it
-        config = read_outbox_config({})
-    command = f"tidegate outbox flush --django {conf.settings.SETTINGS_MODULE or 'SETTINGS'}"
-    check = BacklogCheck(database, config.cleanup_interval, command)
-    writer = Writer(database, table, notify=config.notify == "on", backlog_check=check)
-    if (log := find_log(connections[alias])) is not None:
-        writer.log = LogWriter(log, config.completed_ttl)
-    return writer

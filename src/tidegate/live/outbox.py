@@ -14,7 +14,7 @@ from tidegate.capture.frames import build_outbox_row
 from tidegate.capture.recording import is_capturing
 from tidegate.events.outbox.backlog_check import BacklogCheck
 from tidegate.events.outbox.log import LogWriter
-from tidegate.events.outbox.writer import Writer
+from tidegate.events.outbox.sqlalchemy_writer import Writer
 from tidegate.events.sql.tables import Tables
 from tidegate.live.engines import MEMORY, describe_engine
 
@@ -69,7 +69,14 @@ class Outbox:
         """Set the table's PostgreSQL schema. With ``None``, the relay's search path decides."""
         self.schema = schema
         table = Tables(sa.MetaData(schema=schema)).outbox
-        check = BacklogCheck(self._database, self._config.cleanup_interval, _FLUSH_COMMAND)
+        database = self._database
+        check = BacklogCheck(
+            database.dialect,
+            database.name,
+            self._config,
+            label=str(database),
+            command=_FLUSH_COMMAND,
+        )
         notify = self._config.notify == "on"
         self._writer = Writer(
             self._database, table, notify=notify, backlog_check=check, log=self._log

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from tidegate._internal.extras import require_modules
-from tidegate.backends.sql.missing_tables import EventTablesMissing
+from tidegate.backends.sql.missing_tables import EventTablesMissing, is_missing_table
 from tidegate.errors import DatabaseUnavailable, InvalidConfig, MissingExtra, SchemaMismatch
 
 try:
@@ -439,11 +439,3 @@ def describe_failure(error: BaseException) -> str:
     if isinstance(cause, TimeoutError) and not str(cause):
         return "timed out waiting for the server. Check the network, and for long-held locks."
     return str(cause).partition("\n")[0] or type(cause).__name__
-
-
-def is_missing_table(error: BaseException) -> bool:
-    """Return whether an error of any driver reports a missing Tidegate table."""
-    cause = getattr(error, "orig", None) or error.__cause__ or error
-    state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
-    missing = state == "42P01" or cause.args[:1] == (1146,) or "no such table" in str(cause)
-    return missing and "tidegate_" in str(cause)

@@ -26,3 +26,11 @@ class EventTablesMissing(TablesMissing, SchemaMismatch):
 
 class BrokerTablesMissing(TablesMissing, ConfigError):
     """The tables of the PostgreSQL broker do not exist."""
+
+
+def is_missing_table(error: BaseException) -> bool:
+    """Return whether an error of any driver reports a missing Tidegate table."""
+    cause = getattr(error, "orig", None) or error.__cause__ or error
+    state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
+    missing = state == "42P01" or cause.args[:1] == (1146,) or "no such table" in str(cause)
+    return missing and "tidegate_" in str(cause)

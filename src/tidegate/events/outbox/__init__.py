@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-import tidegate.backends.sql.database  # noqa: F401 - names the extra if SQLAlchemy is missing
 from tidegate._internal.extras import build_lazy_getattr
 
 if TYPE_CHECKING:
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 __all__ = ["OutboxAdmin", "OutboxRecord", "OutboxStatus", "OutboxTransport"]
 
-# Lazy, so that a process that only writes rows does not load the relay.
+# Lazy, so that a process that only writes rows loads neither the relay nor SQLAlchemy.
 _MODULES: Final = {
     "OutboxAdmin": "tidegate.events.outbox.admin",
     "OutboxRecord": "tidegate.events.outbox.admin",
@@ -22,4 +22,9 @@ _MODULES: Final = {
 }
 
 if not TYPE_CHECKING:
-    __getattr__ = build_lazy_getattr(__name__, _MODULES)
+    _import_name = build_lazy_getattr(__name__, _MODULES)
+
+    def __getattr__(name: str) -> object:
+        if name in _MODULES:
+            import_module("tidegate.backends.sql.database")  # names a missing extra
+        return _import_name(name)

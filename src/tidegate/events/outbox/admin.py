@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from tidegate.events.outbox.database import OutboxDatabase
     from tidegate.events.outbox.handlers.registry import Registry
-    from tidegate.events.outbox.writer import Writer
+    from tidegate.events.outbox.sqlalchemy_writer import Writer
     from tidegate.events.sql.tables import Tables
 
 

@@ -2,6 +2,7 @@
 
 The check runs after the commit, on the driver's connection, so the application's ORM sees neither
 its statements nor its errors. It reads the start of two indexes, and gives up if it has to wait.
+It imports no SQLAlchemy, and opens no connection to the application's database.
 """
 
 # ruff: noqa: S608 - the statements are built from constants
@@ -10,25 +11,18 @@ from __future__ import annotations
 
 import logging
 import math
-import sqlite3
 import threading
 from contextlib import closing
-from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate._internal.clock import monotonic
-from tidegate.backends.postgres.schema import quote_name
-from tidegate.backends.sql.database import IN_MEMORY
+from tidegate.backends.sql.names import qualify_table
 from tidegate.events.outbox.log import IS_LOGGED, find_progress
-from tidegate.events.outbox.notifier import call_on_release
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    import sqlalchemy as sa
-
-    from tidegate.backends.sql.database import Database
+    from tidegate.config.events import OutboxTransportConfig
 
 
 _LOG: Final = logging.getLogger("tidegate.live")
@@ -52,35 +46,47 @@ SELECT 1 WHERE (SELECT created_at FROM tidegate_outbox_history WHERE id > ? AND 
 
 
 class BacklogCheck:
-    """Runs after a process's first write, and then at most once per ``interval`` seconds.
+    """Runs after a process's first write, and then at most once per ``cleanup_interval``.
 
-    ``command`` is the one that empties this outbox.
+    Args:
+        dialect: that of the database.
+        name: the database's name, or the path of a SQLite file.
+        config: the outbox's settings.
+        label: names the database in the log.
+        command: empties this outbox.
     """
 
-    def __init__(self, database: Database, interval: float, command: str) -> None:
-        self._database = database
-        self._interval = interval
+    def __init__(
+        self, dialect: str, name: str, config: OutboxTransportConfig, *, label: str, command: str
+    ) -> None:
+        self._dialect = dialect
+        self._name = name
+        self._interval = config.cleanup_interval
+        self._label = label
         self._command = command
-        self._due_at = math.inf if database.name == IN_MEMORY else -math.inf  # monotonic
+        self._due_at = math.inf if name == ":memory:" else -math.inf  # monotonic
         self._lock = threading.Lock()
 
-    def after_release(self, connection: sa.Connection, schema: str) -> None:
-        """If the check is due, run it when a connection returns to its pool."""
-        if monotonic() >= self._due_at:
-            call_on_release(connection, self, partial(self._run, schema))
+    def is_due(self) -> bool:
+        """Return whether `run` would check now."""
+        return monotonic() >= self._due_at
 
     def after_django_commit(self, connection: Any, schema: str) -> None:
         """If the check is due, run it when the outermost ``atomic`` block commits."""
 
         def run() -> None:
             # An earlier callback may have closed the connection, or begun a transaction.
-            if connection.connection is not None and connection.autocommit:
-                self._run(schema, connection.connection)
+            driver = connection.connection
+            if driver is None or not connection.autocommit:
+                return
+            if self._dialect != "sqlite" or not driver.in_transaction:
+                self.run(schema, driver)
 
-        if monotonic() >= self._due_at and connection.in_atomic_block:
+        if self.is_due() and connection.in_atomic_block:
             connection.on_commit(run)
 
-    def _run(self, schema: str, connection: Any) -> None:
+    def run(self, schema: str, connection: Any) -> None:
+        """Check if that is due, on a DBAPI connection whose transaction has ended."""
         with self._lock:
             if (now := monotonic()) < self._due_at:
                 return
@@ -88,31 +94,22 @@ class BacklogCheck:
         try:
             overdue = self._has_overdue_row(schema, connection)
         except Exception as error:  # noqa: BLE001 - the write has succeeded
-            _LOG.debug("Cannot check the outbox in %s: %r", self._database, error)
+            _LOG.debug("Cannot check the outbox in %s: %r", self._label, error)
             return
         if overdue:
             _LOG.warning(
                 "Events have waited in the outbox of %s for over %d minutes, and the table grows "
                 "with every write. A relay may start only when somebody opens a live page. Run "
                 "`%s` hourly, for example from cron; it needs tidegate[cli].",
-                *(self._database, _OVERDUE_MINUTES, self._command),
+                *(self._label, _OVERDUE_MINUTES, self._command),
             )
 
-    def _has_overdue_logged_row(self, connection: sqlite3.Connection) -> bool:
-        def execute(query: str, values: Sequence[Any]) -> list[Any]:
-            return connection.execute(query, values).fetchall()
-
-        read = find_progress(execute, self._database.name).read
-        return read is not None and bool(execute(_FIND_OVERDUE_IN_LOG, [read]))
-
     def _has_overdue_row(self, schema: str, connection: Any) -> bool:
-        dialect = self._database.dialect
-        quoted = f"`{schema.replace('`', '``')}`" if dialect == "mysql" else quote_name(schema)
-        query = _FIND_OVERDUE.format(table=f"{quoted}.tidegate_outbox", cutoff=_CUTOFF[dialect])
-        if dialect == "sqlite":  # the application's connection would wait for other writers
-            uri = f"{Path(self._database.name).as_uri()}?mode=rw"
-            with closing(sqlite3.connect(uri, timeout=0.05, uri=True)) as own:
-                return bool(own.execute(query).fetchall()) or self._has_overdue_logged_row(own)
+        dialect = self._dialect
+        table = qualify_table(dialect, schema, "tidegate_outbox")
+        query = _FIND_OVERDUE.format(table=table, cutoff=_CUTOFF[dialect])
+        if dialect == "sqlite":
+            return self._check_sqlite(connection, query)
         begins = dialect == "postgresql" and connection.autocommit
         with closing(connection.cursor()) as cursor:
             try:
@@ -127,3 +124,24 @@ class BacklogCheck:
                     cursor.execute("ROLLBACK")
                 else:
                     connection.rollback()
+
+    def _check_sqlite(self, connection: Any, query: str) -> bool:
+        """Run the query, and also look into the log."""
+        with closing(connection.cursor()) as cursor:
+            if hasattr(cursor, "row_factory"):
+                cursor.row_factory = None
+
+            def execute(sql: str, values: Sequence[Any] = ()) -> Any:
+                cursor.execute(sql, values)
+                return cursor.fetchall()
+
+            ((timeout,),) = execute("PRAGMA busy_timeout")
+            execute("PRAGMA busy_timeout = 50")  # the application's would wait for other writers
+            try:
+                if execute(query):
+                    return True
+                read = find_progress(execute, self._name).read
+                return read is not None and bool(execute(_FIND_OVERDUE_IN_LOG, [read]))
+            finally:
+                execute(f"PRAGMA busy_timeout = {int(timeout)}")
+                connection.rollback()  # with autocommit=False, a read begins a transaction

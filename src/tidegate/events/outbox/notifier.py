@@ -8,18 +8,13 @@ One on its own waits for neither the disk nor a standby.
 from __future__ import annotations
 
 import contextlib
-import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
-
-import sqlalchemy as sa
 
 from tidegate._internal.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
 
 NOTIFY_CHANNEL: Final = "tidegate_outbox"
@@ -37,10 +32,7 @@ QUIET_SECONDS: Final = 0.004
 local_relays: Final[dict[Callable[[], None], str]] = {}
 """The database name of each relay in this process, by a thread-safe function that wakes it."""
 
-_PENDING: Final = "tidegate.notifier"
 _TIMEOUT: Final = 1.0
-
-_registration: Final = threading.Lock()
 
 
 def announce_write(database: str) -> None:
@@ -56,10 +48,6 @@ class Notifier:
     def __init__(self) -> None:
         self._burst_until = 0.0  # a commit before this time follows another closely
         self._silent_until = 0.0  # commits before this time send no notification
-
-    def after_release(self, connection: sa.Connection) -> None:
-        """Notify when a connection returns to its pool, as a session's does when it commits."""
-        call_on_release(connection, Notifier, self.notify)
 
     def after_django_commit(self, connection: Any) -> None:
         """Notify when the outermost ``atomic`` block commits."""
@@ -94,19 +82,3 @@ class Notifier:
     def _notify_django(self, connection: Any) -> None:
         if getattr(connection.connection, "autocommit", False):
             self.notify(connection.connection)
-
-
-def call_on_release(connection: sa.Connection, key: object, call: Callable[[Any], None]) -> None:
-    """Pass the DBAPI connection to one function per key, when it next returns to its pool."""
-    connection.info.setdefault(_PENDING, {})[key] = call
-    pool = connection.engine.pool
-    with _registration:
-        if _on_reset not in pool.dispatch.reset:
-            sa.event.listen(pool, "reset", _on_reset)
-
-
-def _on_reset(connection: Any, entry: ConnectionPoolEntry | None, state: PoolResetState) -> None:
-    calls = {} if entry is None else entry.info.pop(_PENDING, {})
-    if state.asyncio_safe and not state.terminate_only:
-        for call in calls.values():
-            call(connection)

@@ -31,7 +31,8 @@ from tidegate.events.outbox.notifier import announce_write
 from tidegate.events.outbox.relay import legacy
 from tidegate.events.outbox.relay.durations import lease_seconds, retry_policy
 from tidegate.events.outbox.relay.log_reader import LogReader, RelayControl
-from tidegate.events.outbox.writer import Writer, build_row
+from tidegate.events.outbox.sqlalchemy_writer import Writer
+from tidegate.events.outbox.writer import build_row
 from tidegate.events.sql.database import unit_of_work
 from tidegate.events.sql.migrations import check_schema, is_upgraded
 from tidegate.events.sql.tables import Tables
@@ -327,8 +328,8 @@ class OutboxTransport(PreparesRelay, Monitored):
         # Not `begin`, which on SQLite would wait for a transaction that the caller has open.
         async with self._database.connect() as connection, connection.begin():
             await connection.run_sync(self._writer.insert_rows, rows, {})
-            if self._writer.notifier is not None and connection.sync_connection is not None:
-                self._writer.notifier.after_release(connection.sync_connection)
+            if connection.sync_connection is not None:
+                self._writer.notify_on_release(connection.sync_connection)
 
     def _rows(self, frames: Sequence[Frame]) -> list[dict[str, Any]]:
         rows = []

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
-    from tidegate.events.outbox.writer import Writer
+    from tidegate.events.outbox.sqlalchemy_writer import Writer
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.base import Frame
 

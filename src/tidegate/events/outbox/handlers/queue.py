@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tidegate.events.outbox.handlers.registry import Registry
     from tidegate.events.outbox.relay.lease import Lease
     from tidegate.events.outbox.row import Row
-    from tidegate.events.outbox.writer import Writer
+    from tidegate.events.outbox.sqlalchemy_writer import Writer
     from tidegate.events.router import Router
     from tidegate.events.sql.database import BackgroundDatabase
     from tidegate.events.sql.tables import Tables

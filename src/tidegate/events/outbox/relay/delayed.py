@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from tidegate.events.outbox.database import OutboxDatabase
     from tidegate.events.outbox.relay.lease import Lease
-    from tidegate.events.outbox.writer import Writer
+    from tidegate.events.outbox.sqlalchemy_writer import Writer
 
 
 _HORIZON: Final = 1.25
@@ -87,6 +87,6 @@ class DelayedRows:
                 await connection.execute(self._writer.copy(outbox, ids, outbox.c.due_at))
                 await connection.execute(self._writer.delete(outbox, ids))
                 # Another relay may have the lane.
-                if self._writer.notifier is not None and connection.sync_connection is not None:
-                    self._writer.notifier.after_release(connection.sync_connection)
+                if connection.sync_connection is not None:
+                    self._writer.notify_on_release(connection.sync_connection)
         return len(ids)

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from tidegate.events.outbox.handlers.queue import HandlerQueue
     from tidegate.events.outbox.relay.claims import Claim
     from tidegate.events.outbox.relay.log_reader import LogReader
-    from tidegate.events.outbox.writer import Writer
+    from tidegate.events.outbox.sqlalchemy_writer import Writer
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.base import BusContext, Transport
 

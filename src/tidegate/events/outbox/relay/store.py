@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from tidegate.events.outbox.database import OutboxDatabase
     from tidegate.events.outbox.relay.lease import Lease
     from tidegate.events.outbox.relay.sender import Effect, Item
-    from tidegate.events.outbox.writer import Writer
+    from tidegate.events.outbox.sqlalchemy_writer import Writer
     from tidegate.events.sql.tables import Tables
 
 
