@@ -5,7 +5,10 @@
 2. `results` keeps one `SharedResult` per bound query, and evaluates it again after a change or when
    it has aged. `scheduler` decides when each evaluation starts.
 3. `evaluation` calls the function apart from any request, with the help of `sqlalchemy`.
-4. `filtering` encodes the fields that `annotations` allows. It reads ORM instances through `rows`.
+4. `validation` lets pydantic encode the result with its ``response_model``. Without it,
+   `filtering` walks the result beside the `shapes` that `annotations` reads. It takes each value
+   apart with `values` and `rows`, and asks `selection` which fields stay. Where `hooks` finds code
+   that can hide a value, `validation` produces that part, and `key_names` restores its keys.
 5. `outcomes` builds the frames, with the edits from `difference`.
 6. `feed` adds the newest result to a stream, and `polling` to a poll. `logins` frees a poll's
    database connection first.

@@ -16,6 +16,7 @@ from uuid import UUID
 
 from tidegate.capture.channels import ChannelTemplate, encode_channel
 from tidegate.errors import ConfigError
+from tidegate.queries.response_models import ResponseModel, build_response_model
 from tidegate.queries.wrappers import add_bind
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ _R_co = TypeVar("_R_co", covariant=True)
 
 _SCALARS: Final = (NoneType, int, float, Decimal, str, bytes, UUID, dt.date, dt.time, dt.timedelta)
 _MAX_ARGUMENT_CHARS: Final = 8192
+_MAX_PROBLEM_CHARS: Final = 100
 
 
 class UnbindableArgument(Exception):
@@ -47,6 +49,7 @@ class BoundQuery:
         channels: the gateway's names of the channels whose events change the result.
         app_context: under Flask, that of the application whose client follows the query.
         every: the seconds after which it is evaluated even without an event.
+        response_model: validates and serializes the result, instead of the return annotation.
     """
 
     function: Callable[..., Any]
@@ -55,6 +58,7 @@ class BoundQuery:
     channels: tuple[str, ...]
     app_context: Callable[[], Any] | None = None
     every: float | None = None
+    response_model: ResponseModel | None = None
 
     @property
     def name(self) -> str:
@@ -87,6 +91,7 @@ class _Declaration(NamedTuple):
     signature: inspect.Signature
     templates: list[ChannelTemplate]
     every: float | None
+    response_model: ResponseModel | None
     is_wrapped: bool = False  # a decorator above may supply arguments, such as a session
 
     @property
@@ -96,23 +101,30 @@ class _Declaration(NamedTuple):
 
 
 def query(
-    channel: str | Sequence[str] = (), *more: str, every: float | None = None
+    channel: str | Sequence[str] = (),
+    *more: str,
+    every: float | None = None,
+    response_model: Any = None,
+    response_model_by_alias: bool = True,
 ) -> Callable[[Callable[_P, _R_co]], Query[_P, _R_co]]:
     """Decorate a function whose result all viewers with equal arguments share.
 
     The function may be async, and returns anything that encodes as JSON. It runs outside of any
     request, so everything that the result depends on, such as a tenant, must be an argument.
-    A return annotation with a pydantic model or a dataclass chooses the fields that are sent.
 
     Args:
         channel: one or more templates with parameters in braces, such as ``auction:{auction_id}``.
             Each event there causes an evaluation. A template with a null field is skipped.
         more: further templates.
         every: also evaluate it at least once in this many seconds. It then needs no channel.
+        response_model: a type with which pydantic validates and serializes the result, as for a
+            FastAPI route. Without it, the return annotation chooses the fields that are sent.
+        response_model_by_alias: send that model's aliases as keys, as FastAPI does. Pass ``False``
+            for its field names, which Django Ninja sends by default.
 
     Raises:
-        ConfigError: a template is malformed or names no parameter of the function, or ``every`` is
-            not a positive number.
+        ConfigError: a template is malformed or names no parameter of the function, ``every`` is
+            not a positive number, or pydantic cannot use ``response_model``.
     """
     _check_every(every)
     texts: list[object] = [*channel] if isinstance(channel, list | tuple) else [channel]
@@ -123,9 +135,12 @@ def query(
             "@query(every=60)."
         )
     templates = [ChannelTemplate(text) for text in texts]
+    model = None
+    if response_model is not None:
+        model = build_response_model(response_model, by_alias=response_model_by_alias)
 
     def decorate(function: Callable[_P, _R_co]) -> Query[_P, _R_co]:
-        declaration = _Declaration(inspect.signature(function), templates, every)
+        declaration = _Declaration(inspect.signature(function), templates, every, model)
         for name in declaration.fields - {*declaration.signature.parameters}:
             raise ConfigError(
                 f"The query's channel has the field {{{name}}}, which is not a parameter of "
@@ -174,7 +189,7 @@ def _bind_wrapper(
     try:
         own.bind(*args, **kwargs)
     except TypeError as error:
-        problem = str(error)
+        problem = _shorten(error)
     if problem:
         raise ConfigError(
             f"A decorator above the query {get_name(wrapper)} cannot be called with its arguments: "
@@ -194,7 +209,8 @@ def _bind(
             signature.bind(*args, **kwargs)  # raises if one is missing
     except TypeError as error:
         problem = (
-            f"{get_name(function)}.bind(): {error}. Pass the arguments of the query's function."
+            f"{get_name(function)}.bind(): {_shorten(error)}. Pass the arguments of the query's "
+            "function."
         )
         if not kwargs:  # only the application decides the number of positional arguments
             raise TypeError(problem) from None
@@ -215,7 +231,22 @@ def _bind(
         kind = TypeError if isinstance(error, TypeError) else ValueError
         raise _create_error(kind, str(error)) from None
     call = partial(function, *args, **kwargs)
-    return BoundQuery(function, arguments, call, channels, every=declaration.every)
+    return BoundQuery(
+        function,
+        arguments,
+        call,
+        channels,
+        every=declaration.every,
+        response_model=declaration.response_model,
+    )
+
+
+def _shorten(error: TypeError) -> str:
+    """Return the text of a signature's error, which repeats a keyword that a client may choose."""
+    text = str(error)
+    if len(text) > _MAX_PROBLEM_CHARS:
+        return f"{text[:_MAX_PROBLEM_CHARS]}..."
+    return text
 
 
 def _create_error(kind: type, problem: str) -> Exception:

@@ -11,7 +11,8 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from tidegate.queries.filtering import encode_result
+from tidegate.queries.filtering import encode_annotated
+from tidegate.queries.validation import encode_response
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -73,7 +74,7 @@ def start_thread(work: Callable[[], _T]) -> asyncio.Future[_T]:
 async def _run_in_loop(
     query: BoundQuery, call: Callable[[], Awaitable[object]], scopes: Scopes
 ) -> bytes:
-    encode = partial(encode_result, query.function)
+    encode = partial(_encode, query)
     try:
         async with scopes.in_loop():
             result = await call()
@@ -90,9 +91,16 @@ def _run_in_thread(
 ) -> bytes:
     with scopes.in_thread(), (query.app_context or nullcontext)():
         if not inspect.isawaitable(result := query.call()):
-            return encode_result(query.function, result)
+            return _encode(query, result)
         wait = partial(asyncio.wait_for, result, seconds)
         if query.app_context is not None:  # a loop of its own, as for Flask's async views
-            return encode_result(query.function, asyncio.run(wait()))
+            return _encode(query, asyncio.run(wait()))
         # An async function behind a plain decorator. Its connections belong to the server's loop.
         return asyncio.run_coroutine_threadsafe(_run_in_loop(query, wait, scopes), loop).result()
+
+
+def _encode(query: BoundQuery, result: object) -> bytes:
+    """Return the JSON of what a function has returned, on one line."""
+    if query.response_model is not None:
+        return encode_response(query.response_model, result)
+    return encode_annotated(query.function, result)

@@ -29,7 +29,10 @@ _sessions: Final[ContextVar[WeakSet[Session] | None]] = ContextVar("tidegate que
 _cursors: Final[ContextVar[WeakKeyDictionary[sqlite3.Cursor, int]]] = ContextVar("tidegate cursors")
 """The SQLite cursors that the current evaluation has executed, each with its thread's id."""
 
-_is_encoding: Final = ContextVar("tidegate encoding", default=False)
+_refused: Final[ContextVar[list[StatementForbidden] | None]] = ContextVar(
+    "tidegate encoding", default=None
+)
+"""While statements are forbidden, the error of each attempt."""
 
 _CHANGED_BY: Final = "tidegate.changed_by"
 _SETTING: Final = re.compile(
@@ -45,13 +48,14 @@ class StatementForbidden(Exception):
 
 
 @contextmanager
-def forbid_statements() -> Iterator[None]:
-    """Make every statement raise `StatementForbidden`, such as that of a lazy load."""
-    token = _is_encoding.set(True)
+def forbid_statements() -> Iterator[list[StatementForbidden]]:
+    """Make every statement raise, such as that of a lazy load. The list collects those errors."""
+    refused: list[StatementForbidden] = []
+    token = _refused.set(refused)
     try:
-        yield
+        yield refused
     finally:
-        _is_encoding.reset(token)
+        _refused.reset(token)
 
 
 @contextmanager
@@ -109,8 +113,10 @@ def _note_session(session: Session, *_: object) -> None:
 
 
 def _check_allowed(*_: object) -> None:
-    if _is_encoding.get():
-        raise StatementForbidden
+    refused = _refused.get()
+    if refused is not None:
+        refused.append(StatementForbidden())
+        raise refused[-1]
 
 
 def _note_cursor(_: object, cursor: object, *__: object) -> None:

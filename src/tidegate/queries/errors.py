@@ -1,0 +1,27 @@
+"""The failure of a result that cannot be sent, described without any of its values."""
+
+from __future__ import annotations
+
+import traceback
+from typing import Final
+
+_LIBRARIES: Final = ("tidegate", "pydantic", "ninja", "sqlalchemy", "sqlmodel", "django")
+
+
+class ResultError(Exception):
+    """A result cannot be sent. Its text has no value, and is logged without a traceback."""
+
+
+def describe_exception(error: BaseException) -> str:
+    """Name an exception and the application's code that raised it. Its text may contain values."""
+    description = type(error).__name__
+    for raised in (error, error.__cause__):  # pydantic wraps what a serializer raises
+        if raised is None:
+            continue
+        for frame, line in traceback.walk_tb(raised.__traceback__):
+            package = str(frame.f_globals.get("__name__")).partition(".")[0]
+            if package not in _LIBRARIES:
+                code = frame.f_code
+                place = f"{code.co_qualname} ({code.co_filename}:{line})"
+                description = f"{type(raised).__name__} in {place}"
+    return description

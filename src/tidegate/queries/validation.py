@@ -1,0 +1,246 @@
+"""Lets pydantic validate and serialize a result, as FastAPI and Django Ninja do for a route.
+
+No statement runs meanwhile, and no error that leaves this module contains a value.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Union
+
+from tidegate.queries import hooks, rows
+from tidegate.queries.annotations import read_shape
+from tidegate.queries.errors import ResultError, describe_exception
+from tidegate.queries.shapes import ANY, Shape, list_all_models, summarize
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tidegate.queries.response_models import ResponseModel
+
+_T = TypeVar("_T")
+_SCALARS: Final = frozenset({NoneType, bool, int, float, str})
+_MAX_PROBLEMS: Final = 5
+_NOT_LOADED: Final = ("StatementForbidden", "DetachedInstanceError", "MissingGreenlet")
+_LOAD_ADVICE: Final = (
+    "Encoding runs no statement, so load the data in the function, as with selectinload, "
+    "select_related or prefetch_related. A commit expires what SQLAlchemy has loaded"
+)
+
+
+class Schema:
+    """A type that pydantic has compiled.
+
+    Attributes:
+        is_ninja: it has one of Django Ninja's schemas, so Ninja's route is the one to match.
+    """
+
+    def __init__(self, adapter: Any, shape: Shape, subject: str) -> None:
+        self._adapter = adapter
+        self._subject = subject  # what error messages call the type
+        self._models = list_all_models(shape)
+        self.is_ninja = any(hooks.is_ninja_schema(model.cls) for model in self._models)
+        # Ninja's context, without the request: a resolver that needs it fails with a KeyError.
+        self._options = {"context": {"response_status": 200}} if self.is_ninja else {}
+
+    def validate(self, value: object, *, accepts_names: bool = False) -> Any:
+        """Return the validated value, or raise `ResultError`.
+
+        With ``accepts_names``, a field may be missing under an alias that only respells its name.
+        """
+        _load_querysets(value)
+        validated = self._run(lambda: self._validate(value, accepts_names=accepts_names))
+        if "sqlmodel" in sys.modules:
+            _prepare_table_rows(validated, set())
+        return validated
+
+    def dump(self, validated: object, exclude: set[str]) -> Any:
+        """Return the lists, dicts and scalars that the route would send by default."""
+        return self._run(
+            lambda: self._adapter.dump_python(
+                validated,
+                mode="json",
+                by_alias=not self.is_ninja,
+                exclude=exclude or None,
+                warnings=False,  # they quote values
+                **self._options,
+            )
+        )
+
+    def encode(self, validated: object, *, by_alias: bool) -> bytes:
+        """Return the JSON that the route would send."""
+        return self._run(lambda: self._encode(validated, by_alias=by_alias))
+
+    def _validate(self, value: object, *, accepts_names: bool) -> object:
+        options = {"from_attributes": True, **self._options}
+        try:
+            return self._adapter.validate_python(value, **options)
+        except sys.modules["pydantic_core"].ValidationError as error:
+            problems = error.errors()
+            has_django_values = any(
+                rows.is_manager(type(problem["input"])) or rows.is_lazy_text(type(problem["input"]))
+                for problem in problems
+            )
+            is_missing = any(problem["type"] == "missing" for problem in problems)
+            only_respells = not any(model.source_keys for model in self._models)
+            has_aliases = any(model.aliases for model in self._models)
+            tries_names = accepts_names and is_missing and has_aliases and only_respells
+            if not has_django_values and not tries_names:
+                raise
+        if has_django_values:
+            value = rows.adapt_django_values(value)
+        if tries_names:
+            options["by_name"] = True
+        return self._adapter.validate_python(value, **options)
+
+    def _encode(self, validated: object, *, by_alias: bool) -> bytes:
+        options = {"by_alias": by_alias, "warnings": False, **self._options}
+        if self.is_ninja:
+            # Its encoder has its own formats, such as times with milliseconds. pydantic encodes
+            # what it rejects, such as a secret.
+            encoder = sys.modules["ninja.responses"].NinjaJSONEncoder
+            dumped = self._adapter.dump_python(validated, **options)
+            with suppress(TypeError, ValueError):
+                text = json.dumps(
+                    dumped, cls=encoder, ensure_ascii=False, allow_nan=False, separators=(",", ":")
+                )
+                return text.encode()
+        encoded: bytes = self._adapter.dump_json(validated, **options)
+        if b"NaN" in encoded or b"Infinity" in encoded:  # ser_json_inf_nan="constants" is no JSON
+            parsed = json.loads(encoded, parse_constant=lambda _: None)
+            return json.dumps(parsed, ensure_ascii=False, separators=(",", ":")).encode()
+        return encoded
+
+    def _run(self, step: Callable[[], _T]) -> _T:
+        with rows.forbid_all_statements() as refused:
+            try:
+                outcome = step()
+            except Exception as error:  # noqa: BLE001 - from the application's validators
+                problem = self._describe(error)
+            else:
+                if not refused:
+                    return outcome
+                # What caught the error may have skipped a mask, or chosen another union member.
+                problem = describe_exception(refused[0])
+        if refused or any(name in problem for name in _NOT_LOADED):
+            problem += f". {_LOAD_ADVICE}"
+        # Outside the `except` block, so that the original error is not its context.
+        raise ResultError(f"its result does not fit {self._subject}: {problem}")
+
+    def _describe(self, error: Exception) -> str:
+        if not isinstance(error, sys.modules["pydantic_core"].ValidationError):
+            return describe_exception(error)
+        problems = dict.fromkeys(map(self._describe_problem, error.errors()))
+        return ", ".join(list(problems)[:_MAX_PROBLEMS])
+
+    def _describe_problem(self, problem: dict[str, Any]) -> str:
+        """Name the field and the kind of error. pydantic's message can quote the value."""
+        kind = problem["type"]
+        if kind == "get_attribute_error":
+            raised = str(problem["ctx"]["error"]).partition(":")[0]
+            kind = f"reading it raised {raised}"
+        if kind == "iteration_error" and rows.is_unread_result(type(problem["input"])):
+            kind = "it cannot be read any more: call .all() on it in the function"
+        # The other parts of a location are indexes and the keys of dicts, which are data.
+        parts = [part if self._is_field(part) else "*" for part in problem["loc"]]
+        return f"{'.'.join(parts) or 'the value'} ({kind})"
+
+    def _is_field(self, key: object) -> bool:
+        return any(model.has_key(key) for model in self._models)
+
+
+def encode_response(response_model: ResponseModel, result: object) -> bytes:
+    """Return the JSON that a route with this response model would send."""
+    schema = _build_response_schema(response_model)
+    annotation = response_model.annotation
+    is_ninja_instance = hooks.is_ninja_schema(annotation) and annotation in type(result).__mro__
+    if not is_ninja_instance:  # Ninja does not run its resolvers on their own output
+        result = schema.validate(_read_iterators(result))
+    return schema.encode(result, by_alias=response_model.by_alias)
+
+
+@lru_cache(maxsize=1024)
+def _build_response_schema(response_model: ResponseModel) -> Schema:
+    shape = read_shape(response_model.annotation)
+    return Schema(response_model.adapter, shape, "its response_model")
+
+
+@lru_cache(maxsize=4096)
+def build_schema(shape: Shape) -> Schema | None:
+    """Compile a part of a return annotation. Return ``None`` if pydantic cannot."""
+    # pydantic would prefer `Any` to the member that hides a value.
+    types = [option.annotation for option in summarize(shape).options if option is not ANY]
+    pydantic = sys.modules.get("pydantic")
+    if pydantic is None:
+        return None
+    try:
+        annotation = Union[tuple(types)]  # type: ignore[valid-type]  # noqa: UP007
+        adapter = pydantic.TypeAdapter(annotation)
+    except Exception:  # noqa: BLE001 - a type can run any code
+        return None
+    names = " | ".join(getattr(cls, "__name__", "None") for cls in types)
+    return Schema(adapter, shape, f"{names} in its return annotation")
+
+
+def _read_iterators(result: Any) -> object:
+    """Read what a function has returned unread, while its statements are still allowed."""
+    if type(result) is dict:
+        return {key: _read_iterators(value) for key, value in result.items()}
+    if rows.is_manager(type(result)):
+        return result.all()
+    if not rows.is_unread_result(type(result)) and not isinstance(result, Iterator):
+        return result
+    try:
+        return list(result)
+    except Exception as error:  # noqa: BLE001 - its text may have values
+        problem = describe_exception(error)
+    raise ResultError(
+        f"reading the {type(result).__name__} that it returns raised {problem}. Call .all() or "
+        "list() on it in the function, while the session is open"
+    )
+
+
+def _load_querysets(value: Any) -> None:
+    """Run the querysets that a function has returned. They are its own statements."""
+    if rows.is_queryset(type(value)):
+        len(value)  # fills its cache
+    elif type(value) in (dict, list, tuple):
+        for part in value.values() if type(value) is dict else value:
+            if type(part) not in _SCALARS:
+                _load_querysets(part)
+
+
+def _prepare_table_rows(value: Any, visited: set[int]) -> None:
+    """Check the SQLModel rows that pydantic has accepted unread, as instances of the model."""
+    if isinstance(value, dict):
+        parts = value.values()
+    elif isinstance(value, list | tuple):
+        parts = value  # type: ignore[assignment]
+    elif not hasattr(type(value), "__pydantic_fields__") or id(value) in visited:
+        return
+    elif rows.is_row(value):
+        if rows.is_expired(value):
+            raise rows.build_unloaded_error(value)
+        # pydantic dumps in the order of this dict, which varies between processes. Equal results
+        # would get different digests.
+        loaded = vars(value)
+        ordered = {name: loaded[name] for name in _list_field_names(type(value)) if name in loaded}
+        object.__setattr__(value, "__dict__", ordered | loaded)
+        return
+    else:
+        visited.add(id(value))
+        parts = getattr(value, "__dict__", {}).values()
+    if not _SCALARS.issuperset(map(type, parts)):
+        for part in parts:
+            if type(part) not in _SCALARS:
+                _prepare_table_rows(part, visited)
+
+
+@lru_cache(maxsize=1024)
+def _list_field_names(cls: Any) -> list[str]:
+    return list(hooks.get_pydantic_fields(cls))
