@@ -77,6 +77,8 @@ export class Connection {
   /** Aborted on close, to remove the page's listeners. */
   #closing = new AbortController();
   #started = false;
+  /** Set from a failed request until the next one. A `sync()` does not shorten that delay. */
+  #hasFailed = false;
   #attempt = 0;
   #retryMs = 3000;
   /** Replaces #retryMs for the next delay only. */
@@ -93,6 +95,13 @@ export class Connection {
     const inUrl = this.#url.searchParams.getAll("channel");
     const given = checkChannels(options.channels ?? []);
     if (options.channels || inUrl.length) this.setChannels([...inUrl, ...given]);
+    if (FULL_CLIENT && options.sync) {
+      options.sync.reconnect = () => {
+        if (this.#hasFailed) return;
+        this.#resting = false;
+        this.#interrupt.abort();
+      };
+    }
   }
 
   setChannels(channels: string | readonly string[]): void {
@@ -114,6 +123,7 @@ export class Connection {
     while (this.status !== "closed") {
       this.#interrupt = new AbortController();
       const { signal } = this.#interrupt;
+      this.#hasFailed = false;
       if (this.channels?.length === 0) {
         if (this.#started) this.cursor = "";
         this.#setStatus("idle");
@@ -122,7 +132,8 @@ export class Connection {
       }
       if (this.#frozen || this.#resting) {
         const restMs = this.#polled ? Math.min(this.#retryMs, MAX_RETRY_MS) : REST_MS;
-        const delay = choosePollDelay(restMs, this.#options.keepOpen);
+        let delay = choosePollDelay(restMs, this.#options.keepOpen);
+        if (FULL_CLIENT) delay = Math.min(delay, this.#options.sync?.maxPollDelay ?? delay);
         await sleep(this.#frozen ? MAX_RETRY_MS : delay, signal);
         this.#resting = false;
         continue;
@@ -132,6 +143,8 @@ export class Connection {
       } catch (cause) {
         if (signal.aborted) continue;
         const error = wrapError(cause, "network");
+        this.#hasFailed = true;
+        if (FULL_CLIENT) this.#options.sync?.finish(false);
         if (error.fatal) {
           this.#closing.abort();
           throw error;
@@ -254,6 +267,7 @@ export class Connection {
             this.#retryOnceMs = 0;
             return;
           }
+          if (FULL_CLIENT && frame.id === undefined && this.#options.sync?.consume(frame)) continue;
           const { type, data } = frame;
           if (FULL_CLIENT && type === "stream_open" && this.#cached) {
             const denied = Object.values(data.denied ?? {}).includes("access_denied");
@@ -314,6 +328,7 @@ export class Connection {
       // Not in the URL, whose parameters the application's route may validate or sign.
       headers.append("Accept", "application/vnd.tidegate.diff");
       if (this.cursor) headers.set("Last-Event-ID", this.#options.results.extend(this.cursor));
+      this.#options.sync?.addHeader(headers);
     }
 
     const response = await send(this.#url, { headers, credentials, signal, cache: "no-store" });

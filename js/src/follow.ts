@@ -1,10 +1,12 @@
 import { QUERY_CHANNEL } from "./connection.js";
 import { TidegateError } from "./errors.js";
-import { createLoader, type Loader, type LoadOptions } from "./loader.js";
+import { createLoader, type Loader, type LoadOptions, MIN_INTERVAL_MS } from "./loader.js";
 import { createLoopBrake } from "./loops.js";
 import { ResultText } from "./results.js";
 import { connect, type Stream } from "./stream.js";
-import type { Address, ConnectionOptions, Options, StreamEvent } from "./types.js";
+import { QuerySync } from "./sync.js";
+import type { Address, ConnectionOptions, Options, Status, StreamEvent } from "./types.js";
+import { STALL_MS, withTimeout } from "./waits.js";
 
 /** How long the first load waits for a stream that neither opens nor fails. */
 const OPEN_WAIT_MS = 1000;
@@ -29,6 +31,11 @@ export interface FollowOptions<T> extends Omit<Options, "load">, Partial<LoadOpt
 export interface Follower extends Pick<Stream, "status" | "setChannels"> {
   /** Loads again without waiting for `minInterval`, but after the load in progress. */
   refresh(): void;
+  /**
+   * Resolves to true once `onData` has data that was read after this call, and to false after a
+   * failure, a timeout or `close()`. Await it after a write. Never rejects.
+   */
+  sync(): Promise<boolean>;
   /** Closes the stream and stops loading. */
   close(): void;
 }
@@ -43,8 +50,12 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     else if (error.fatal || /_failed$/.test(error.code)) console.error(error);
   }
 
+  /** Aborted once no more data can arrive. */
+  const ended = new AbortController();
+
   function close(): void {
     signal?.removeEventListener("abort", close);
+    ended.abort();
     loader.close();
     stream.close();
   }
@@ -66,11 +77,31 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     options.onControl?.(frame);
   }
 
-  const { minInterval = load ? undefined : 0, onEvent = () => {} } = options;
+  function noteQueryStatus(status: Status): void {
+    if (status === "closed") ended.abort();
+    options.onStatus?.(status);
+  }
+
+  async function readAgain(): Promise<boolean> {
+    if (!load) {
+      const isEvaluated = stream.status !== "idle" && (await querySync.request());
+      if (!isEvaluated || !latest) return false;
+    }
+    // For a query, this passes on the newest result, even if it is the same.
+    return loader.sync();
+  }
+
+  const querySync = new QuerySync();
+  const { minInterval = load ? MIN_INTERVAL_MS : 0, onEvent = () => {} } = options;
   const read = load ?? (() => latest?.result as T);
   const loader = createLoader({ ...options, load: read, minInterval }, report);
   const common = { ...streamOptions, onError: report };
-  const forQuery: ConnectionOptions = { onControl: receiveResult, results: new ResultText() };
+  const forQuery: ConnectionOptions = {
+    onControl: receiveResult,
+    onStatus: noteQueryStatus,
+    results: new ResultText(),
+    sync: querySync,
+  };
   const stream = load
     ? watchChanges(url, common, loader)
     : connect(url, { ...DEFAULTS, ...common, onEvent, ...forQuery });
@@ -84,6 +115,11 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     setChannels: stream.setChannels,
     refresh() {
       if (load || latest) loader.refresh();
+    },
+    sync() {
+      // A long pause between loads is no stall.
+      const timeoutMs = (options.stallTimeoutMs ?? STALL_MS) + 2 * minInterval;
+      return withTimeout(readAgain(), ended.signal, timeoutMs).catch(() => false);
     },
     close,
   };
@@ -107,7 +143,7 @@ export function watchChanges(
   url: Address,
   options: ConnectionOptions,
   loader: Watcher,
-): Omit<Follower, "refresh"> {
+): Omit<Follower, "refresh" | "sync"> {
   /** Until the first load is requested, a stream that does not open must not hold it up. */
   let waiting = true;
   /** The audiences of the current request and of the one before, and when the former opened. */

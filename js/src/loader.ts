@@ -2,9 +2,12 @@
 //
 // A large audience also takes turns. A change starts a round that is long enough for everybody's
 // load, and each page loads at its own random point of it. Rounds do not overlap.
+import { type Batch, createBatch } from "./batch.js";
 import { type TidegateError, wrapError } from "./errors.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
+/** The default of `minInterval`. */
+export const MIN_INTERVAL_MS = 1000;
 /** Spreads the loads of pages that receive the same events. */
 const JITTER = 0.2;
 const MAX_SLOW_PAUSE_MS = 30_000;
@@ -35,6 +38,8 @@ export interface Loader {
   setAudience(size: number): void;
   /** Loads without a pause, after the load in progress. */
   refresh(): void;
+  /** Loads after the usual pause, without waiting for a turn. Not settled by `close`. */
+  sync(): Promise<boolean>;
   /** Paces the next loads as if one had taken this long. */
   assumeDuration(roundTripMs: number, serverMs: number): void;
   /** Ends the backoff after a failed load, but not the usual pause. */
@@ -48,7 +53,7 @@ function estimateCost(roundTripMs: number, serverMs = Number.NaN): number {
 }
 
 export function createLoader<T>(
-  { load, onData, minInterval = 1000, loadMs, stallTimeoutMs }: LoadOptions<T>,
+  { load, onData, minInterval = MIN_INTERVAL_MS, loadMs, stallTimeoutMs }: LoadOptions<T>,
   report: (error: TidegateError) => void,
   readServerMs: (data: T) => number | undefined = () => loadMs,
 ): Loader {
@@ -78,6 +83,8 @@ export function createLoader<T>(
   const place = Math.random();
   /** Aborted when `smallestAudience` falls, which brings the turn forward. */
   let turn: AbortController | undefined;
+  /** The calls of `sync` that the next load answers. */
+  let syncs: Batch | undefined;
 
   async function waitForTurn(): Promise<void> {
     while (smallestAudience && costs.length && !closed) {
@@ -97,6 +104,8 @@ export function createLoader<T>(
 
   /** Returns whether the load succeeded. */
   async function loadOnce(): Promise<boolean> {
+    const answered = syncs;
+    syncs = undefined;
     loading = new AbortController();
     const { signal } = loading;
     let data: T;
@@ -105,14 +114,17 @@ export function createLoader<T>(
     } catch (cause) {
       loading.abort();
       if (!closed) queueMicrotask(() => report(wrapError(cause, "load_failed")));
+      answered?.resolve(false);
       return false;
     }
     loading = undefined;
     costs = [...costs.slice(-1), estimateCost(Date.now() - startedAt, readServerMs(data))];
     try {
       if (!closed) await onData?.(data);
+      answered?.resolve(true);
     } catch (cause) {
       queueMicrotask(() => report(wrapError(cause, "handler_failed")));
+      answered?.resolve(false);
     }
     return true;
   }
@@ -171,6 +183,12 @@ export function createLoader<T>(
     refresh() {
       endPauses();
       invalidate(0);
+    },
+    sync() {
+      syncs ??= createBatch();
+      failurePause?.abort();
+      invalidate(0);
+      return syncs.promise;
     },
     assumeDuration(roundTripMs, serverMs) {
       costs = [estimateCost(roundTripMs, serverMs)];

@@ -7,10 +7,41 @@ import type { Options, Outcome, Status } from "./types.js";
 export interface Followed<T> {
   /** The result of the latest load or query; undefined until the first one finishes. */
   data: T | undefined;
-  /** The latest error. A successful load clears it, unless it closed the stream. */
+  /**
+   * The latest error. A successful load clears it, and reconnecting clears one of the connection.
+   * An error that has closed the stream stays.
+   */
   error: TidegateError | undefined;
   status: Status;
   refresh(): void;
+  /** See `Follower.sync`. It also resolves to false without a stream, or once that is replaced. */
+  sync(): Promise<boolean>;
+}
+
+export interface UseFollowOptions<T> extends FollowOptions<T> {
+  /** Keeps `data` until a new `url`, `channels` or `tags` has its own, as for paging. */
+  keepPreviousData?: boolean;
+}
+
+interface FollowState<T> extends Partial<Pick<Followed<T>, "data" | "error" | "status">> {
+  /** Identifies the stream that the state belongs to. */
+  key: string;
+  /** Identifies its credentials. Empty without a stream. */
+  login: string;
+  /** The latest failure of a load, a query or `onData`, which a reconnect does not repair. */
+  dataError?: TidegateError;
+}
+
+const DATA_ERRORS = ["load_failed", "handler_failed"];
+
+/** Returns the state of a new stream. It never shows the data of other credentials. */
+function startState<T>(
+  old: FollowState<T>,
+  key: string,
+  login: string,
+  keepPreviousData = false,
+): FollowState<T> {
+  return { key, login, data: keepPreviousData && old.login === login ? old.data : undefined };
 }
 
 /**
@@ -21,15 +52,17 @@ export interface Followed<T> {
  */
 export function useFollow<T>(
   url: string | URL | null,
-  options: FollowOptions<T>,
+  options: UseFollowOptions<T>,
   dependencies: readonly unknown[] = [],
 ): Followed<T> {
   const { channels, tags, token, headers } = options;
   const key = JSON.stringify([url, channels, tags, token, headers]);
-  const [state, setState] = useState<Partial<Followed<T>> & { key: string }>({ key });
+  const login = url === null ? "" : JSON.stringify([token, headers]);
+  const [state, setState] = useState<FollowState<T>>({ key, login });
   const latest = useRef({ url, options });
   const follower = useRef<Follower | undefined>(undefined);
   const refresh = useCallback(() => follower.current?.refresh(), []);
+  const sync = useCallback(async () => follower.current?.sync() ?? false, []);
 
   useEffect(() => {
     latest.current = { url, options };
@@ -38,7 +71,7 @@ export function useFollow<T>(
   useEffect(refresh, dependencies);
   useEffect(() => {
     const { url, options } = latest.current;
-    setState({ key });
+    setState((old) => startState(old, key, login, options.keepPreviousData));
     if (url === null) return;
     const current = () => latest.current.options;
     const opened = follow<T>(url, {
@@ -48,15 +81,25 @@ export function useFollow<T>(
       onEvent: (event) => current().onEvent?.(event),
       onControl: (frame) => current().onControl?.(frame),
       onData(data) {
-        setState((old) => ({ ...old, data, error: old.error?.fatal ? old.error : undefined }));
+        setState((old) => {
+          const error = old.error?.fatal ? old.error : undefined;
+          return { ...old, data, error, dataError: undefined };
+        });
         return current().onData?.(data);
       },
       onStatus(status) {
-        setState((old) => ({ ...old, status }));
+        setState((old) => {
+          const isRepaired = status === "open" && !old.error?.fatal;
+          return { ...old, status, error: isRepaired ? old.dataError : old.error };
+        });
         current().onStatus?.(status);
       },
       onError(error) {
-        setState((old) => (old.error?.fatal ? old : { ...old, error }));
+        setState((old) => {
+          if (old.error?.fatal) return old;
+          const dataError = DATA_ERRORS.includes(error.code) ? error : old.dataError;
+          return { ...old, error, dataError };
+        });
         current().onError?.(error);
       },
     });
@@ -67,8 +110,9 @@ export function useFollow<T>(
     };
   }, [key]);
 
-  const { data, error, status } = state.key === key ? state : ({} as typeof state);
-  return { data, error, status: status ?? (url === null ? "idle" : "connecting"), refresh };
+  const { data, error, status } =
+    state.key === key ? state : startState(state, key, login, options.keepPreviousData);
+  return { data, error, status: status ?? (url === null ? "idle" : "connecting"), refresh, sync };
 }
 
 export interface RunState {

@@ -1,5 +1,6 @@
 import type { TidegateError } from "./errors.js";
 import type { ResultText } from "./results.js";
+import type { QuerySync } from "./sync.js";
 
 /** An application event or a control frame. Only events have an `id`. */
 export interface StreamEvent {
@@ -82,6 +83,8 @@ export interface ConnectionOptions extends Options {
   avoidsBuffering?: boolean;
   /** Asks for the differences between a query's results, and applies them. */
   results?: ResultText;
+  /** Lets `sync()` replace the current request. */
+  sync?: QuerySync;
   /** Replaces `fetch`. */
   send?: (url: URL, init: RequestInit) => Promise<Response>;
 }

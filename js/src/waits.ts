@@ -1,5 +1,8 @@
 import { TidegateError } from "./errors.js";
 
+/** The default of `stallTimeoutMs`. */
+export const STALL_MS = 45_000;
+
 /** Full Jitter backoff in milliseconds. */
 export function backoff(attempt: number): number {
   return Math.random() * Math.min(30_000, 1000 * 2 ** attempt);
@@ -22,7 +25,11 @@ export function sleep(ms: number, signal: AbortSignal): Promise<void> {
 }
 
 /** Settles like `work`, but rejects after `ms` or on abort. */
-export function withTimeout<T>(work: T | Promise<T>, signal: AbortSignal, ms = 45_000): Promise<T> {
+export function withTimeout<T>(
+  work: T | Promise<T>,
+  signal: AbortSignal,
+  ms = STALL_MS,
+): Promise<T> {
   return new Promise((resolve, reject) => {
     const cleanUp = () => {
       clearTimeout(timer);

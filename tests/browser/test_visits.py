@@ -250,10 +250,10 @@ async def test_two_tabs_that_count_their_visits_slow_down(site, framework):
     async with asyncio.timeout(90):
         while True:
             before = await site.count_renders("a")
-            await asyncio.sleep(6)  # longer than a poll and the first pause
+            await asyncio.sleep(4)  # longer than a poll and the usual pause
             if await site.count_renders("a") == before:
                 break
-    assert before <= 12 + 2 * 4  # each tab may have had its pauses of 2, 4, 8 and 16 s
+    assert before <= 12 + 2 * 4  # each tab may have paused for 2, 4, 8 and 16 s
     # An ordinary write still refreshes both.
     await site.do("write", "a")
     for tab in tabs:

@@ -25,6 +25,7 @@ from tidegate.live.quiet import asks_for_quiet, build_quiet_header
 from tidegate.live.shares import ShareSlot, StreamShares
 from tidegate.live.streams import AuthorizedSource
 from tidegate.queries.polling import QueryPoll, split_cursor
+from tidegate.queries.sync import SyncRequest, read_sync_request
 from tidegate.stream import EventStream, refuse
 from tidegate.stream._uvicorn.send_buffers import SendBuffers
 from tidegate.stream.event_stream import asks_for_poll, raw_cursor_of
@@ -59,10 +60,12 @@ class ClientOptions(NamedTuple):
     Attributes:
         reports_quiet: it wants the header of `build_quiet_header`.
         takes_differences: it can apply edits to a query's result.
+        sync: it wants a new evaluation of the query.
     """
 
     reports_quiet: bool = False
     takes_differences: bool = False
+    sync: SyncRequest | None = None
 
 
 def read_client_options(query_string: str, accept: str) -> ClientOptions:
@@ -71,7 +74,7 @@ def read_client_options(query_string: str, accept: str) -> ClientOptions:
     takes_differences = (
         "application/vnd.tidegate.diff" in accept or "tidegate_diff=1" in query_string.split("&")
     )
-    return ClientOptions(asks_for_quiet(query_string), takes_differences)
+    return ClientOptions(asks_for_quiet(query_string), takes_differences, read_sync_request(accept))
 
 
 class Responder:
@@ -122,6 +125,7 @@ class Responder:
             authorized_at=request.scope.get(STARTED),
             reports_quiet=client.reports_quiet and selection.query is None,
             takes_differences=client.takes_differences,
+            syncs=client.sync is not None,
         )
         source.place = place
         # Compression middleware would hold events back.
@@ -169,9 +173,11 @@ class Responder:
             polled = polled._replace(start=given)  # Another header would report a loss.
         shared = self._results.find_for_poll(query)
         heads = {name: polled.heads[name] for name in watched}
-        poll = QueryPoll(shared, held, now_ms, takes_differences=client.takes_differences)
+        poll = QueryPoll(
+            shared, held, now_ms, takes_differences=client.takes_differences, sync=client.sync
+        )
         await poll.catch_up(heads, deadline - loop.time() if waits else 0)
-        return polled._replace(frames=polled.frames + poll.encode(polled.end))
+        return polled._replace(frames=poll.add_frames(polled.frames, polled.end))
 
     def finish_poll(
         self, polled: Polled, selection: Selection, started: float

@@ -44,6 +44,7 @@ class AuthorizedSource(StreamSubscription):
             authorization's outcome.
         reports_quiet: add the header of `build_quiet_header`.
         takes_differences: the client can apply edits to the query's result.
+        syncs: the client asks for a new evaluation of the query.
     """
 
     def __init__(
@@ -56,17 +57,19 @@ class AuthorizedSource(StreamSubscription):
         authorized_at: float | None,
         reports_quiet: bool = False,
         takes_differences: bool = False,
+        syncs: bool = False,
     ) -> None:
         super().__init__(gateway.node, request, drain=gateway.drain)
         self._query, self._results = query, results
         self._authorized_at = authorized_at
         self._reports_quiet = reports_quiet
         self._takes_differences = takes_differences
+        self._syncs = syncs
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
         """Subscribe, and end the stream at once if its authorization is already outdated."""
         given = cursor
-        cursor, _ = split_cursor(given)
+        cursor, held = split_cursor(given)
         opened = await super().open_wire(cursor, max_queued=max_queued)
         stream = cast("Subscription", opened.feed)
         try:
@@ -75,9 +78,14 @@ class AuthorizedSource(StreamSubscription):
                 channels = stream.channels
                 if self._query is not None:
                     shared = self._results.find(self._query)
-                    feed = QueryFeed(stream, shared, takes_differences=self._takes_differences)
+                    feed = QueryFeed(
+                        stream,
+                        shared,
+                        takes_differences=self._takes_differences,
+                        sync_ms=self._node.now_ms() if self._syncs else None,
+                    )
                     opened.feed = feed
-                    channels += await feed.join()
+                    channels += await feed.join(has_result=bool(held and held.digest))
                 is_outdated = await self._is_outdated(channels, cursor or "")
                 # Again, because more may be known after these waits.
                 opened.headers = build_start_headers(stream, self._build_request(cursor, None))

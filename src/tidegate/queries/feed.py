@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tidegate.errors import StreamDenied
+from tidegate.queries.sync import encode_end, encode_pending
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence
@@ -17,10 +19,19 @@ if TYPE_CHECKING:
     from tidegate.queries.results import SharedResult
 
 
-class _Token(NamedTuple):
-    """Marks an outcome's frame. ``base`` is the digest of what the client has without it."""
+class _Sync(Enum):
+    """Which ``query_sync`` frame a client needs next."""
 
-    base: str
+    PENDING = auto()
+    END = auto()
+    NONE = auto()
+
+
+class _Token(NamedTuple):
+    """Marks a frame of the query, with the feed's ``_sent`` and ``_sync`` from before it."""
+
+    sent: str
+    sync: _Sync
 
 
 class QueryFeed:
@@ -33,12 +44,18 @@ class QueryFeed:
         stream: the client's events.
         shared: the result.
         takes_differences: the client can apply edits to the result that it has.
+        sync_ms: the Unix time at which the client has asked for a new evaluation, if it has.
     """
 
-    __slots__ = ("_needed", "_sent", "_shared", "_takes_differences", "stream")
+    __slots__ = ("_needed", "_sent", "_shared", "_sync", "_sync_ms", "_takes_differences", "stream")
 
     def __init__(
-        self, stream: Subscription, shared: SharedResult, *, takes_differences: bool
+        self,
+        stream: Subscription,
+        shared: SharedResult,
+        *,
+        takes_differences: bool,
+        sync_ms: int | None = None,
     ) -> None:
         self.stream = stream
         self._shared = shared
@@ -46,17 +63,30 @@ class QueryFeed:
         # The changes that were known when it joined. It receives no result that predates them.
         self._needed = math.inf
         self._takes_differences = takes_differences
+        self._sync = _Sync.NONE if sync_ms is None else _Sync.PENDING
+        self._sync_ms = sync_ms or 0
         shared.viewers[self] = None
         if takes_differences:
             shared.keeps_edits = True
 
-    async def join(self) -> tuple[FollowerSource, ...]:
-        """Wait for the query's channels, and return them. Raises as `Subscription.joined` does."""
+    async def join(self, *, has_result: bool) -> tuple[FollowerSource, ...]:
+        """Wait for the query's channels, and return them. Raises as `Subscription.joined` does.
+
+        Unless the client has a result from an earlier request, its evaluation is urgent.
+        """
+        channels = await self._join_channels()
+        if self._sync is not _Sync.NONE:
+            self._shared.require_evaluation()
+        elif not has_result:
+            self._shared.hurry()
+        self._needed = self._shared.changes
+        return channels
+
+    async def _join_channels(self) -> tuple[FollowerSource, ...]:
         shared = self._shared
         if not shared.query.channels:
             if len(shared.viewers) == 1:  # only a result with viewers ages by itself
                 shared.refresh()
-            self._needed = shared.changes
             return ()
         watcher = shared.watch()
         await watcher.joined()
@@ -68,7 +98,6 @@ class QueryFeed:
             if limit and others + self._count_open_streams() > limit:
                 raise StreamDenied({channel.name: "subscriber_limit"})
         shared.read_changes()
-        self._needed = shared.changes
         return watcher.channels
 
     def _count_open_streams(self) -> int:
@@ -77,8 +106,19 @@ class QueryFeed:
         return sum(stream.weight for stream in streams if not stream.backlog.closed)
 
     def notify(self) -> None:
-        if self._find_unsent() is not None:
+        if self._has_unsent():
             self.stream.wake()
+
+    def _has_unsent(self) -> bool:
+        if self._sync is _Sync.PENDING:
+            return True
+        return self._find_unsent() is not None or self._find_synced() is not None
+
+    def _find_synced(self) -> Outcome | None:
+        """Return the outcome that the client's sync has asked for, until it has been told."""
+        if self._sync is not _Sync.END or self.stream.backlog.closed:
+            return None
+        return self._shared.outcome if self._shared.seen >= self._needed else None
 
     def _find_unsent(self) -> Outcome | None:
         outcome = self._shared.outcome
@@ -88,10 +128,16 @@ class QueryFeed:
 
     def frames(self) -> list[tuple[bytes, object]]:
         batch = self.stream.frames()
+        if self._sync is _Sync.PENDING:
+            batch.insert(0, (encode_pending(self._sync_ms), _Token(self._sent, self._sync)))
+            self._sync = _Sync.END
         if (outcome := self._find_unsent()) is not None:
             frame = outcome.encode_from(self._sent) if self._takes_differences else outcome.sse
-            batch.append((frame, _Token(self._sent)))
+            batch.append((frame, _Token(self._sent, self._sync)))
             self._sent = outcome.digest
+        if (outcome := self._find_synced()) is not None:
+            batch.append((encode_end(outcome, self._sync_ms), _Token(self._sent, self._sync)))
+            self._sync = _Sync.NONE
         return batch
 
     def chunk(self) -> bytes:
@@ -104,26 +150,29 @@ class QueryFeed:
 
     def put_back(self, unsent: Sequence[object]) -> None:
         self.stream.put_back(_drop_outcomes(unsent))
-        self._sent = self._find_received(unsent)
+        self._sent, self._sync = self._find_received(unsent)
 
     def fork(self, unsent: Sequence[object]) -> QueryFeed:
         stream = self.stream.fork(_drop_outcomes(unsent))
         twin = QueryFeed(stream, self._shared, takes_differences=self._takes_differences)
-        twin._needed, twin._sent = self._needed, self._find_received(unsent)
+        twin._needed = self._needed
+        twin._sync_ms = self._sync_ms
+        twin._sent, twin._sync = self._find_received(unsent)
         return twin
 
-    def _find_received(self, unsent: Sequence[object]) -> str:
-        """Return the digest of the outcome that the client has without these frames."""
-        return next((token.base for token in unsent if type(token) is _Token), self._sent)
+    def _find_received(self, unsent: Sequence[object]) -> _Token:
+        """Return what the client has without these frames."""
+        current = _Token(self._sent, self._sync)
+        return next((token for token in unsent if type(token) is _Token), current)
 
     def arm(self) -> bool:
-        return self._find_unsent() is None and self.stream.arm()
+        return not self._has_unsent() and self.stream.arm()
 
     @property
     def idle(self) -> bool:
         shared = self._shared
         has_outcome = shared.outcome is not None and shared.outcome.digest == self._sent
-        return has_outcome and self.stream.idle
+        return has_outcome and self._sync is _Sync.NONE and self.stream.idle
 
     def share_key(self) -> Hashable | None:
         if not self.idle:

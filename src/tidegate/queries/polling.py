@@ -13,10 +13,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tidegate._internal.clock import monotonic
 from tidegate.gateway.frames import stream_cursor
 from tidegate.queries.outcomes import FAILED
+from tidegate.queries.sync import encode_end, encode_pending
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Head
+    from tidegate.queries.outcomes import Outcome
     from tidegate.queries.results import SharedResult
+    from tidegate.queries.sync import SyncRequest
 
 
 _EXTENDED: Final = re.compile(r"([^.]+\.[^.]+)\.([0-9a-z]{0,24})\.([0-9]{1,15})")
@@ -45,17 +48,25 @@ class QueryPoll:
         held: what the client has.
         polled_ms: the Unix time before the poll read the heads.
         takes_differences: the client can apply edits.
+        sync: the client wants no outcome but that of a new evaluation.
     """
 
     def __init__(
-        self, shared: SharedResult, held: Held | None, polled_ms: int, *, takes_differences: bool
+        self,
+        shared: SharedResult,
+        held: Held | None,
+        polled_ms: int,
+        *,
+        takes_differences: bool,
+        sync: SyncRequest | None,
     ) -> None:
         self._shared, self._polled_ms = shared, polled_ms
         held = held or Held("", polled_ms)
         # A time in the future comes from another server's clock.
         self._held = Held(held.digest, min(held.since_ms, polled_ms + 1))
         self._takes_differences = takes_differences
-        self._is_current = False  # the result covers the heads; set by `catch_up`
+        self._sync = sync
+        self._is_current = False  # the result covers the heads or the sync; set by `catch_up`
         if takes_differences:
             shared.keeps_edits = True
 
@@ -63,15 +74,33 @@ class QueryPoll:
         """Start the evaluation that the client needs, and wait briefly for it."""
         shared, deadline = self._shared, monotonic() + seconds
         shared.note_heads(heads)
-        self._is_current = await shared.wait_until_current(seconds)
+        if self._sync is not None:
+            needed = shared.require_evaluation(self._sync.since_ms)
+            self._is_current = await shared.wait_until_seen(needed, seconds)
+            return
+        if not self._held.digest:
+            shared.hurry()
+        self._is_current = await shared.wait_until_seen(shared.changes, seconds)
         if self._is_current and self._needs_evaluation():
             shared.refresh()
-            await shared.wait_until_current(deadline - monotonic())
+            await shared.wait_until_seen(shared.changes, deadline - monotonic())
 
-    def encode(self, cursor: str) -> bytes:
-        """Return the poll's last frame. ``cursor`` is the one after the poll's events."""
+    def add_frames(self, events: bytes, cursor: str) -> bytes:
+        """Return all frames of the poll. ``cursor`` is the one after its ``events``."""
+        outcome = self._shared.outcome
+        if self._sync is None:
+            return events + self._encode(outcome, cursor)
+        # A time in the future comes from another server's clock.
+        pending = encode_pending(min(self._sync.since_ms or self._polled_ms, self._polled_ms))
+        if outcome is None or not self._is_current:
+            return pending + events + self._encode(None, cursor)
+        end = encode_end(outcome, self._polled_ms)
+        return pending + events + self._encode(outcome, cursor) + end
+
+    def _encode(self, outcome: Outcome | None, cursor: str) -> bytes:
+        """Return the frame with the poll's last id, and with the outcome if the client needs it."""
         shared, held = self._shared, self._held
-        outcome, frame = shared.outcome, stream_cursor(self._polled_ms).sse
+        frame = stream_cursor(self._polled_ms).sse
         if outcome is None:
             pass
         elif outcome.failed:
@@ -80,7 +109,7 @@ class QueryPoll:
             held = Held(FAILED, held.since_ms)
         elif outcome.digest == held.digest:
             held = Held(held.digest, max(held.since_ms, shared.finished_ms))
-        elif self._is_newer():
+        elif self._sync is not None or self._is_newer():
             frame = outcome.encode_from(held.digest) if self._takes_differences else outcome.sse
             held = Held(outcome.digest, shared.finished_ms)
         last_id = f"id: {cursor}.{held.digest}.{held.since_ms}\n\n"

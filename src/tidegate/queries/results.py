@@ -17,7 +17,7 @@ import random
 from collections import OrderedDict
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final, Protocol
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -79,6 +79,13 @@ class Viewer(Protocol):
 
     def notify(self) -> None:
         """Check for a new outcome. Never waits or raises."""
+
+
+class _Start(NamedTuple):
+    """When an evaluation started, as a Unix time, and how many changes preceded it."""
+
+    time_ms: int
+    changes: int
 
 
 class _LimitExceeded(Exception):
@@ -221,6 +228,8 @@ class SharedResult:
         self._cost = 0.0  # the seconds of the last evaluation
         self._failures = 0  # consecutive ones
         self._is_evaluating = False  # it has a slot
+        self._last_start = _Start(-1, 0)  # that evaluation may still be running, or have failed
+        self._is_urgent = False  # a client waits for the next evaluation, whose start clears this
         self._evaluated = asyncio.Event()  # set and replaced with each outcome
 
     @property
@@ -239,6 +248,24 @@ class SharedResult:
         """Evaluate again, unless an evaluation is running or due."""
         if self.seen == self.changes:
             self._note_change()
+
+    def hurry(self) -> None:
+        """If an evaluation is due, let it overtake those of the function's other bindings."""
+        if max(self._last_start.changes, self.seen) < self.changes:
+            self._is_urgent = True
+            self._results.scheduler.hurry(self.query.function, self)
+
+    def require_evaluation(self, since_ms: int | None = None) -> int:
+        """Evaluate urgently, unless an evaluation has started since that Unix time.
+
+        Returns:
+            The value of ``seen`` from which the outcome is that evaluation's, or a later one's.
+        """
+        if since_ms is not None and self._last_start.time_ms >= since_ms:
+            return self._last_start.changes
+        self._note_change()
+        self.hurry()
+        return self.changes
 
     # -- streams ---------------------------------------------------------------------------
 
@@ -305,11 +332,10 @@ class SharedResult:
         """Return whether another process's evaluation can have started before the last event."""
         return finished_ms <= self._heads_ms + 1000 * self._results.limits.timeout
 
-    async def wait_until_current(self, seconds: float) -> bool:
-        """Wait if that will be brief. Return whether the outcome covers the changes until now."""
-        needed = self.changes
+    async def wait_until_seen(self, needed: int, seconds: float) -> bool:
+        """Wait if that will be brief. Return whether the outcome covers ``needed`` changes."""
         starts_soon = self._is_evaluating or self._results.scheduler.can_start_within(
-            self.query.function, _QUICK
+            self.query.function, _QUICK, is_urgent=self._is_urgent
         )
         if self._cost < _QUICK and not self._failures and starts_soon:
             deadline = min(monotonic() + seconds, self._outdated_at + _POLL_WAIT)
@@ -370,8 +396,9 @@ class SharedResult:
             self._results.release(self)
 
     async def _evaluate_in_turn(self) -> None:
+        scheduler = self._results.scheduler
         try:
-            async with self._results.scheduler.take_turn(self.query.function):
+            async with scheduler.take_turn(self.query.function, self, is_urgent=self._is_urgent):
                 if self._results.is_followed(self):
                     await self._update()
         except Stalled:
@@ -386,6 +413,8 @@ class SharedResult:
         node = self._results.node
         changes, started_ms, started = self.changes, node.now_ms(), monotonic()
         self._is_evaluating = True
+        self._is_urgent = False
+        self._last_start = _Start(started_ms, changes)
         self.stop_aging()
         encoded = await self._evaluate()
         finished_ms = node.now_ms() + 1

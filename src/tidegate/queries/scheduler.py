@@ -5,6 +5,9 @@ any number of bindings is busy for a third of the time. Functions that are busy 
 third, and each pauses for longer. A quick function never has to make up for a slow one's time.
 
 Once a process has evaluated two functions, neither can take every slot.
+
+A function's bindings wait in order. An urgent one, for which a client is waiting, overtakes the
+others. Urgent bindings get every second turn, so that a flood of them cannot starve the others.
 """
 
 from __future__ import annotations
@@ -36,18 +39,33 @@ class _Function:
     """A function that is waiting, running or pausing.
 
     Attributes:
-        waiting: its evaluations, the oldest first. Each future is resolved when it gets a slot.
+        waiting: its bindings, the oldest first. Each future is resolved when it gets a slot.
+        urgent: those of them that may overtake, the oldest first.
+        was_urgent: the last turn went to the first of ``urgent``.
         running: how many slots it has.
         cost: the seconds of its last evaluation.
         resumes_at: when its pause ends.
         granted_at: when it last got a slot.
     """
 
-    waiting: OrderedDict[asyncio.Future[None], None] = field(default_factory=OrderedDict)
+    waiting: OrderedDict[Hashable, asyncio.Future[None]] = field(default_factory=OrderedDict)
+    urgent: OrderedDict[Hashable, None] = field(default_factory=OrderedDict)
+    was_urgent: bool = False
     running: int = 0
     cost: float = 0.0
     resumes_at: float = 0.0
     granted_at: float = 0.0
+
+    def pop_next(self) -> asyncio.Future[None]:
+        """Remove the binding whose turn it is, and return its future."""
+        self.was_urgent = bool(self.urgent) and not self.was_urgent
+        queue = self.urgent if self.was_urgent else self.waiting
+        return self.remove(next(iter(queue)))
+
+    def remove(self, binding: Hashable) -> asyncio.Future[None]:
+        """Remove a waiting binding, and return its future."""
+        self.urgent.pop(binding, None)
+        return self.waiting.pop(binding)
 
 
 class Scheduler:
@@ -60,16 +78,29 @@ class Scheduler:
         self._first_key: Hashable | None = None  # any other lowers `_slots_each` permanently
         self._timer: asyncio.TimerHandle | None = None  # for the end of a pause
 
-    def can_start_within(self, key: Hashable, seconds: float) -> bool:
-        """Return whether a function's waiting evaluations, or a new one, can all start soon."""
+    def can_start_within(self, key: Hashable, seconds: float, *, is_urgent: bool) -> bool:
+        """Return whether an evaluation of a function, which may be waiting, can start soon."""
         function = self._functions.get(key) or _Function()
+        if is_urgent and function.cost and (function.running or self._free):
+            turns = 2 * (len(function.urgent) + 1)
+            queue_seconds = _ROUND_PER_EVALUATION * function.cost * turns / self._slots_each
+            if max(function.resumes_at - monotonic(), 0) + queue_seconds < seconds:
+                return True
         has_slots = min(self._free, self._slots_each - function.running) >= max(
             len(function.waiting), 1
         )
         return has_slots and function.resumes_at < monotonic() + seconds
 
+    def hurry(self, key: Hashable, binding: Hashable) -> None:
+        """Make a binding urgent, if it is waiting."""
+        function = self._functions.get(key)
+        if function is not None and binding in function.waiting:
+            function.urgent[binding] = None
+
     @asynccontextmanager
-    async def take_turn(self, key: Hashable) -> AsyncIterator[None]:
+    async def take_turn(
+        self, key: Hashable, binding: Hashable, *, is_urgent: bool
+    ) -> AsyncIterator[None]:
         """Hold a slot for an evaluation of the function ``key``. Raises `Stalled`."""
         if self._first_key is None:
             self._first_key = key
@@ -79,7 +110,9 @@ class Scheduler:
             function = self._functions[key] = _Function()
             self._functions.move_to_end(key, last=False)  # the others have had a turn
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        function.waiting[turn] = None
+        function.waiting[binding] = turn
+        if is_urgent:
+            function.urgent[binding] = None
         self._dispatch()
         try:
             # A long queue is no failure while it moves.
@@ -97,7 +130,7 @@ class Scheduler:
                 function.running -= 1
                 self._free += 1
             else:
-                del function.waiting[turn]
+                function.remove(binding)
             self._dispatch()
 
     def _pause(self, function: _Function, cost: float) -> None:
@@ -112,8 +145,7 @@ class Scheduler:
         while self._free and (key := self._find_next(now)) is not None:
             function = self._functions[key]
             self._functions.move_to_end(key)
-            turn, _ = function.waiting.popitem(last=False)
-            turn.set_result(None)
+            function.pop_next().set_result(None)
             function.running += 1
             self._free -= 1
             function.granted_at = now
