@@ -12,13 +12,15 @@ const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", 
 const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.";
 // The blocks' script exports nothing, so these can be shortened. List no name of the DOM or the wire.
 const INTERNAL_PROPERTIES = `
-  assumeDuration avoidsBuffering cacheToken canRelease clues conflicts current doubtful drafts
-  durationMs emptied fetched fetchPage findRelease getToken hasShifted hold inPanel invalidate
-  isCurrent isEcho isFree isPinned keepOpen listBlocks listed live loadMs maxEventLength
-  minInterval nested newest news olds onAudiences onComment onControl onData onError onEvent
-  onRestart onStatus owned packed pair pairInOrder pairs pairUnique pinned previous proxyRetries
-  rank renumbered repeated restores retargeted reviver reworded score serverMs setAudience
-  setChannels shared signature signatures staleBlocks stallTimeoutMs stamp taken tree trees`;
+  applyPage areExpiring assumeDuration avoidsBuffering cacheToken canRelease clues confirmVisit
+  conflicts current deniedRoutes describeChannels doubtful drafts durationMs emptied fetched fetchPage
+  findRelease followed forgetClosed getToken hasShifted hold inPanel invalidate isChecking
+  isCurrent isEcho isFree isPinned keepOpen lifetimeMs listBlocks listed listSigned live loader
+  loadMs maxEventLength minInterval nested newest news olds onAudiences onComment onControl onData
+  onError onEvent onRestart onStatus openAll owned packed pair pairInOrder pairs pairUnique pinned
+  planNext previous proxyRetries rank readState renew renumbered reopen repeated requestLoad
+  restores retargeted reviver reworded score serverMs setAudience setChannels shared showStatus
+  signature signatures staleBlocks stallTimeoutMs stamp sync taken tree trees visit waitForRenewal`;
 const withoutFullClient = {
   name: "features",
   setup: ({ onLoad }) =>

@@ -1,5 +1,5 @@
 // The requests of the blocks' script.
-import type { FetchOptions } from "./refresher.js";
+import { readServerMs } from "./baseline.js";
 import { MASK_ATTRIBUTE, trustHtml } from "./tree.js";
 
 const REFRESH_HEADERS = {
@@ -8,12 +8,18 @@ const REFRESH_HEADERS = {
   "Tidegate-Refresh": "1",
 };
 
+export interface FetchOptions {
+  signal: AbortSignal;
+  /** Whether only the side effects of other refreshes have caused this one. */
+  isEcho: boolean;
+}
+
 export interface PageResponse {
   /** 0 after a network error. */
   status: number;
   url: string;
   page: Document | null;
-  /** From `Server-Timing`, or NaN. */
+  /** From `Server-Timing` or the blocks, or NaN. */
   serverMs: number;
 }
 
@@ -54,7 +60,8 @@ export async function requestPage(
     return { status: hasLeft ? 302 : 0, url, page: null, serverMs: Number.NaN };
   }
   const page = typeof response === "string" ? parseMasked(response, nonce) : response;
-  const serverMs = Number(/tidegate;dur=([\d.]+)/.exec(readHeader("Server-Timing"))?.[1]);
+  const timing = /tidegate;dur=([\d.]+)/.exec(readHeader("Server-Timing"))?.[1];
+  const serverMs = page && !timing ? readServerMs(page) : Number(timing);
   return { status, url, page, serverMs };
 }
 

@@ -1,11 +1,12 @@
 // The script that the {% live %} tag includes. It fetches the page and updates its blocks.
-import { isFromPage, loadBaselines, readServerMs } from "./baseline.js";
+import { isFromPage, loadBaselines } from "./baseline.js";
 import { type Block, findBlocks } from "./blocks.js";
 import { watchEditors } from "./edits.js";
-import { requestPage } from "./fetching.js";
+import { type FetchOptions, requestPage } from "./fetching.js";
 import { RELEASE_CHECK_MS } from "./forms.js";
-import { type Fetched, type FetchOptions, startRefresher } from "./refresher.js";
+import { Refresher } from "./refresher.js";
 import { watchReleases } from "./releases.js";
+import { classifyResponse, type Fetched } from "./responses.js";
 import { getAddress, watchSwaps } from "./swaps.js";
 import { listLiveBlocks, updateBlocks } from "./update.js";
 import { readVisit } from "./visit.js";
@@ -17,27 +18,10 @@ declare const window: {
 
 async function fetchPage(options: FetchOptions): Promise<Fetched> {
   const address = getAddress();
-  const { status, url, page, serverMs } = await requestPage(address, options);
+  const response = await requestPage(address, options);
   await loadBaselines();
-  if (!status || status >= 500 || status === 408 || status === 429) {
-    throw new Error(`Cannot refresh the page: ${status || "network error"}.`);
-  }
-  const isDirect = status === 200 && url === address;
-  const isPage = isDirect || (status === 200 && page && sharesBlocks(page));
-  const hasBlocks = page && findBlocks(page).length > 0;
-  const expectsBlocks = findBlocks(document).some(isFromPage);
-  // Another origin may be the login's, or that of a status page.
-  const doubtful = expectsBlocks && (status === 404 || status === 302 || (isDirect && !hasBlocks));
-  return {
-    page: isPage ? page : null,
-    doubtful,
-    serverMs: page && Number.isNaN(serverMs) ? readServerMs(page) : serverMs,
-  };
-}
-
-function sharesBlocks(page: Document): boolean {
-  const tags = new Set(findBlocks(document).map(({ tag }) => tag));
-  return findBlocks(page).some(({ tag, signature }) => signature && tags.has(tag));
+  const shown = findBlocks(document);
+  return classifyResponse(response, address, shown, shown.some(isFromPage));
 }
 
 /** The script would otherwise count in selectors such as :last-child. */
@@ -60,7 +44,7 @@ function announce(added: Element[]): void {
 function start(): void {
   let releaseTimer: ReturnType<typeof setInterval> | undefined;
 
-  function apply(page: Document, forbidden?: Block[]): boolean {
+  function applyPage(page: Document, forbidden?: Block[]): boolean {
     if (page === document) {
       announce([]);
       return false;
@@ -72,7 +56,7 @@ function start(): void {
       releaseTimer = setInterval(() => {
         if (!drafts.canRelease()) return;
         clearInterval(releaseTimer);
-        refresh();
+        refresher.refresh();
       }, RELEASE_CHECK_MS);
     }
     for (const element of [...added, ...retargeted]) window.htmx?.process?.(element);
@@ -84,10 +68,10 @@ function start(): void {
   const rememberBlocks = watchSwaps(() => {
     clearInterval(releaseTimer);
     prepareBlocks();
-    sync();
+    refresher.sync();
   });
-  const { sync, refresh } = startRefresher(
-    { listBlocks: listLiveBlocks, fetchPage, findRelease: watchReleases(), apply },
+  const refresher = new Refresher(
+    { listBlocks: listLiveBlocks, fetchPage, findRelease: watchReleases(), applyPage },
     readVisit(),
   );
   watchEditors();

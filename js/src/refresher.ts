@@ -1,49 +1,25 @@
-// Decides when a page is refreshed. Its signed channels share one stream, and each route has one.
+// Decides when a page is refreshed, and reports whether it is live.
 import { type Block, findBlocks } from "./blocks.js";
-import { isRedirected } from "./fetching.js";
-import { watchChanges } from "./follow.js";
-import { createLoader } from "./loader.js";
+import type { FetchOptions } from "./fetching.js";
+import { createLoader, type Loader } from "./loader.js";
+import { Rechecks } from "./rechecks.js";
 import { listForbiddenBlocks, type Release } from "./releases.js";
-import { isQuiet, type Visit } from "./visit.js";
-import { backoff } from "./waits.js";
+import type { Fetched } from "./responses.js";
+import { mapSignatures, Signatures } from "./signatures.js";
+import { Subscriptions, type Timer } from "./subscriptions.js";
+import { getAddress } from "./swaps.js";
+import type { Visit } from "./visit.js";
 
-/** With the backoff, these take about four minutes. */
-const MAX_RECHECKS = 20;
 /** Frequent swaps must not keep every fetch from being shown. */
 const MAX_DISCARDS = 2;
-/** Most replicas have caught up by then. */
-const USUAL_LAG_MS = 1500;
 /** How soon a response is offered again to a page that has postponed it. */
 const POSTPONE_MS = 1000;
-/** Stands in for the signature of a block that follows a route. */
-const ROUTE = "route";
 const STOPPED = "data-tidegate-stopped";
 const STATUS = "data-tidegate-status";
 
-export interface Fetched {
-  /** Null if the page is gone or forbidden. */
-  page: Document | null;
-  /** Whether a proxy may have sent it during a deploy, or a server may have died while sending. */
-  doubtful: boolean;
-  /** How long the server worked on it, or NaN. */
-  serverMs?: number;
-}
-
-export interface FetchOptions {
-  signal: AbortSignal;
-  /** Whether only the side effects of other refreshes have caused this one. */
-  isEcho: boolean;
-}
-
-interface Marker {
-  channel?: string;
-  signature?: string;
-  every?: number;
-}
-
 export interface LivePage {
   /** Returns the blocks to keep current. */
-  listBlocks(): Marker[];
+  listBlocks(): Block[];
   /** Rejects if the request should be retried. */
   fetchPage(options: FetchOptions): Promise<Fetched>;
   /** Compares a response with the document. If they differ, the page may reload. */
@@ -52,321 +28,186 @@ export interface LivePage {
    * Updates the blocks, or only empties those in `forbidden`. Returns whether it emptied one that
    * had a signature. `page` is the document itself if the first refresh is skipped.
    */
-  apply(page: Document, forbidden?: Block[]): boolean;
+  applyPage(page: Document, forbidden?: Block[]): boolean;
 }
 
-export interface Refresher {
+/** A response, with the address and the time of its request. */
+interface Load {
+  address: string;
+  at: number;
+  /** Missing if the page had nothing to refresh. */
+  fetched?: Fetched;
+}
+
+const root = document.documentElement;
+
+export class Refresher {
+  #live: LivePage;
+  /** It outlives the streams, so loads are paced even if each one changes the channels. */
+  #loader: Loader;
+  #signatures: Signatures;
+  #subscriptions: Subscriptions;
+  #rechecks = new Rechecks();
+  /** Whether sync() was called during the current fetch, and how many fetches that has cost. */
+  #isOvertaken = false;
+  #discards = 0;
+  /** Whether the next load has another cause than the side effects of refreshes. */
+  #hasOwnCause = false;
+  /** What keeps the page from being current, apart from its streams. */
+  #hasFailedLoad = false;
+  #release: Release = "same";
+  /** Starts the next refresh by the clock, or offers a postponed one again. */
+  #timer: Timer;
+
+  /** With `visit`, the first refresh is skipped if the channels have been quiet since its start. */
+  constructor(live: LivePage, visit?: Visit) {
+    this.#live = live;
+    this.#loader = createLoader(
+      { load: ({ signal }) => this.#load(signal), onData: (load) => this.#receive(load) },
+      console.warn,
+      ({ fetched }) => fetched?.serverMs,
+    );
+    this.#signatures = new Signatures(live.listBlocks);
+    this.#subscriptions = new Subscriptions(this.#signatures, {
+      loader: this.#loader,
+      requestLoad: (isSideEffect) => this.#requestLoad(isSideEffect),
+      showStatus: () => this.#showStatus(),
+      confirmVisit: (confirmed) => this.#confirmVisit(confirmed),
+    });
+    // The user may have logged in or out in another tab.
+    document.addEventListener("visibilitychange", () => {
+      if (document.hidden || !(this.#rechecks.isChecking || this.#isLive())) return;
+      this.#signatures.deniedRoutes.clear();
+      this.#subscriptions.forgetClosed();
+      this.#requestLoad();
+    });
+    this.sync(visit);
+  }
+
   /**
    * Call it after the document, its blocks or its address have changed. It discards a fetch in
    * progress, follows the channels that the blocks now have, and refreshes them.
    */
-  sync(): void;
+  sync(visit?: Visit): void {
+    const subscriptions = this.#subscriptions;
+    subscriptions.visit = visit;
+    this.#isOvertaken = true;
+    this.#rechecks.reset();
+    this.#release = "same";
+    this.#signatures.deniedRoutes.clear();
+    root.removeAttribute(STOPPED);
+    clearTimeout(this.#timer);
+    if (this.#signatures.describeChannels() !== subscriptions.followed) {
+      subscriptions.openAll();
+      if (subscriptions.followed) return;
+    }
+    if (this.#isLive()) this.#requestLoad();
+    else this.#showStatus();
+  }
+
   /** Refreshes without a pause. */
-  refresh(): void;
-}
-
-type Timer = ReturnType<typeof setTimeout> | undefined;
-
-const readAddress = () => location.href.split("#")[0];
-
-function mapSignatures(blocks: Marker[]): Map<string, string> {
-  return new Map(
-    blocks.flatMap((one) => (one.signature ? [[`${one.channel}`, one.signature]] : [])),
-  );
-}
-
-/** A redirect to a login on another origin would look like a network error, and be retried. */
-async function fetchStream(url: URL, init: RequestInit): Promise<Response> {
-  try {
-    return await fetch(url, init);
-  } catch (error) {
-    if (await isRedirected(url, init)) return new Response("", { status: 401 });
-    throw error;
-  }
-}
-
-/** With `visit`, the first refresh is skipped if the channels have been quiet since its start. */
-export function startRefresher(live: LivePage, visit?: Visit): Refresher {
-  // It outlives the streams, so loads are paced even if each one changes the channels.
-  const loader = createLoader(
-    { load, onData: show },
-    console.warn,
-    ({ fetched }) => fetched?.serverMs,
-  );
-  let streams: ReturnType<typeof watchChanges>[] = [];
-  /** Routes that have denied access. They are tried again after a swap, or when the tab is shown. */
-  const denied = new Set<string>();
-  /** The channels and routes of the streams. Empty once one is closed. */
-  let followed = "";
-  /** Consecutive refusals of the stream, and consecutive doubtful responses. */
-  let refusals = 0;
-  let rechecks = 0;
-  /** Whether sync() was called during the current fetch, and how many fetches that has cost. */
-  let overtaken = false;
-  let discards = 0;
-  /** The signatures in the latest response, with the address and the time of its request. */
-  let latest: { signatures: Map<string, string>; address?: string; at: number } | undefined;
-  /** Resumes a stream request that waits for new signatures. */
-  let onRenewed: (() => void) | undefined;
-  /** From the stream's headers; zero if absent. */
-  let lifetimeMs = 0;
-  let lagMs = 0;
-  /** Whether the next load has another cause than the side effects of refreshes. */
-  let hasOwnCause = false;
-  /** How many streams have yet to report that they were quiet during the visit. */
-  let unconfirmed = 0;
-  /** What keeps the page from being current, apart from its streams. */
-  let hasFailedLoad = false;
-  let release: Release = "same";
-  let startTimer: Timer;
-  /** Starts the next refresh by the clock, or offers a postponed one again. */
-  let clockTimer: Timer;
-  let lagTimers: Timer[] = [];
-
-  /** Omits a channel that only a POST or a partial had: nothing renews its signature. */
-  function listSigned(): [string, string][] {
-    const own = mapSignatures(live.listBlocks());
-    const signatures = latest && latest.address === readAddress() ? latest.signatures : own;
-    return [...signatures].filter(([channel]) => own.has(channel) && !denied.has(channel));
+  refresh(): void {
+    this.#requestLoad();
+    this.#loader.refresh();
   }
 
-  function listChannels(): string {
-    return `${listSigned()
-      .map(([channel]) => channel)
-      .sort()}`;
-  }
-
-  /** Returns Infinity if no block refreshes by the clock. */
-  function findClockMs(): number {
-    return 1000 * Math.min(...live.listBlocks().map(({ every }) => every ?? Infinity));
+  #isLive(): boolean {
+    return this.#live.listBlocks().some(({ signature, every }) => signature || every);
   }
 
   /** Leaves the attribute as it is while a stream connects for the first time. */
-  function showStatus(): void {
-    const root = document.documentElement;
-    const statuses = streams.map(({ status }) => status);
-    const isWaiting = !followed && listChannels() !== ""; // to try a refused stream again
-    const isDisconnected = followed ? statuses.includes("reconnecting") : isWaiting && refusals > 0;
-    if (root.hasAttribute(STOPPED) || release === "other") root.setAttribute(STATUS, "stopped");
-    else if (hasFailedLoad || isDisconnected) root.setAttribute(STATUS, "reconnecting");
-    else if (!isLive()) root.removeAttribute(STATUS);
-    else if (!isWaiting && !statuses.includes("connecting")) root.setAttribute(STATUS, "live");
+  #showStatus(): void {
+    const state = this.#subscriptions.readState();
+    if (root.hasAttribute(STOPPED) || this.#release === "other")
+      root.setAttribute(STATUS, "stopped");
+    else if (this.#hasFailedLoad || state === "reconnecting")
+      root.setAttribute(STATUS, "reconnecting");
+    else if (!this.#isLive()) root.removeAttribute(STATUS);
+    else if (state === "open") root.setAttribute(STATUS, "live");
   }
 
-  function requestLoad(isSideEffect = false): void {
-    hasOwnCause ||= !isSideEffect;
-    visit = undefined;
-    loader.invalidate();
+  #requestLoad(isSideEffect = false): void {
+    this.#hasOwnCause ||= !isSideEffect;
+    this.#subscriptions.visit = undefined;
+    this.#loader.invalidate();
   }
 
-  async function load({ signal }: { signal: AbortSignal }) {
-    const isEcho = !hasOwnCause;
-    overtaken = hasOwnCause = false;
-    const [address, at] = [readAddress(), Date.now()];
+  async #load(signal: AbortSignal): Promise<Load> {
+    const isEcho = !this.#hasOwnCause;
+    this.#hasOwnCause = false;
+    this.#isOvertaken = false;
+    const load: Load = { address: getAddress(), at: Date.now() };
     // A visit may have replaced the page since this load was requested.
-    const needed = rechecks > 0 || live.listBlocks().length > 0;
+    if (!this.#rechecks.isChecking && !this.#live.listBlocks().length) return load;
     try {
-      return {
-        address,
-        at,
-        fetched: needed ? await live.fetchPage({ signal, isEcho }) : undefined,
-      };
+      return { ...load, fetched: await this.#live.fetchPage({ signal, isEcho }) };
     } catch (error) {
-      hasOwnCause ||= !isEcho; // for the retry
-      hasFailedLoad = true;
-      showStatus();
+      this.#hasOwnCause ||= !isEcho; // for the retry
+      this.#hasFailedLoad = true;
+      this.#showStatus();
       throw error;
     }
   }
 
-  /** Does the other jobs of a first refresh, once every stream has been quiet. */
-  function confirmVisit({ address, at, durationMs, serverMs }: Visit): void {
-    if (--unconfirmed) return;
-    visit = undefined;
-    overtaken = false;
-    loader.assumeDuration(durationMs, serverMs);
+  /** Does the other jobs of a first refresh. */
+  #confirmVisit({ address, at, durationMs, serverMs }: Visit): void {
+    this.#subscriptions.visit = undefined;
+    this.#isOvertaken = false;
+    this.#loader.assumeDuration(durationMs, serverMs);
     // Not now, because it can close the stream that is calling.
-    clockTimer = setTimeout(show, 0, { address, at, fetched: { page: document, doubtful: false } });
+    this.#timer = setTimeout(() => this.#receive({ address, at, fetched: { page: document } }));
   }
 
-  function show({ address, at, fetched }: Awaited<ReturnType<typeof load>>): void {
-    hasFailedLoad = false;
+  #receive({ address, at, fetched }: Load): void {
+    this.#hasFailedLoad = false;
     if (!fetched) return;
-    if (address !== readAddress() || (overtaken && discards++ < MAX_DISCARDS)) {
-      requestLoad();
+    if (address !== getAddress() || (this.#isOvertaken && this.#discards++ < MAX_DISCARDS)) {
+      this.#requestLoad();
       return;
     }
-    discards = 0;
-    const { page, doubtful } = fetched;
-    latest = { signatures: mapSignatures(page ? findBlocks(page) : []), address, at };
-    onRenewed?.();
-    clearTimeout(clockTimer);
-    release = page && page !== document ? live.findRelease(page) : "same";
+    this.#discards = 0;
+    const { page } = fetched;
+    const signed = mapSignatures(page ? findBlocks(page) : []);
+    this.#signatures.renew(signed, address, at);
+    clearTimeout(this.#timer);
+    this.#release = page && page !== document ? this.#live.findRelease(page) : "same";
     // Of another release's response, only a loss of access counts.
-    const forbidden = page && release !== "same" ? listForbiddenBlocks(page) : undefined;
+    const forbidden = page && this.#release !== "same" ? listForbiddenBlocks(page) : undefined;
     const changesBlocks = page !== null && forbidden?.length !== 0;
     // A page cannot postpone the loss of its access.
-    const cancelable = latest.signatures.size > 0 || !mapSignatures(live.listBlocks()).size;
+    const cancelable = signed.size > 0 || !mapSignatures(this.#live.listBlocks()).size;
     const event = new Event("tidegate:before-refresh", { cancelable: cancelable && !forbidden });
     if (changesBlocks && !document.dispatchEvent(event)) {
-      clockTimer = setTimeout(show, POSTPONE_MS, { address, at, fetched });
-      showStatus();
-      return;
+      this.#timer = setTimeout(() => this.#receive({ address, at, fetched }), POSTPONE_MS);
+    } else {
+      const emptied = changesBlocks && this.#live.applyPage(page, forbidden);
+      this.#planNext(fetched, emptied);
     }
-    const emptied = changesBlocks && live.apply(page, forbidden);
-    const channels = listChannels();
-    const clockMs = page ? findClockMs() : Infinity;
-    const stopped = !channels && clockMs === Infinity && !forbidden;
-    const hasStopped = stopped && !(rechecks && document.documentElement.hasAttribute(STOPPED));
-    document.documentElement.toggleAttribute(STOPPED, stopped);
-    showStatus();
-    if (hasStopped) document.dispatchEvent(new Event("tidegate:stop"));
+    this.#showStatus();
+  }
+
+  /** After a response, sets the clock and follows the channels that are left. */
+  #planNext({ page, doubtful }: Fetched, emptied: boolean): void {
+    const channels = this.#signatures.describeChannels();
+    const intervals = page ? this.#live.listBlocks().map(({ every }) => every ?? Infinity) : [];
+    const clockMs = 1000 * Math.min(...intervals);
+    const isOtherRelease = this.#release !== "same";
+    this.#markStopped(!channels && clockMs === Infinity && !isOtherRelease);
+
     // Without Content-Length, a truncated page looks like one that has fewer blocks.
     // During a deploy, the next response may come from this page's release again.
-    rechecks = forbidden || (!channels && (doubtful || emptied)) ? rechecks + 1 : 0;
+    const needsRecheck = isOtherRelease || (!channels && (doubtful || emptied));
+    const delay = Math.min(clockMs, this.#rechecks.planNext(needsRecheck));
+    if (delay < Infinity) this.#timer = setTimeout(() => this.#requestLoad(), delay);
 
-    const recheckMs = rechecks && rechecks <= MAX_RECHECKS ? backoff(rechecks - 1) : Infinity;
-    const delay = Math.min(clockMs, recheckMs);
-    if (delay < Infinity) clockTimer = setTimeout(() => requestLoad(), delay);
-
-    if (channels && channels === followed) {
-      if (emptied) requestLoad();
-      return;
-    }
-    stop();
-    if (channels) startTimer = setTimeout(start, refusals && backoff(refusals - 1));
-    showStatus();
+    if (!channels || channels !== this.#subscriptions.followed) this.#subscriptions.reopen();
+    else if (emptied) this.#requestLoad();
   }
 
-  /** Refreshes now, and again when a replica must have caught up. A later change restarts that. */
-  function invalidate(isSideEffect?: boolean): void {
-    requestLoad(isSideEffect);
-    if (!lagMs) return;
-    lagTimers.forEach(clearTimeout);
-    lagTimers = [USUAL_LAG_MS, lagMs + 1000].map((ms) => setTimeout(requestLoad, ms, isSideEffect));
+  #markStopped(isStopped: boolean): void {
+    const wasAnnounced = this.#rechecks.isChecking && root.hasAttribute(STOPPED);
+    root.toggleAttribute(STOPPED, isStopped);
+    this.#showStatus();
+    if (isStopped && !wasAnnounced) document.dispatchEvent(new Event("tidegate:stop"));
   }
-
-  /** Requests the stream. Only a refresh renews signatures, because the view authorizes them. */
-  async function sendSigned(url: URL, init: RequestInit): Promise<Response> {
-    // A signature's time is rounded down to the second.
-    if (latest && lifetimeMs && Date.now() - latest.at > 0.9 * lifetimeMs - 1000) {
-      requestLoad();
-      await new Promise<void>((resolve) => {
-        onRenewed = resolve;
-      });
-    }
-    const query = new URLSearchParams(url.search);
-    for (const signed of listSigned()) query.append("signed", signed.join("."));
-    const response = await fetchStream(new URL(`?${query}`, url), init);
-    if (response.ok) {
-      lifetimeMs = 1000 * Number(response.headers.get("Tidegate-Signature-Lifetime"));
-      lagMs = 1000 * Number(response.headers.get("Tidegate-Replica-Lag"));
-    }
-    return response;
-  }
-
-  async function sendToRoute(route: string, url: URL, init: RequestInit): Promise<Response> {
-    const response = await fetchStream(url, init);
-    const { status, redirected, headers } = response;
-    const isLoginPage =
-      redirected && status === 200 && /html/.test(`${headers.get("Content-Type")}`);
-    if (status === 401 || status === 403 || isLoginPage) denied.add(route);
-    return response;
-  }
-
-  function stop(): void {
-    for (const stream of streams) stream.close();
-    followed = "";
-    for (const timer of [startTimer, ...lagTimers]) clearTimeout(timer);
-  }
-
-  /** Opens the streams, which causes a refresh even if they fail. */
-  function start(): void {
-    stop();
-    followed = listChannels();
-    const routes = listSigned().map(([route, signature]) => (signature === ROUTE ? route : ""));
-    streams = [...new Set(routes)].map(openStream);
-    unconfirmed = streams.length;
-  }
-
-  /** Follows a route or, without one, the signed channels. */
-  function openStream(route: string) {
-    /** The response's answer to `tidegate_quiet`. */
-    let quiet: string | null = null;
-
-    async function send(url: URL, init: RequestInit): Promise<Response> {
-      const target = new URL(url);
-      if (visit) target.searchParams.set("tidegate_quiet", "1");
-      const response = await (route ? sendToRoute(route, target, init) : sendSigned(target, init));
-      quiet = response.headers.get("Tidegate-Quiet");
-      return response;
-    }
-
-    function isCurrent(): boolean {
-      if (!visit || !quiet || !isQuiet(visit, quiet, lagMs)) return false;
-      confirmVisit(visit);
-      return true;
-    }
-
-    return watchChanges(
-      route ? decodeURIComponent(route) : new URL(".", import.meta.url),
-      {
-        send,
-        // A hidden tab then renders at most once per poll.
-        keepOpen: false,
-        onStatus(status) {
-          if (status === "open") refusals = 0;
-          showStatus();
-        },
-        onError(error) {
-          if (error.status !== 403) console.warn(error);
-          if (!error.fatal || !error.status) return;
-          // After a 403, the page has new signatures. Other refusals can end with a deploy.
-          refusals++;
-          followed = "";
-          showStatus();
-          requestLoad();
-        },
-      },
-      { ...loader, invalidate, isCurrent: visit && isCurrent },
-    );
-  }
-
-  function sync(): void {
-    overtaken = true;
-    rechecks = 0;
-    release = "same";
-    denied.clear();
-    document.documentElement.removeAttribute(STOPPED);
-    clearTimeout(clockTimer);
-    if (listChannels() !== followed) {
-      start();
-      if (followed) return;
-    }
-    if (isLive()) requestLoad();
-    else showStatus();
-  }
-
-  function isLive(): boolean {
-    return live.listBlocks().some(({ signature, every }) => signature || every);
-  }
-
-  // The user may have logged in or out in another tab.
-  document.addEventListener("visibilitychange", () => {
-    if (document.hidden || !(rechecks || isLive())) return;
-    denied.clear();
-    if (streams.some(({ status }) => status === "closed")) followed = "";
-    requestLoad();
-  });
-  sync();
-  return {
-    sync() {
-      visit = undefined;
-      sync();
-    },
-    refresh() {
-      requestLoad();
-      loader.refresh();
-    },
-  };
 }

@@ -1,0 +1,39 @@
+// Tells what a response to a refresh means for the page.
+import { type Block, findBlocks } from "./blocks.js";
+import type { PageResponse } from "./fetching.js";
+
+export interface Fetched {
+  /** Null if the page is gone or forbidden. */
+  page: Document | null;
+  /** Whether a proxy may have sent it during a deploy, or a server may have died while sending. */
+  doubtful?: boolean;
+  /** How long the server worked on it, or NaN. */
+  serverMs?: number;
+}
+
+/**
+ * Classifies the response to a request for `address`, and throws if that should be retried.
+ * `shown` are the document's blocks, and `expectsBlocks` tells whether a GET has sent any of them.
+ */
+export function classifyResponse(
+  { status, url, page, serverMs }: PageResponse,
+  address: string,
+  shown: Block[],
+  expectsBlocks: boolean,
+): Fetched {
+  if (!status || status >= 500 || status === 408 || status === 429) {
+    throw new Error(`Cannot refresh the page: ${status || "network error"}.`);
+  }
+  const blocks = status === 200 && page ? findBlocks(page) : [];
+  const isDirect = status === 200 && url === address;
+  const sharesBlocks = blocks.some(
+    ({ tag, signature }) => signature && shown.some((block) => block.tag === tag),
+  );
+  // A redirect to another origin may lead to the login, or to a status page.
+  const lacksBlocks = status === 404 || status === 302 || (isDirect && !blocks.length);
+  return {
+    page: isDirect || sharesBlocks ? page : null,
+    doubtful: expectsBlocks && lacksBlocks,
+    serverMs,
+  };
+}
