@@ -1,4 +1,4 @@
-"""Adapts streams (under ASGI and ``runserver``) and polls (under WSGI) to Django's responses."""
+"""Adapts streams and polls to Django's responses."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from tidegate.django.runtime import get_runtime
 from tidegate.gateway.reauthorization import STARTED
 from tidegate.integrations.django import DeferredResponse, can_defer
 from tidegate.live.polling import respond_to_poll
+from tidegate.live.push.servers import CannotPush
 
 # isort: split
 # After the modules that name the extra to install if Starlette is missing.
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from starlette.types import Message, Scope
 
     from tidegate.gateway import Grant
+    from tidegate.live.push.body import PushBody
     from tidegate.live.runtime import Runtime
 
 
@@ -71,17 +73,50 @@ def open_stream(
     return StreamingHttpResponse(content, status=start.get("status", 500), headers=headers)
 
 
-def serve_poll(request: Any, grant: Grant, headers: dict[str, str]) -> Any:
-    """Return what the request's cursor has missed in authorized channels, as a whole response."""
+def serve_poll(
+    request: Any, grant: Grant, headers: dict[str, str], authorized_at: float | None = None
+) -> Any:
+    """Answer a WSGI server's request: with a poll or, under ``WSGI_PUSH``, with a stream."""
     body, status, own = respond_to_poll(
         lambda: get_runtime(None),
         request.META,
         grant,
         login=grant.user,
         standby_advice=_STANDBY_ADVICE,
+        authorized_at=authorized_at,
     )
+    if not isinstance(body, bytes):
+        return _PushResponse(body, headers | own)
     # Without a length, uWSGI's clients could not tell a killed worker from the end.
     return HttpResponse(body, status=status, headers=headers | own | {"content-length": len(body)})
+
+
+class _PushResponse(StreamingHttpResponse):  # type: ignore[misc]
+    """Becomes a poll if middleware uses ``content``, as it could without ``WSGI_PUSH``."""
+
+    def __init__(self, body: PushBody, headers: dict[str, str]) -> None:
+        super().__init__(body, headers=headers)
+        self._body = body
+        self._content: bytes | None = None  # set once this is no stream
+
+    @property
+    def content(self) -> bytes:
+        if self._content is None:
+            cause = CannotPush(
+                "a middleware uses response.content. Let it skip a response that is `streaming`"
+            )
+            self._set_content(self._body.poll_instead(cause))
+        return self._content or b""
+
+    @content.setter
+    def content(self, value: object) -> None:
+        self._body.close()
+        self._set_content(HttpResponse(value, charset=self.charset).content)
+
+    def _set_content(self, content: bytes) -> None:
+        self._content = content
+        self.streaming_content = [content]
+        self["Content-Length"] = len(content)
 
 
 class _Pipe:

@@ -123,7 +123,7 @@ def respond(
 
     if _can_stream(request):
         return open_stream(request, grant, headers, authorized_at)
-    return serve_poll(request, grant, headers)
+    return serve_poll(request, grant, headers, authorized_at)
 
 
 def _build_headers() -> dict[str, str]:

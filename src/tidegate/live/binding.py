@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from tidegate._internal.extras import require_modules
 from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
-from tidegate.gateway.reauthorization import note_request_start
 from tidegate.live.default_broker import choose_log
 from tidegate.live.engines import MEMORY, build_engine_url, describe_engine
 from tidegate.live.outbox import Outbox
@@ -98,7 +96,6 @@ class Binding:
                 self.service.interim_runtime = self._runtime = Runtime(self.service)
             if for_clients:
                 self.service.interim_runtime = None
-                _time_flask_requests()
             return self._runtime
 
     def close(self) -> None:
@@ -131,10 +128,3 @@ class Binding:
         for declaration in self._watches:
             check_declaration(declaration)
         warn_about_cascades(connection, self._watches)
-
-
-@cache
-def _time_flask_requests() -> None:
-    import flask  # noqa: PLC0415 - only Flask's routes poll
-
-    flask.request_started.connect(lambda _: note_request_start(flask.request.environ), weak=False)

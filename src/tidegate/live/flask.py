@@ -16,6 +16,7 @@ from werkzeug.routing import BuildError
 from werkzeug.wrappers import Response
 
 from tidegate.errors import ConfigError
+from tidegate.gateway.reauthorization import STARTED, note_request_start
 from tidegate.live.blocks import REFRESH_HEADER, PageRequest
 from tidegate.live.flask_requests import mark_view, track_requests
 from tidegate.live.flask_unwatched import check_refreshes, note_channels
@@ -106,7 +107,7 @@ def add_routes(
     *,
     renew_sessions: bool,
 ) -> None:
-    """Serve polls of the channels that ``choose`` returns at ``path``."""
+    """Serve polls or streams of the channels that ``choose`` returns at ``path``."""
 
     def poll(**parameters: Any) -> Any:
         try:
@@ -119,18 +120,21 @@ def add_routes(
         except UnbindableArgument as error:
             return build_denial(400, "bad_request", str(error))
         note_channels(grant)
-        return respond_to_poll(
+        body, status, headers = respond_to_poll(
             get_binding().get_runtime,
             flask.request.environ,
             grant,
             login=_describe_login() if grant.user is None else grant.user,
             standby_advice=_STANDBY_ADVICE,
+            authorized_at=flask.request.environ.get(STARTED),
         )
+        return flask.current_app.response_class(body, status, headers)
 
     mark_view(poll, "poll")
     for script in _serve_client, _serve_blocks, _serve_patch:
         mark_view(script, "script")
     track_requests(app, renew_sessions=renew_sessions)
+    flask.request_started.connect(_note_start)
     check_refreshes()
     name = getattr(choose, "__name__", "live")
     app.add_url_rule(path, name, poll)
@@ -174,6 +178,10 @@ def keep_flashed_messages(template_globals: MutableMapping[str, Any]) -> None:
 
     if template_globals.get("get_flashed_messages") is flask.get_flashed_messages:
         template_globals["get_flashed_messages"] = get_flashed_messages
+
+
+def _note_start(_app: flask.Flask, **_: object) -> None:
+    note_request_start(flask.request.environ)
 
 
 def _add_app_context(grant: Grant) -> Grant:

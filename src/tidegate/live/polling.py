@@ -19,6 +19,7 @@ from tidegate.errors import TidegateError
 from tidegate.gateway.reauthorization import STARTED
 from tidegate.live.grants import select_channels
 from tidegate.live.logs import enable_loggers
+from tidegate.live.push.opening import StreamRequest
 from tidegate.live.responder import (
     NO_STORE,
     POLL_HEADERS,
@@ -39,6 +40,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
     from tidegate.gateway import Grant
+    from tidegate.live.grants import Selection
+    from tidegate.live.push.body import PushBody
+    from tidegate.live.push.pusher import Pusher
     from tidegate.live.runtime import Runtime
 
 _LOG: Final = logging.getLogger("tidegate.live")
@@ -52,9 +56,9 @@ unreadable history cannot keep every page from being served."""
 
 
 class PollResponse(NamedTuple):
-    """A complete response, in the order that a Flask view returns."""
+    """A response, in the order that a Flask view returns. Only a stream's is not complete."""
 
-    body: bytes
+    body: bytes | PushBody
     status: int
     headers: dict[str, str]
 
@@ -66,10 +70,12 @@ def respond_to_poll(
     *,
     login: object,
     standby_advice: str,
+    authorized_at: float | None = None,
 ) -> PollResponse:
     """Return what the request's cursor has missed, or a refusal. Blocks for about 2 s at most.
 
     After a timeout or a slow failure, polls are refused at once until a background check succeeds.
+    With ``wsgi_push``, the response is a stream if the server allows it.
 
     Args:
         get_runtime: starts the process's thread if necessary.
@@ -77,6 +83,7 @@ def respond_to_poll(
         grant: the user and the authorized channel names, as for `LiveService.stream`.
         login: its ``repr`` changes when the client should load its data again.
         standby_advice: how to run several processes on a database that is not their broker.
+        authorized_at: for a stream; see `AuthorizedSource`.
     """
     try:
         check_expiry(grant)
@@ -86,32 +93,78 @@ def respond_to_poll(
     if problem := find_thread_problem():
         return _refuse(environ, POLL_INTERVAL, _log_once(problem))
     runtime = get_runtime()
-    responder: Responder = runtime.service.responder
-    refuse = partial(_refuse, environ, responder.meter.interval)
-    if runtime.breaker.is_open:
-        return refuse("live updates are unavailable; see the server's log")
-    client = read_client_options(environ.get("QUERY_STRING", ""), environ.get("HTTP_ACCEPT", ""))
+    poll = _Poll(runtime, environ, grant, selection, login=login, standby_advice=standby_advice)
     cursor = _read_cursor(environ)
-    waits = selection.query is None or release_login()
-    poll = partial(responder.poll, grant, selection, client=client, waits=waits)
-    started, polling = monotonic(), runtime.submit(poll(cursor))
-    try:
-        polled = polling.result(POLL_TIMEOUT)
-    except OpeningDenied as denied:
-        if denied.code == REVOKED and _is_event_source(environ):
-            return PollResponse(b"", 204, dict(NO_STORE))  # this stops its reconnects
-        return build_denial(denied.status, denied.code, denied.error)
-    except OpeningRefused:
-        problem = f"Another process receives this database's events. {standby_advice}"
-        return refuse(_log_once(problem))
-    except (TimeoutError, TidegateError) as error:
-        polling.cancel()
-        if monotonic() - started > _SLOW_FAILURE:
-            runtime.breaker.trip(partial(_check, poll, cursor))
-        return refuse(describe_failure(error))
-    body, headers = responder.finish_poll(polled, selection, environ.get(STARTED, started))
-    headers["Tidegate-Login"] = hashlib.sha256(repr(login).encode()).hexdigest()[:16]
-    return PollResponse(body, 200, headers)
+    pusher: Pusher | None = runtime.service.pusher
+    if pusher is not None and not runtime.breaker.is_open:
+        request = StreamRequest(environ, grant, poll.login_header, poll.started, authorized_at)
+        pushed = pusher.respond(runtime, request, lambda start: poll.read_body(cursor or start))
+        if pushed is not None:
+            return PollResponse(*pushed)
+    return poll.respond(cursor)
+
+
+class _Poll:
+    """One request's poll. Creating it releases the connection of the request's login."""
+
+    def __init__(
+        self,
+        runtime: Runtime[Any],
+        environ: Mapping[str, Any],
+        grant: Grant,
+        selection: Selection,
+        *,
+        login: object,
+        standby_advice: str,
+    ) -> None:
+        self._runtime = runtime
+        self._responder: Responder = runtime.service.responder
+        self._environ = environ
+        self._selection = selection
+        self._standby_advice = standby_advice
+        client = read_client_options(
+            environ.get("QUERY_STRING", ""), environ.get("HTTP_ACCEPT", "")
+        )
+        waits = selection.query is None or release_login()
+        self._poll = partial(self._responder.poll, grant, selection, client=client, waits=waits)
+        self._waiting_since = monotonic()  # an attempt to stream counts against the timeout
+        self.started: float = environ.get(STARTED, self._waiting_since)
+        self.login_header = {
+            "Tidegate-Login": hashlib.sha256(repr(login).encode()).hexdigest()[:16]
+        }
+
+    def respond(self, cursor: str | None) -> PollResponse:
+        """Return what the cursor has missed, or a refusal."""
+        runtime = self._runtime
+        refuse = partial(_refuse, self._environ, self._responder.meter.interval)
+        if runtime.breaker.is_open:
+            return refuse("live updates are unavailable; see the server's log")
+        polling = runtime.submit(self._poll(cursor))
+        time_left = self._waiting_since + POLL_TIMEOUT - monotonic()
+        try:
+            polled = polling.result(max(time_left, _SLOW_FAILURE))
+        except OpeningDenied as denied:
+            if denied.code == REVOKED and _is_event_source(self._environ):
+                return PollResponse(b"", 204, dict(NO_STORE))  # this stops its reconnects
+            return build_denial(denied.status, denied.code, denied.error)
+        except OpeningRefused:
+            problem = f"Another process receives this database's events. {self._standby_advice}"
+            return refuse(_log_once(problem))
+        except (TimeoutError, TidegateError) as error:
+            polling.cancel()
+            if monotonic() - self._waiting_since > _SLOW_FAILURE:
+                runtime.breaker.trip(partial(_check, self._poll, cursor))
+            return refuse(describe_failure(error))
+        body, headers = self._responder.finish_poll(polled, self._selection, self.started)
+        return PollResponse(body, 200, headers | self.login_header)
+
+    def read_body(self, cursor: str | None) -> bytes:
+        """Continue a response that has the status 200 already. The next request gets a refusal."""
+        self._waiting_since = monotonic()  # the middleware's time is not the broker's
+        body, status, _ = self.respond(cursor)
+        if status == 200 and isinstance(body, bytes):
+            return body
+        return retry_bytes(1000 * self._responder.meter.interval)
 
 
 def build_denial(status: int, code: str, error: str) -> PollResponse:

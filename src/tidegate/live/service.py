@@ -38,6 +38,7 @@ from tidegate.live.grants import IDLE_CHANNEL, IDLE_NAMESPACE
 from tidegate.live.logs import enable_loggers
 from tidegate.live.outbox import MIGRATION_ADVICE
 from tidegate.live.poll_meter import PollMeter
+from tidegate.live.push.pusher import Pusher
 from tidegate.live.responder import Responder
 from tidegate.live.shares import StreamShares
 from tidegate.live.wsgi_options import (
@@ -125,7 +126,7 @@ class LiveService:
         poll_interval: float = POLL_INTERVAL,
         **options: Any,
     ) -> None:
-        self.wsgi_push = check_wsgi_push(wsgi_push)
+        self.pusher = Pusher() if check_wsgi_push(wsgi_push) else None
         self.poll_interval = check_poll_interval(poll_interval)
         self.outbox_settings = _take_outbox_settings(options)
         self._max_connections = _check_max_connections(max_connections)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
 
 from tidegate.channel.frames import stream_error
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
 
 HEARTBEAT: Final = encode(comment="hb")
 """The comment written to idle streams."""
+
+_RETRY: Final = re.compile(rb"retry: (\d+)\n\n")
 
 
 def event_bytes(event: ChannelEvent, body: bytes, prefix: bytes) -> bytes:
@@ -37,6 +40,19 @@ def control_bytes(frame: ChannelEvent) -> bytes:
 def retry_bytes(milliseconds: float) -> bytes:
     """Encode the client's reconnect delay."""
     return b"retry: %d\n\n" % round(milliseconds)
+
+
+def has_retry(frames: bytes) -> bool:
+    """Return whether encoded frames start with a reconnect delay."""
+    return _RETRY.match(frames) is not None
+
+
+def extend_retry(frames: bytes, milliseconds: float) -> bytes:
+    """Add to the reconnect delay with which encoded frames start, if they do."""
+    match = _RETRY.match(frames)
+    if match is None:
+        return frames
+    return retry_bytes(int(match[1]) + milliseconds) + frames[match.end() :]
 
 
 def jittered(low: float, high: float, rng: Callable[[], float]) -> float:

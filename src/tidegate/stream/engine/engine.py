@@ -33,6 +33,7 @@ import select
 import time
 from collections import deque
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary, ref
 
@@ -42,6 +43,7 @@ from tidegate._internal.clock import monotonic
 from tidegate.stream.engine.connection import BLOCKED_EVENTS, EVENTS, Connection, SocketGroup
 from tidegate.stream.engine.framing import framed
 from tidegate.stream.engine.group import Group, Member, Work
+from tidegate.stream.engine.paced import PacedConnection, PacedSocket
 from tidegate.stream.engine.pressure import Pressure
 from tidegate.stream.engine.wheel import Wheel
 from tidegate.stream.engine.writes import COMPILED
@@ -190,7 +192,10 @@ class Engine:
             on_end: called once, after the last write or a disconnect.
         """
         now = self.now()
-        connection = Connection(
+        create: Callable[..., Connection] = Connection
+        if isinstance(taken, PacedSocket):
+            create = partial(PacedConnection, taken.turn)
+        connection = create(
             self,
             taken.fd,
             feed,

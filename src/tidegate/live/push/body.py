@@ -1,0 +1,108 @@
+"""The WSGI body that hands its client over to the stream engine."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING
+
+from tidegate.live.push.probe import PROBE, check_probe
+from tidegate.live.push.servers import CannotPush
+from tidegate.live.push.sockets import FileId, Interception, identify
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tidegate.live.push.opening import Opening
+
+
+class PushBody:
+    """Yields a probe, and then ends if the engine has taken the socket, or else yields a poll.
+
+    Args:
+        opening: the subscription that waits for the socket.
+        fd: the server's descriptor.
+        file_id: its file when the view ran.
+        poll: returns the body of a poll from the position at which the stream would have started.
+        on_failure: receives the cause if this response could not stream.
+    """
+
+    def __init__(
+        self,
+        opening: Opening,
+        fd: int,
+        file_id: FileId,
+        *,
+        poll: Callable[[], bytes],
+        on_failure: Callable[[CannotPush], None],
+    ) -> None:
+        self._opening = opening
+        self._fd = fd
+        self._file_id = file_id
+        self._poll = poll
+        self._on_failure = on_failure
+        self._interception: Interception | None = None  # from the first piece until `close`
+        self._is_probing = False  # the interception has neither been taken nor restored
+        self._is_finished = False  # nothing more is yielded
+        self._thread = threading.get_ident()  # the one that iterates
+
+    def __iter__(self) -> PushBody:
+        return self
+
+    def __next__(self) -> bytes:
+        if self._is_finished:
+            raise StopIteration
+        try:
+            if self._interception is None:
+                self._intercept()
+                return PROBE
+            self._hand_over(self._interception)
+        except CannotPush as cause:
+            return self.poll_instead(cause)
+        raise StopIteration
+
+    def poll_instead(self, cause: CannotPush) -> bytes:
+        """Give the stream up, and return the rest of the response."""
+        self.close()
+        self._on_failure(cause)
+        return self._poll()
+
+    def close(self) -> None:
+        """Release whatever the engine has not taken. The server calls this after its last write."""
+        self._is_finished = True
+        self._opening.abandon()
+        if self._interception is not None:
+            if self._is_probing:
+                self._is_probing = False
+                self._interception.restore(self._interception.read())
+            self._interception.close()
+
+    def __del__(self) -> None:
+        """Middleware that replaces a response often does not close the original."""
+        if self._is_probing and threading.get_ident() != self._thread:
+            # The server could close its descriptor, and accept another client, during the swap.
+            assert self._interception is not None  # noqa: S101 - set before `_is_probing`
+            self._interception.disown()
+        self.close()
+
+    def _intercept(self) -> None:
+        if not self._opening.is_waiting or identify(self._fd) != self._file_id:
+            raise CannotPush("a middleware delays the response. Exempt this path")
+        try:
+            self._interception = Interception(self._fd)
+        except OSError:
+            raise CannotPush("the process has no file descriptor left. Raise its limit") from None
+        self._thread = threading.get_ident()
+        self._is_probing = True
+
+    def _hand_over(self, interception: Interception) -> None:
+        written = interception.read()
+        self._is_probing = False
+        try:
+            head = check_probe(written)
+        except CannotPush:
+            interception.restore(written)
+            raise
+        self._is_finished = True
+        client_fd = interception.take(head.data)
+        if client_fd is not None:
+            self._opening.hand_over(client_fd, chunked=head.chunked)
