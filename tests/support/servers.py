@@ -208,7 +208,7 @@ def serve_command(
             wait_until(lambda: _port(reader.lines) or process.poll() is not None, 120)
             port = _port(reader.lines)
         assert port is not None, f"it did not start: {''.join(reader.lines)}"
-        scheme = "https" if "--tls-cert" in command else "http"
+        scheme = "https" if {"--tls-cert", "--certfile"} & set(command) else "http"
         url = f"{scheme}://127.0.0.1:{port}{alive}"
         wait_until(lambda: process.poll() is not None or _answers(url), 120)
         assert process.poll() is None, f"it did not start: {''.join(reader.lines)}"
