@@ -58,6 +58,9 @@ def set_up(framework, url, python):
         return project, "catalog_bookinstance"
     shutil.copytree(ROOT / "tests/live/loans", ".", dirs_exist_ok=True)
     apply_diffs(ROOT / "docs/start/flask.md")
+    if framework != "flask with push":
+        models = Path("models.py")
+        models.write_text(models.read_text().replace(", wsgi_push=True", ""))
     project.env["DATABASE_URL"] = url.replace("postgresql:", "postgresql+psycopg:")
     project.run("-c", SET_UP_FLASK)
     return project, "book"
@@ -91,6 +94,7 @@ async def post(client, path, **data):
     ("framework", "server"),
     [
         ("flask", "gunicorn --preload"),
+        pytest.param("flask with push", "gunicorn", marks=pytest.mark.long),
         pytest.param("django", "gunicorn", marks=pytest.mark.long),
         pytest.param("django", "uwsgi", marks=pytest.mark.backends),
     ],
@@ -159,9 +163,10 @@ async def test_pages_equal_the_database_through_recycling_and_kills(
             await compare()
 
         # The pages go on polling, and stop loading.
-        polls = 2 * len(pages)
-        requests.clear()
-        await eventually(lambda: requests[-polls:] == [True] * polls, TIMEOUT)
+        if framework != "flask with push":
+            polls = 2 * len(pages)
+            requests.clear()
+            await eventually(lambda: requests[-polls:] == [True] * polls, TIMEOUT)
         assert "Traceback" not in url.output
         for page in pages:
             await page.close()
