@@ -213,27 +213,40 @@ class Live:
 
     @staticmethod
     def query(
-        channel: str | Sequence[str] = (), *more: str, every: float | None = None
+        channel: str | Sequence[str] = (),
+        *more: str,
+        every: float | None = None,
+        response_model: Any = None,
+        response_model_by_alias: bool = True,
     ) -> Callable[[Callable[_P, _R]], Query[_P, _R]]:
         """Decorate a function whose result all viewers with equal arguments share.
 
         The function of `channels` returns ``function.bind(...)`` in place of a channel's name. The
         query runs again after each event on its channels, outside of any request. It may be async.
-        A return annotation with a pydantic model or a dataclass chooses the fields that are sent.
 
         Args:
             channel: one or more templates with the function's parameters in braces, such as
                 ``auction:{auction_id}``.
             more: further templates.
             every: also evaluate it at least once in this many seconds. It then needs no channel.
+            response_model: a type with which pydantic validates and serializes the result, as for
+                a FastAPI route. Without it, the return annotation chooses the fields that are sent.
+            response_model_by_alias: send that model's aliases as keys, as FastAPI does. Pass
+                ``False`` for its field names.
 
         Raises:
-            ConfigError: a template is malformed or names no parameter of the function, or ``every``
-                is not a positive number.
+            ConfigError: a template is malformed or names no parameter of the function, ``every``
+                is not a positive number, or pydantic cannot use ``response_model``.
         """
         listen_to_connections()
         listen_to_logins()
-        return query(channel, *more, every=every)
+        return query(
+            channel,
+            *more,
+            every=every,
+            response_model=response_model,
+            response_model_by_alias=response_model_by_alias,
+        )
 
     def suppress(self) -> AbstractContextManager[None]:
         """Return a context in which changes to watched models publish nothing, as for an import.

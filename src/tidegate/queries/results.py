@@ -25,6 +25,7 @@ from tidegate._internal.clock import monotonic
 from tidegate._internal.tasks import wait_for_event
 from tidegate.gateway.audience import AudienceFrame
 from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.queries.errors import ResultError
 from tidegate.queries.evaluation import ThreadFailure, start_evaluation, start_thread
 from tidegate.queries.outcomes import (
     Outcome,
@@ -177,7 +178,7 @@ class Results:
             self._logged[query.name] = monotonic()
             if isinstance(error, ThreadFailure):
                 error = error.__cause__ or error
-            trace = None if isinstance(error, _LimitExceeded) else error
+            trace = None if isinstance(error, _LimitExceeded | ResultError) else error
             if trace is not None and hasattr(query.function, "__wrapped__"):
                 trace.add_note(
                     "The query's decorators run outside of any request. Move one that needs a "
