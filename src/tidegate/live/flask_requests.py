@@ -50,7 +50,7 @@ def _start(app: flask.Flask, **_: object) -> None:
     track_login(is_poll=kind == "poll")
     is_refresh = tracked is not None and tracked.is_refresh
     if is_refresh or kind == "poll":
-        keep_message_queue()
+        keep_message_queue(is_refresh=is_refresh)
     if kind == "script":
         protect_session(RequestKind.SCRIPT)
     elif kind == "poll":

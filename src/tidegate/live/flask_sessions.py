@@ -9,6 +9,7 @@ import flask
 from flask.sessions import NullSession
 
 from tidegate.live.flask_context import replace_session
+from tidegate.live.refresh_warnings import note_discarded_message
 from tidegate.live.session_changes import RequestKind, should_store
 
 _GUARD: Final = "tidegate.session_guard"  # in the WSGI environment
@@ -33,16 +34,25 @@ def protect_session(kind: RequestKind) -> None:
     flask.request_finished.connect(_on_finish)
 
 
-def keep_message_queue() -> None:
-    """Undo what the current request flashes, such as "Please log in". The user did not cause it."""
+def keep_message_queue(*, is_refresh: bool) -> None:
+    """Undo what a refresh or a refused poll flashes, such as "Please log in".
+
+    The user did not cause it. An accepted poll keeps its message, because the session may store
+    that the user has been told.
+    """
     before = list(_get_session().get("_flashes", ()))
 
     @flask.after_this_request
     def restore(response: flask.Response) -> flask.Response:
         session = _get_session()
-        if session.get("_flashes", []) != before:
-            session.pop("_flashes", None)
-            session.update({"_flashes": before} if before else {})
+        after = session.get("_flashes", [])
+        is_refused = response.status_code >= 300
+        if after == before or not (is_refresh or is_refused):
+            return response
+        if len(after) > len(before) and not is_refused:
+            note_discarded_message(str(flask.request.url_rule))
+        session.pop("_flashes", None)
+        session.update({"_flashes": before} if before else {})
         return response
 
 

@@ -22,6 +22,7 @@ from starlette.requests import Request
 from tidegate.errors import ConfigError
 from tidegate.live import routes
 from tidegate.live.blocks import ROUTES, format_every, hash_source, render_block, render_script
+from tidegate.live.refresh_warnings import note_plain_block
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -106,6 +107,7 @@ def _render(
     hashes: str = "",
 ) -> str:
     if (found := _find_request(context)) is None:
+        note_plain_block(context.name)
         return content
     framework, request = found
     if url is None:

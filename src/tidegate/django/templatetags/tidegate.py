@@ -27,6 +27,7 @@ from tidegate.live.blocks import (
     render_block,
     render_script,
 )
+from tidegate.live.refresh_warnings import note_discarded_message, note_plain_block
 from tidegate.live.submissions import list_fields
 
 register: Final = template.Library()
@@ -63,6 +64,7 @@ class _LiveNode(template.Node):  # type: ignore[misc]
         content: str = self.nodelist.render(context)
         request = getattr(context, "request", None) or context.get("request")
         if not hasattr(request, "headers"):
+            note_plain_block(self._source.name)
             return content
         _prepare_request(request)
         values = {name: part.resolve(context, True) for name, part in self._parts.items()}
@@ -131,6 +133,8 @@ def _prepare_request(request: Any) -> None:
     guard_block(plain)
     request._cache_update_cache = False  # a cached page would never change
     if REFRESH_HEADER in request.headers and hasattr(request, "_messages"):
+        if getattr(request._messages, "added_new", False):
+            note_discarded_message(describe_route(request))
         # Nobody sees this response's messages, so leave them for the next page.
         request._messages = default_storage(request)
 
