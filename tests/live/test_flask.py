@@ -298,7 +298,7 @@ def test_a_poll_leaves_the_session_alone(live, ending, own_null_session):
 
     @live.channels(app)
     def choose():
-        flask.session["polled"] = True
+        flask.session["polls"] = flask.session.get("polls", 0) + 1
         return flask.abort(404) if ending == "abort" else ["news"] if ending == "events" else None
 
     def list_cookies(response):
