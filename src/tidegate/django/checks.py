@@ -24,7 +24,7 @@ from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases,
 from tidegate.django.mounts import list_mounts
 from tidegate.django.tenants import check_tenant_channels
 from tidegate.django.users import load_user_id_function
-from tidegate.errors import TidegateError
+from tidegate.errors import ConfigError, TidegateError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -52,6 +52,8 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[A
         for model in models
         if (alias := router.db_for_write(model)) not in aliases
     ]
+    for alias in aliases:
+        found += _check_sqlite_driver(connections[alias])
     found += [checks.Warning(text, id="tidegate.W004") for text in list_collisions()]
     # Without a reason, a check opens only the databases that the command has named.
     suspected = leaves_deletes_to_database()
@@ -65,6 +67,18 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[A
         hint = 'Add path("live/", include("tidegate.django.urls")) to urlpatterns.'
         found.append(checks.Warning("No URL serves the events.", hint, id="tidegate.W001"))
     return found
+
+
+def _check_sqlite_driver(connection: Any) -> Iterator[Any]:
+    if connection.vendor != "sqlite" or (path := read_name(connection)) == IN_MEMORY:
+        return
+    from tidegate.backends.sql import sqlite_library  # noqa: PLC0415 - needs sqlite3
+
+    try:
+        sqlite_library.check_locking(str(connection.settings_dict["NAME"]))
+        sqlite_library.use_module(path, connection.Database)
+    except ConfigError as error:
+        yield checks.Error(str(error), id="tidegate.E004")
 
 
 def _check_serving(connection: Any) -> Iterator[Any]:

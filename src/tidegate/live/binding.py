@@ -8,6 +8,9 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from tidegate._internal.extras import require_modules
+from tidegate.backends.sql.database import Database
+from tidegate.backends.sql.sqlite_application import use_engines_driver
+from tidegate.backends.sql.sqlite_library import forget_library
 from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
@@ -55,6 +58,8 @@ class Binding:
             require_modules("postgres", "asyncpg")  # now, not in the first request
         self._engine = engine
         self._url = url or build_engine_url(engine)
+        if engine.dialect.name == "sqlite":
+            _use_sqlite_driver(engine, self._url)
         self._watches = watches
         self._options = options
         self._runtime: Runtime[LiveService] | None = None  # from the first poll or operation
@@ -128,3 +133,10 @@ class Binding:
         for declaration in self._watches:
             check_declaration(declaration)
         warn_about_cascades(connection, self._watches)
+
+
+def _use_sqlite_driver(engine: sa.Engine, url: str) -> None:
+    path = Database(url, allow_memory=True).name
+    if path != MEMORY:
+        forget_library(path)
+        use_engines_driver(engine, path)

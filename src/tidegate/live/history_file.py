@@ -6,10 +6,10 @@ import asyncio
 import logging
 import sqlite3
 import zlib
-from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from tidegate._internal.clock import monotonic
+from tidegate.backends.sql.sqlite_application import open_database
 from tidegate.backends.sql.sqlite_process import is_busy
 from tidegate.checkpoints import LOG_SOURCE, Checkpoint
 from tidegate.errors import BrokerUnavailable, ConfigError
@@ -17,7 +17,6 @@ from tidegate.events.outbox.log import FROM_LOG_ROW, Log, Position
 from tidegate.events.outbox.relay.journal import Sent
 from tidegate.events.outbox.relay.partitions import CheckpointValue
 from tidegate.gateway.brokers.memory import MemoryBroker
-from tidegate.gateway.brokers.sqlite.schema import connect
 from tidegate.gateway.brokers.sqlite.shared import SharedSqliteBroker
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.node.losses import LossMonitor
@@ -116,7 +115,7 @@ class _HistoryFile(SharedSqliteBroker):
     def _find_change(self, checkpoints: dict[str, str]) -> Literal["is new", "was restored"] | None:
         """Compare the database with checkpoints that were read earlier."""
         try:
-            with closing(connect(self._database)) as file:
+            with open_database(str(self._database)) as file:
                 file.execute("BEGIN")  # another process's relay may be recording a batch
                 batches = dict(file.execute("SELECT source, batch FROM tidegate_outbox_target"))
                 known = (batches.keys() & checkpoints.keys()) - {LOG_SOURCE}

@@ -10,11 +10,14 @@ import asyncio
 import inspect
 import secrets
 import ssl
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
 
 ENGINE_OPTION: Final = "application_engine"
 
@@ -38,13 +41,25 @@ def find_engine(key: str | None) -> sa.Engine | None:
 
 def read_connect_args(engine: sa.Engine) -> dict[str, Any] | None:
     """Return an engine's ``connect_args``, or ``None`` if they cannot be found."""
-    # SQLAlchemy keeps them only in the closure that opens connections.
-    creator = getattr(engine.pool, "_creator", None)
-    variables = inspect.getclosurevars(creator).nonlocals if inspect.isfunction(creator) else {}
-    if (arguments := variables.get("cparams")) is None:
+    if (arguments := _read_closure(engine).get("cparams")) is None:
         return None
     from_url = engine.dialect.create_connect_args(engine.url)[1]
     return {k: v for k, v in arguments.items() if v is not None and v != from_url.get(k)}
+
+
+def read_positional_args(engine: sa.Engine) -> Sequence[Any]:
+    """Return the positional arguments with which an engine calls its driver."""
+    variables = _read_closure(engine)
+    for name in "cargs_tup", "cargs":  # SQLAlchemy 2.1 and 2.0
+        if name in variables:
+            return list(variables[name])
+    return engine.dialect.create_connect_args(engine.url)[0]
+
+
+def _read_closure(engine: sa.Engine) -> Mapping[str, Any]:
+    """SQLAlchemy keeps the driver's arguments only in the closure that opens connections."""
+    creator = getattr(engine.pool, "_creator", None)
+    return inspect.getclosurevars(creator).nonlocals if inspect.isfunction(creator) else {}
 
 
 def read_asyncpg_objects(engine: sa.Engine) -> dict[str, Any]:

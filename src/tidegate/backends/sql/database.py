@@ -38,8 +38,10 @@ from tidegate.backends.sql.drivers import (
     read_query,
 )
 from tidegate.backends.sql.pool import is_read_only, watch_connection, watch_engine
-from tidegate.backends.sql.sqlite_file import follow_file
+from tidegate.backends.sql.sqlite_application import search_application
+from tidegate.backends.sql.sqlite_file import follow_file, open_with_library
 from tidegate.backends.sql.sqlite_gate import GatedWriter
+from tidegate.backends.sql.sqlite_library import find_library, use_connection
 from tidegate.backends.sql.watchdog import PROBE_TIMEOUT, SILENT, Watchdog
 
 if TYPE_CHECKING:
@@ -186,8 +188,15 @@ class Database:
                 f"Install {next(iter(drivers))}, or make the handler an async def."
             )
         if self.dialect == "sqlite":  # a fork must find no idle connection; see forking.py
-            url = self.url.set(drivername="sqlite")
-            return sa.create_engine(url, poolclass=sa.NullPool, hide_parameters=True)
+            search_application(self.name)
+            engine = sa.create_engine(
+                self.url.set(drivername="sqlite"),
+                module=find_library(self.name).build_module(),
+                poolclass=sa.NullPool,
+                hide_parameters=True,
+            )
+            open_with_library(engine, self.name)
+            return engine
         options: dict[str, Any] = {"pool_size": 16, "max_overflow": -1, "hide_parameters": True}
         url, arguments = self._connector.describe_sync(drivers[module])
         engine = sa.create_engine(url, connect_args=arguments, **options)
@@ -241,7 +250,10 @@ class Database:
             return self.missing_tables()
         if is_read_only(error):  # from a driver that was used directly
             self._watchdog.replace_all()
-        return DatabaseUnavailable(f"Cannot use the database {self}: {describe_failure(error)}")
+        reason = describe_failure(error)
+        if self.dialect == "sqlite" and reason == "file is not a database":
+            reason += ". If it is encrypted, use plain SQLite: Tidegate's connections have no key."
+        return DatabaseUnavailable(f"Cannot use the database {self}: {reason}")
 
     @asynccontextmanager
     async def begin(self) -> AsyncIterator[AsyncConnection]:
@@ -350,6 +362,7 @@ class Database:
         """Keep no idle connection; ``sqlite_watcher.py`` explains their harm."""
         from tidegate.backends.sql.sqlite_driver import QuietConnection  # noqa: PLC0415 - an extra
 
+        search_application(self.name)
         options = {name: options[name] for name in options.keys() - {"pool_size", "max_overflow"}}
         options["poolclass"] = sa.NullPool
         arguments = {"timeout": CONNECT_TIMEOUT, "async_creator_fn": QuietConnection.open}
@@ -428,6 +441,8 @@ def describe_connection(connection: sa.Connection) -> tuple[str, str | None, boo
     if dialect == "sqlite":
         autocommit = autocommit and not pooled.driver_connection.in_transaction
         name = connection.exec_driver_sql("PRAGMA database_list").all()[0][2]
+        if not connection.dialect.is_async:
+            use_connection(name, pooled.dbapi_connection)
     return dialect, name, autocommit
 
 

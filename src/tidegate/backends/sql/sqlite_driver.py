@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 import aiosqlite
 
+from tidegate.backends.sql.sqlite_library import translate_error
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -74,7 +76,7 @@ class QuietConnection(aiosqlite.Connection):
             try:
                 finish = partial(future.set_result, function())
             except Exception as error:  # noqa: BLE001 - raised in the caller
-                finish = partial(future.set_exception, error)
+                finish = partial(future.set_exception, translate_error(error))
             with suppress(RuntimeError):  # the loop has closed
                 future.get_loop().call_soon_threadsafe(_finish_unless_cancelled, future, finish)
         self._close()

@@ -13,7 +13,6 @@ A fork also waits until Tidegate's connections have closed; ``_internal/forking.
 from __future__ import annotations
 
 import os
-import sqlite3
 import threading
 import time
 from functools import cache, partial
@@ -23,8 +22,13 @@ from weakref import WeakSet
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.forking import warn_of_open_connection
+from tidegate.backends.sql.sqlite_library import find_library
+from tidegate.backends.sql.sqlite_wal import close_connection
 
 if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Callable
+
     from sqlalchemy import Engine
 
 FILE: Final = "tidegate.file"  # a key of a pooled connection's `record_info`
@@ -57,25 +61,53 @@ class OpenedFile:
         _in_use.discard(self)
 
 
-class _Connection(sqlite3.Connection):
-    """A connection that does not open during a fork, and that a fork can wait for."""
+class _Connection:
+    """A connection that does not open during a fork, and that a fork can wait for.
+
+    `build_factory` combines it with the connection class of a copy of SQLite.
+    """
 
     def __init__(self, file: OpenedFile, thread: int, *args: Any, **options: Any) -> None:
-        self.file, self.is_closed = file, False
+        self.file = file
+        self.is_closed = False
         self.thread: int | None = thread  # of its event loop; `None` once a fork has given up on it
         with _fork_lock:
             super().__init__(*args, **options)
             _connections.add(self)
 
     def close(self) -> None:
-        super().close()
+        close = super().close  # type: ignore[misc]
+        if self.is_closed or self.file.is_old():  # the path leads to another file's WAL
+            close()
+        else:
+            close_connection(self.file.path, close, type(self).__bases__[1])
         self.is_closed = True
+
+
+def build_factory(file: OpenedFile) -> Callable[..., sqlite3.Connection]:
+    """Return the ``factory`` argument of `sqlite3.connect` for an application's database."""
+    connection_class = _combine(find_library(file.path).connection_class)
+    return partial(connection_class, file, threading.get_ident())
+
+
+@cache
+def _combine(connection_class: type) -> type:
+    return type("Connection", (_Connection, connection_class), {})
 
 
 def is_old_file_in_use(path: str) -> bool:
     """Return whether this process is still working on an earlier file of this absolute path."""
     own = (file for file in _in_use.copy() if file.path == path and file.pid == os.getpid())
     return any(file.is_old() for file in own)
+
+
+def open_with_library(engine: Engine, path: str) -> None:
+    """Make a synchronous engine use the application's copy of SQLite, and keep others' WALs."""
+    import sqlalchemy as sa  # noqa: PLC0415 - see `follow_file`
+
+    @sa.event.listens_for(engine, "do_connect")
+    def choose(_dialect: object, _record: object, _args: object, options: dict[str, Any]) -> None:
+        options["factory"] = build_factory(OpenedFile(path))
 
 
 def follow_file(engine: Engine, path: str) -> None:
@@ -90,8 +122,7 @@ def follow_file(engine: Engine, path: str) -> None:
         nonlocal existed
         release(None, record)
         file = record.record_info[FILE] = OpenedFile(path)
-        factory = partial(_Connection, file, threading.get_ident())
-        options.update(factory=factory, check_same_thread=False)
+        options.update(factory=build_factory(file), check_same_thread=False)
         if existed and file.identity is None:
             raise FileNotFoundError("the file was deleted")
         if is_old_file_in_use(path):

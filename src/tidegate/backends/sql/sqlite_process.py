@@ -4,7 +4,7 @@ POSIX drops all of a process's locks on a file when it closes any descriptor for
 serves the database does. If a read is running then, another process deletes the WAL that is in use,
 and the application loses commits. A child process has locks of its own.
 
-The child runs this file as a script, so it imports only the standard library.
+The child imports this module and `sqlite_wal`, and otherwise only the standard library.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ import sqlite3
 import subprocess
 import sys
 import time
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+
+from tidegate.backends.sql.sqlite_wal import close_connection, has_unlocked_wal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -27,6 +29,18 @@ _RETRY_SECONDS: Final = 0.001
 _TIMEOUT: Final = 30.0
 _SEND_FLAGS: Final = getattr(socket, "MSG_NOSIGNAL", 0)
 """If the child has died, SIGPIPE would end an application that does not ignore it."""
+
+_PACKAGE: Final = str(Path(__file__).parents[2])
+# An empty package stands in for `tidegate`, whose ``__init__`` has dependencies.
+_PROGRAM: Final = """
+import sys, types
+sys.modules["tidegate"] = package = types.ModuleType("tidegate")
+package.__path__ = [sys.argv[1]]
+from tidegate.backends.sql.sqlite_process import serve
+serve(sys.argv[2])
+"""
+_OLDER_SQLITE: Final = ("malformed database schema", "no such function", "no such table: json")
+"""The child has Python's own SQLite, which may be older than that of the application's driver."""
 
 
 class ReadingProcess:
@@ -41,8 +55,8 @@ class ReadingProcess:
         with childs_socket:
             childs_socket.settimeout(None)  # the application may have set a default
             try:
-                self._process = subprocess.Popen(  # noqa: S603 - this file, in this interpreter
-                    [_find_python(), "-I", "-S", __file__, path],
+                self._process = subprocess.Popen(  # noqa: S603 - this module, in this interpreter
+                    [_find_python(), "-I", "-S", "-B", "-c", _PROGRAM, _PACKAGE, path],
                     stdin=childs_socket.fileno(),
                     stdout=childs_socket.fileno(),
                     stderr=subprocess.DEVNULL,
@@ -63,6 +77,8 @@ class ReadingProcess:
             raise OSError("the reading process has exited or does not respond") from error
         if problem is None:
             return row
+        if problem.startswith(_OLDER_SQLITE):
+            raise OSError(problem)
         failure = sqlite3.OperationalError(problem)
         failure.sqlite_errorcode = code
         raise failure
@@ -86,18 +102,32 @@ def _find_python() -> Path:
 
 
 def fetch_row(
-    path: str, query: str, values: Mapping[str, Any], is_replaced: Callable[[], bool]
+    path: str,
+    query: str,
+    values: Mapping[str, Any],
+    is_replaced: Callable[[], bool],
+    *,
+    connect: Callable[..., sqlite3.Connection] = sqlite3.Connection,
+    options: str = "mode=rw",
 ) -> Any:
     """Open an existing file, return the first row of a query or ``None``, and close the file.
 
     Select only one row: each further one holds the read lock while it waits for the GIL.
 
+    Args:
+        path: the database.
+        query: one statement.
+        values: its parameters.
+        is_replaced: returns whether the path leads to another file by now.
+        connect: the connection class of a copy of SQLite.
+        options: those of the URI. The default is not ``mode=ro``, because a connection that is
+            really the last has to fold the WAL into the file.
+
     Raises:
         sqlite3.Error: the file is unusable, or it stayed locked for about 50 ms; see `is_busy`.
     """
-    # Not ``mode=ro``: if this connection closes last, it has to fold the WAL into the file.
-    uri = f"{Path(path).as_uri()}?mode=rw"
-    with closing(sqlite3.connect(uri, timeout=0, uri=True)) as connection:
+    connection = connect(f"{Path(path).as_uri()}?{options}", timeout=0, uri=True)
+    try:
         connection.execute("PRAGMA query_only = ON")
         # SQLite's own wait backs off, and would miss the gaps in a burst of commits.
         for attempts_left in reversed(range(_ATTEMPTS)):
@@ -105,11 +135,16 @@ def fetch_row(
                 raise sqlite3.OperationalError("the file was replaced")
             try:
                 return next(iter(connection.execute(query, values).fetchall()), None)
-            except sqlite3.Error as error:
+            except connection.Error as error:
                 if not (attempts_left and is_busy(error)):
                     raise
             time.sleep(_RETRY_SECONDS)
-    return None
+        return None
+    finally:
+        if is_replaced():  # the path leads to another file's WAL
+            connection.close()
+        else:
+            close_connection(path, connection.close, connect)
 
 
 def is_busy(error: BaseException | None) -> bool:
@@ -118,17 +153,34 @@ def is_busy(error: BaseException | None) -> bool:
     return code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL}
 
 
-def _answer(path: str, query: str, values: Mapping[str, Any]) -> tuple[Any, str | None, int]:
-    try:
-        inode = Path(path).stat().st_ino
-        return fetch_row(path, query, values, lambda: Path(path).stat().st_ino != inode), None, 0
-    except (sqlite3.Error, OSError) as error:
-        return None, str(error), getattr(error, "sqlite_errorcode", 0)
-
-
-if __name__ == "__main__":
+def serve(path: str) -> None:
+    """In the child, answer the parent's queries until it closes the socket."""
     with suppress(EOFError):
         while True:
-            request = marshal.load(sys.stdin.buffer)  # noqa: S302 - from the parent
-            sys.stdout.buffer.write(marshal.dumps(_answer(sys.argv[1], *request)))
+            query, values = marshal.load(sys.stdin.buffer)  # noqa: S302 - from the parent
+            try:
+                response = _read_in_child(path, query, values), None, 0
+            except (sqlite3.Error, OSError) as error:
+                response = None, str(error), getattr(error, "sqlite_errorcode", 0)
+            sys.stdout.buffer.write(marshal.dumps(response))
             sys.stdout.buffer.flush()
+
+
+def _read_in_child(path: str, query: str, values: Mapping[str, Any]) -> Any:
+    inode = Path(path).stat().st_ino
+
+    def is_replaced() -> bool:
+        try:
+            return Path(path).stat().st_ino != inode
+        except OSError:
+            return True
+
+    if has_unlocked_wal(path):
+        # A usual connection would reset the ``-shm`` file and delete the WAL, although both may be
+        # in use. This one builds an index of the WAL in its own memory.
+        try:
+            return fetch_row(path, query, values, is_replaced, options="mode=ro&readonly_shm=1")
+        except sqlite3.Error:
+            if has_unlocked_wal(path):
+                raise
+    return fetch_row(path, query, values, is_replaced)

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from tidegate._internal.clock import monotonic
 from tidegate._internal.forking import ForkGuard
 from tidegate.backends.sql.sqlite_file import OpenedFile, is_old_file_in_use
+from tidegate.backends.sql.sqlite_library import find_library, translate_error
 from tidegate.backends.sql.sqlite_process import ReadingProcess, fetch_row
 
 if TYPE_CHECKING:
@@ -186,11 +187,16 @@ class SqliteWatcher:
 def read_row(path: str, query: str, values: Mapping[str, Any]) -> Any:
     """Run `fetch_row` in this process, where forks and connections to a newer file wait for it."""
     file = OpenedFile(path)
+
+    def is_replaced() -> bool:
+        return is_old_file_in_use(path) or not file.acquire()
+
+    connect = find_library(path).connection_class
     with _get_fork_guard(os.getpid()).lock:
         try:
-            return fetch_row(
-                path, query, values, lambda: is_old_file_in_use(path) or not file.acquire()
-            )
+            return fetch_row(path, query, values, is_replaced, connect=connect)
+        except Exception as error:  # noqa: BLE001 - each copy of SQLite has its own exceptions
+            raise translate_error(error) from None
         finally:
             file.release()
 

@@ -1,0 +1,137 @@
+"""Closes a SQLite connection without deleting a WAL that another process uses.
+
+The connection that closes last folds the WAL into the database and deletes it. SQLite decides who
+is last by the locks on the database file. But POSIX drops all of a process's locks on a file when
+it closes any descriptor for it, as a view that serves the database does. That process would go on
+writing to the deleted WAL, and lose those commits.
+
+It still has its lock on the ``-shm`` file, so this module also asks there. If that lock is held, a
+read-only connection closes last. It cannot lock the database for writing, and so deletes nothing.
+
+The reading process imports this module, which therefore needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import sys
+import threading
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+if sys.platform != "win32":
+    import fcntl
+
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Callable
+
+_IN_USE_BYTE: Final = 128
+"""Each process that uses the WAL has a shared lock here; see https://sqlite.org/walformat.html."""
+
+_ATTACH_SECONDS: Final = 1.0
+
+# Descriptors of ``-shm`` files, by device and inode. Closing one would drop this process's own
+# locks, so it stays open until SQLite has deleted its file.
+_descriptors: Final[dict[tuple[int, int], int]] = {}
+# Guards them. By process id, because a fork may copy a lock that another thread holds.
+_locks: Final[dict[int, threading.Lock]] = {}
+
+
+def close_connection(
+    path: str, close: Callable[[], None], connect: Callable[..., sqlite3.Connection]
+) -> None:
+    """Close a connection, and keep the WAL if another process uses it.
+
+    Args:
+        path: the absolute path of the database.
+        close: closes the connection.
+        connect: opens another one with the same copy of SQLite.
+    """
+    try:
+        if is_used_elsewhere(path):
+            _close_beside_reader(path, close, connect)
+    finally:
+        close()
+        with _get_lock():
+            _close_deleted_files()
+
+
+def is_used_elsewhere(path: str) -> bool:
+    """Return whether another process has the database's WAL open. If in doubt, it has."""
+    if sys.platform == "win32":  # its locks belong to a handle, so no process loses them
+        return False
+    with _get_lock():
+        try:
+            return _is_locked(_open_shared_memory(path))
+        except FileNotFoundError:
+            return False
+        except OSError:
+            return True
+
+
+def has_unlocked_wal(path: str) -> bool:
+    """Return whether a ``-shm`` file exists that no other process has locked.
+
+    Either its last user was killed, or that process has opened and closed this file too, as a view
+    does that archives the whole folder. Nothing tells these cases apart.
+    """
+    return Path(f"{path}-shm").exists() and not is_used_elsewhere(path)
+
+
+def _close_beside_reader(
+    path: str, close: Callable[[], None], connect: Callable[..., sqlite3.Connection]
+) -> None:
+    uri = f"{Path(path).as_uri()}?mode=ro"
+    # Each copy of SQLite has its own exceptions. A file that cannot be read has no WAL to keep.
+    with suppress(Exception), closing(connect(uri, timeout=_ATTACH_SECONDS, uri=True)) as reader:
+        reader.execute("PRAGMA schema_version").fetchall()  # the first read opens the WAL
+        if is_used_elsewhere(path):  # otherwise the caller closes last, and folds the WAL
+            close()
+
+
+def _get_lock() -> threading.Lock:
+    return _locks.setdefault(os.getpid(), threading.Lock())
+
+
+def _open_shared_memory(path: str) -> int:
+    name = f"{path}-shm"
+    found = Path(name).stat()
+    descriptor = _descriptors.get((found.st_dev, found.st_ino))
+    if descriptor is None or not _leads_to(descriptor, (found.st_dev, found.st_ino)):
+        descriptor = os.open(name, os.O_RDONLY)
+        opened = os.fstat(descriptor)
+        _descriptors[opened.st_dev, opened.st_ino] = descriptor
+    return descriptor
+
+
+def _close_deleted_files() -> None:
+    for identity, descriptor in list(_descriptors.items()):
+        if not _leads_to(descriptor, identity):
+            del _descriptors[identity]
+        elif os.fstat(descriptor).st_nlink == 0:
+            os.close(_descriptors.pop(identity))
+
+
+def _leads_to(descriptor: int, identity: tuple[int, int]) -> bool:
+    """Return false after a daemon has closed all descriptors, or reused this number."""
+    try:
+        found = os.fstat(descriptor)
+    except OSError:
+        return False
+    return (found.st_dev, found.st_ino) == identity
+
+
+def _is_locked(descriptor: int) -> bool:
+    """Ask with ``F_GETLK``, which takes no lock and ignores those of this process."""
+    if sys.platform == "linux":
+        layout = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
+        request = layout.pack(fcntl.F_WRLCK, os.SEEK_SET, _IN_USE_BYTE, 1, 0)
+        lock_type = layout.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, request))[0]
+    else:
+        layout = struct.Struct("qqihh8x")  # macOS and BSD: start, length, pid, type, whence
+        request = layout.pack(_IN_USE_BYTE, 1, 0, fcntl.F_WRLCK, os.SEEK_SET)
+        lock_type = layout.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, request))[3]
+    return bool(lock_type != fcntl.F_UNLCK)
