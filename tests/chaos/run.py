@@ -33,6 +33,7 @@ from tests.chaos.faults import (
 )
 from tests.chaos.oracle import Loss
 from tests.chaos.programs.defects import DEFECTS
+from tests.chaos.push_faults import PushFaults
 from tests.chaos.sleep_faults import PostgresSleepFaults, SqliteSleepFaults
 from tests.chaos.worker_faults import PollingWorkerFaults, WorkerFaults
 
@@ -46,6 +47,7 @@ LEGS = {
     "sqlite": SqliteFaults,
     "sqlite-streams": WorkerFaults,
     "sqlite-polls": PollingWorkerFaults,
+    "wsgi-push": PushFaults,
     "sleep-postgres": PostgresSleepFaults,
     "sleep-sqlite": SqliteSleepFaults,
 }
@@ -59,6 +61,7 @@ FULL_SIZE = SLEEP_SIZE | {
     "sqlite": 30,
     "sqlite-streams": 20,
     "sqlite-polls": 20,
+    "wsgi-push": 20,
 }
 
 

@@ -24,7 +24,7 @@ db = SQLAlchemy(app, model_class=models.Base)
 if common.IS_LIVE:
     from tidegate import Live
 
-    live = Live(db)
+    live = Live(db, wsgi_push=common.SETUP["push"])
     models.watch_models(live)
     live.add_templates(app.jinja_env)
 

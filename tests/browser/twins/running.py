@@ -25,6 +25,9 @@ SERVERS = {
     "gunicorn": GUNICORN + " --threads 4",
     "uvicorn_worker": GUNICORN + " -k uvicorn_worker.UvicornWorker",
     "uvicorn": "uvicorn {app} --port {port} --limit-max-requests {limit} --no-access-log",
+    "uwsgi": "--module {app} --http-socket 127.0.0.1:{port} --master --threads 4 --die-on-term "
+    "--max-requests {limit} --min-worker-lifetime 1 --worker-reload-mercy 600 --reload-mercy 600 "
+    "--need-app --disable-logging",
 }
 
 
@@ -38,9 +41,11 @@ class Setup(NamedTuple):
     sessions: str = "signed_cookies"
     atomic: bool = False
     lifespan: bool = False  # whether to use Tidegate's get_asgi_application
+    # This applies to Django and Flask.
+    push: bool = False
 
     def __str__(self):
-        flags = [name for name in ("sliding", "atomic", "lifespan") if getattr(self, name)]
+        flags = [name for name in ("sliding", "atomic", "lifespan", "push") if getattr(self, name)]
         return "-".join([*self[:4], self.sessions, *flags])
 
 
@@ -79,7 +84,10 @@ class Site:
 
         port = free_port()
         server = SERVERS[self.setup.server].format(app=app, port=port, limit=REQUEST_LIMIT)
-        command = ["env", "-C", str(self.folder), sys.executable, "-m", *server.split()]
+        program = [sys.executable, "-m"]
+        if self.setup.server == "uwsgi":
+            program = [str(Path(sys.executable).with_name("uwsgi")), "--virtualenv", sys.prefix]
+        command = ["env", "-C", str(self.folder), *program, *server.split()]
         return stack.enter_context(serve_command(*command, port=port, alive="/pid", env=env))
 
     def query(self, sql):

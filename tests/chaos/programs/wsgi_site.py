@@ -15,9 +15,9 @@ from tests.chaos.programs.writer import Writer
 from tidegate.errors import TidegateError
 
 
-def create_app(url):
+def create_app(url, **options):
     app = Flask(__name__)
-    live = Writer(url, os.environ["CHAOS_CONFIG"], max_event_bytes=MAX_EVENT_BYTES).live
+    live = Writer(url, os.environ["CHAOS_CONFIG"], max_event_bytes=MAX_EVENT_BYTES, **options).live
 
     @live.channels(app, "/v1/stream")
     def channels():

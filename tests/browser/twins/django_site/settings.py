@@ -28,6 +28,8 @@ INSTALLED_APPS = [
 ]
 if common.IS_LIVE:
     INSTALLED_APPS.append("tidegate.django")
+if common.SETUP["push"]:
+    TIDEGATE = {"WSGI_PUSH": True}  # in the twin too, which ignores it
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
