@@ -124,7 +124,7 @@ export class Connection {
       this.#interrupt = new AbortController();
       const { signal } = this.#interrupt;
       this.#hasFailed = false;
-      if (this.channels?.length === 0) {
+      if (FULL_CLIENT && this.channels?.length === 0) {
         if (this.#started) this.cursor = "";
         this.#setStatus("idle");
         await sleep(MAX_RETRY_MS, signal);
@@ -311,11 +311,12 @@ export class Connection {
     signal.throwIfAborted();
     // It is still sent if possible, because an application's own tokens can have any form.
     const suspect = FULL_CLIENT && getToken && ERROR_PAGE.test(token);
-    this.#token = !token || suspect || (getToken && cacheToken === false) ? undefined : token;
+    if (FULL_CLIENT)
+      this.#token = !token || suspect || (getToken && cacheToken === false) ? undefined : token;
     if (FULL_CLIENT && /[^\t -\xff]/.test(token)) throw createTokenError(!getToken);
     const headers = new Headers(this.#options.headers);
     headers.set("Accept", this.#accept);
-    if (token) headers.set("Authorization", `Bearer ${token}`);
+    if (FULL_CLIENT && token) headers.set("Authorization", `Bearer ${token}`);
     if (this.cursor) headers.set("Last-Event-ID", this.cursor);
     if (typeof this.#address === "function") this.#url = buildUrl(this.#address, this.#options);
     const query = this.#url.searchParams;
@@ -376,7 +377,7 @@ export class Connection {
 
   /** Returns whether the next request can get a new token. */
   #discardToken(): boolean {
-    if (!this.#options.getToken) return false;
+    if (!FULL_CLIENT || !this.#options.getToken) return false;
     this.#token = undefined;
     this.#retryOnceMs = this.#attempt = 0;
     return true;
@@ -384,6 +385,7 @@ export class Connection {
 
   /** Schedules a request with a new token. Returns false once that has failed for too long. */
   #awaitRenewal(): boolean {
+    if (!FULL_CLIENT) return false;
     const now = Date.now();
     const { count, ms, at } = this.#rejected ?? { count: 0, ms: 0, at: now };
     // A long step means that the device slept, so the application could not renew the token.
@@ -428,7 +430,8 @@ export class Connection {
 /** Returns the names sorted and without duplicates. */
 export function checkChannels(channels: string | readonly string[]): string[] {
   const names = typeof channels === "string" ? [channels] : [...channels];
-  const invalid = names.find((name) => !/^(?!\.\.?$)[\w.~:@+=|-]{1,200}$/.test(name));
+  const isInvalid = (name: string) => !/^(?!\.\.?$)[\w.~:@+=|-]{1,200}$/.test(name);
+  const invalid = FULL_CLIENT ? names.find(isInvalid) : undefined;
   if (invalid !== undefined) {
     throw new TypeError(`Invalid channel "${invalid}". Use 1 to 200 of A-Z a-z 0-9 ._~:@-+=|`);
   }
@@ -438,9 +441,11 @@ export function checkChannels(channels: string | readonly string[]): string[] {
 function buildUrl(base: Address, { channels, tail, from, tags = {} }: Options): URL {
   const url = new URL(typeof base === "function" ? base() : base, globalThis.location?.href);
   const query = url.searchParams;
-  if (tail) query.set("tail", String(tail));
-  if (from) query.set("from", from);
-  for (const [key, value] of Object.entries(tags)) query.append("tags", `${key}:${value}`);
+  if (FULL_CLIENT) {
+    if (tail) query.set("tail", String(tail));
+    if (from) query.set("from", from);
+    for (const [key, value] of Object.entries(tags)) query.append("tags", `${key}:${value}`);
+  }
   // With the epoch in a session's ids, the server detects a cursor from before its restart.
   if (!channels && !query.has("channel")) query.set("ids", "epoch");
   return url;
@@ -454,10 +459,11 @@ function createTokenError(fatal: boolean): TidegateError {
 function parseFrame(message: ServerSentEvent, { reviver }: Options): StreamEvent {
   const { id, type } = message;
   // A control frame has no id of its own, so it carries that of the previous event.
-  if (RUN_ID.test(id) && type !== "stream_error") return { ...message, cursor: id };
+  if (FULL_CLIENT && RUN_ID.test(id) && type !== "stream_error") return { ...message, cursor: id };
   try {
     const frame = JSON.parse(message.data, reviver);
-    if (id === RUN_END && type.startsWith("run_")) return { id, type, data: frame, cursor: id };
+    if (FULL_CLIENT && id === RUN_END && type.startsWith("run_"))
+      return { id, type, data: frame, cursor: id };
     if (frame.v && frame.type) {
       if (frame.id === undefined) frame.channel = frame.data.channel;
       return { ...frame, cursor: id };

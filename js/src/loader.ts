@@ -4,6 +4,7 @@
 // load, and each page loads at its own random point of it. Rounds do not overlap.
 import { type Batch, createBatch } from "./batch.js";
 import { type TidegateError, wrapError } from "./errors.js";
+import { FULL_CLIENT } from "./features.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
 /** The default of `minInterval`. */
@@ -57,10 +58,10 @@ export function createLoader<T>(
   report: (error: TidegateError) => void,
   readServerMs: (data: T) => number | undefined = () => loadMs,
 ): Loader {
-  if (!(minInterval >= 0 && minInterval <= MAX_INTERVAL_MS)) {
+  if (FULL_CLIENT && !(minInterval >= 0 && minInterval <= MAX_INTERVAL_MS)) {
     throw new TypeError(`Invalid minInterval ${minInterval}. Use milliseconds, up to one day.`);
   }
-  if (loadMs !== undefined && !(Number.isFinite(loadMs) && loadMs >= 0)) {
+  if (FULL_CLIENT && loadMs !== undefined && !(Number.isFinite(loadMs) && loadMs >= 0)) {
     throw new TypeError(`Invalid loadMs ${loadMs}. Use the server's milliseconds for one load.`);
   }
   let closed = false;

@@ -55,7 +55,7 @@ export function connect(url: Address, options: Options = {}): Stream {
       for await (const frame of connection.frames()) {
         for (const event of chain.accept(frame)) {
           if (signal.aborted) return;
-          const loaded = snapshotPositions.get(event.channel);
+          const loaded = FULL_CLIENT && snapshotPositions.get(event.channel);
           if (loaded && event.id && event.id <= loaded) continue;
           snapshotPositions.delete(event.channel);
           yield event;
@@ -103,7 +103,7 @@ export function connect(url: Address, options: Options = {}): Stream {
     },
     close,
     [Symbol.asyncIterator]() {
-      if (onEvent) throw new TypeError("Use either onEvent or iteration, not both.");
+      if (FULL_CLIENT && onEvent) throw new TypeError("Use either onEvent or iteration, not both.");
       return events;
     },
   };
