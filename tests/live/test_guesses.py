@@ -1,6 +1,7 @@
 """Innocent applications that look like the trigger of one of Tidegate's guesses."""
 
 import base64
+import functools
 import json
 import subprocess
 import sys
@@ -9,6 +10,7 @@ import time
 from types import ModuleType
 
 import flask
+import httpx
 import itsdangerous
 import jinja2
 import pytest
@@ -17,6 +19,8 @@ from fastapi import FastAPI, Request, Response
 from fastapi.testclient import TestClient
 from starlette.middleware.sessions import SessionMiddleware
 
+from tests.live.helpers import next_event, read_stream
+from tests.support.servers import serve_app
 from tidegate import Live
 
 pytestmark = pytest.mark.slow
@@ -203,3 +207,60 @@ def test_django_logs_what_a_refresh_leaves_out(tmp_path):
     assert visit == ""
     assert refreshes.count("without a request") == 1
     assert refreshes.count("queued a message") == 1
+
+
+def test_a_database_that_is_renamed_at_startup_is_not_taken_for_a_tests(tmp_path):
+    program = """
+        connection.settings_dict["NAME"] = "from_the_vault.db"
+        call_command("migrate", verbosity=0)
+        get_gateway().sync.publish("news", "story.told")
+        print(get_gateway().sync.channel("news").position != "")
+        print(Client().get("/events").status_code)
+    """
+    assert run_django(tmp_path, program).stdout == "True\n200\n"
+
+
+def test_a_decorator_above_a_cache_is_not_taken_for_one():
+    def cached(function):
+        """Like that of cachetools, which sets attributes on a plain function."""
+
+        def read_cache(key):
+            return {"name": "outdated"}
+
+        read_cache.cache_info = None
+        read_cache.cache_clear = lambda: None
+        return functools.update_wrapper(read_cache, function)
+
+    def redact(function):
+        @functools.wraps(function)
+        def remove_email(key):
+            return {"name": function(key)["name"]}
+
+        return remove_email
+
+    def read_user(key):
+        return {"name": "Ann", "email": "ann@example.com"}
+
+    query = Live.query("user:{key}")
+    assert cached(query(read_user)).bind(1).call()["name"] == "Ann"
+    assert "email" not in redact(cached(query(read_user))).bind(1).call()
+
+
+@pytest.mark.parametrize("later_events", [10, 300])
+def test_a_busy_channel_hides_no_event_that_ends_access(live, later_events):
+    def choose(leaves: bool = False):
+        if leaves:
+            live.gateway.sync.publish("team:1", "left", reauthorize=True)
+            for _ in range(later_events):
+                live.gateway.sync.publish("team:1", "said")
+        return ["team:1"]
+
+    app = FastAPI()
+    live.channels(app)(choose)
+    with serve_app(app) as url:
+        with httpx.stream("GET", f"{url}/live?leaves=1", timeout=60) as response:
+            for line in response.iter_lines():  # a stream that stays open starts with this frame
+                assert "stream_open" not in line
+        with read_stream(f"{url}/live") as frames:  # the next attempt succeeds
+            live.gateway.sync.publish("team:1", "greeted")
+            assert next_event(frames)[1] == "greeted"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -9,6 +10,7 @@ from urllib.parse import unquote
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
 from tidegate.backends.sql import libpq
 from tidegate.capture.database import VENDORS
@@ -98,7 +100,16 @@ def read_name(connection: Any) -> str:
 def is_test_database(connection: Any) -> bool:
     """Return whether a test runner has replaced the configured database."""
     name = read_name(connection)
-    return name != _configured_names.get(connection.alias, name)
+    if name == _configured_names.get(connection.alias, name):
+        return False
+    # An application can change the name too, as when it reads its credentials from a vault.
+    if hasattr(sys.modules.get("django.core.mail"), "outbox"):  # the test environment adds it
+        return True
+    test = connection.settings_dict["TEST"]
+    if name == IN_MEMORY or test["MIRROR"] or name.startswith(TEST_DATABASE_PREFIX):
+        return True
+    # A parallel run adds a suffix to the name.
+    return bool(test["NAME"]) and Path(name).name.startswith(Path(test["NAME"]).stem)
 
 
 def find_test_name(dialect: str, name: str) -> str | None:

@@ -125,7 +125,8 @@ class AuthorizedSource(StreamSubscription):
         return False
 
     async def _has_mark(self, channel: str, since_ms: float) -> bool:
-        """Return whether a reauthorizing event or a gap has been stored since a Unix time."""
+        """Return whether a reauthorizing event or a gap may have been stored since a Unix time."""
+        has_recent_event = False
         for limit in 1, _MAX_CHECKED_EVENTS:  # the newest event is usually old enough
             page = await self._node.broker.history(channel, limit=limit, newest_first=True)
             latest_ms = self._node.now_ms() + _MAX_CLOCK_SKEW_MS
@@ -133,8 +134,11 @@ class AuthorizedSource(StreamSubscription):
                 stored_ms = read_meta(event).get("serverTimestamp")
                 if not isinstance(stored_ms, int) or stored_ms < since_ms:
                     return False
-                if stored_ms <= latest_ms and (event.type == GAP or reauthorizes(event)):
+                if stored_ms > latest_ms:
+                    continue
+                if event.type == GAP or reauthorizes(event):
                     return True
+                has_recent_event = True
             if page.complete:
-                break
-        return False
+                return False
+        return has_recent_event  # too many to check, and doubt costs only a reconnect

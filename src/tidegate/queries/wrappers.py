@@ -14,12 +14,14 @@ import functools
 import inspect
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+
+_MISSING: Final = object()
 
 
 def add_bind(function: Any, bind: Callable[..., Any], bind_through: Callable[..., Any]) -> None:
@@ -50,14 +52,23 @@ def _create_bind(
 def _is_proxy(value: object, bind: Callable[..., Any]) -> bool:
     """Return whether a callable forwards ``bind``. A cache is skipped on purpose."""
     try:
-        return callable(value) and getattr(value, "bind", None) is bind and not _is_cache(value)
+        forwards = callable(value) and getattr(value, "bind", None) is bind
+        return forwards and not _is_cache(value, getattr(value, "__wrapped__", None))
     except Exception:  # noqa: BLE001 - another object of that name, such as an unbound context local
         return False
 
 
-def _is_cache(wrapper: object) -> bool:
-    """A cache changes no value, but would freeze the result."""
-    return hasattr(wrapper, "cache_info")
+def _is_cache(wrapper: object, wrapped: object) -> bool:
+    """A cache changes no value, but would freeze the result.
+
+    Any other decorator above a cache copies or forwards its attributes, and must not be skipped.
+    """
+    if not hasattr(wrapper, "cache_info"):
+        return False
+    return any(
+        getattr(wrapper, name, _MISSING) != getattr(wrapped, name, _MISSING)
+        for name in ("cache_info", "cache_clear")
+    )
 
 
 class _Attributes(dict[str, Any]):
@@ -78,11 +89,11 @@ class _Attributes(dict[str, Any]):
         if caller.f_code is not functools.update_wrapper.__code__:
             return _refuse
         wrapper = caller.f_locals["wrapper"]
-        if _is_cache(wrapper):
+        wrapped = caller.f_locals["wrapped"]
+        if _is_cache(wrapper, wrapped):
             bind = super().__getitem__(name)
         else:
             bind_wrapper = functools.partial(self._bind_through, wrapper)
-            wrapped = caller.f_locals["wrapped"]
             bind = _create_bind(wrapper, wrapped, bind_wrapper, self._bind_through)
         # The copy in progress fills the wrapper's old dict, so the new one needs all of it.
         attributes = {**vars(wrapper), **dict(self.items()), "bind": bind}
