@@ -6,6 +6,7 @@ or restore rewinds both together. Each append names the value that it expects an
 
 from __future__ import annotations
 
+import math
 import secrets
 import zlib
 from abc import ABC, abstractmethod
@@ -106,6 +107,10 @@ class LogStore(ABC):
     @abstractmethod
     async def read_all_checkpoints(self) -> dict[str, str]:
         """Return the values by source. The empty source has the store id."""
+
+    async def measure_age(self) -> float:
+        """Return the seconds for which the history has recorded events; by default for ever."""
+        return math.inf
 
     @abstractmethod
     async def restart_history(self, source: str, expected: Checkpoint, value: str) -> bool:

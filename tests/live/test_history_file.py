@@ -172,7 +172,7 @@ async def test_writers_and_the_memory_broker_create_no_file(start, say, history)
 
 @slow
 @pytest.mark.parametrize("restored", [True, False])
-async def test_replaced_database_resets_the_history(start, say, database, engine, restored):
+async def test_replaced_database_resets_the_history(start, say, database, engine, restored, caplog):
     backup, cursor = database.with_name("backup"), None
     for text in "ab":
         if restored or text == "a":  # the first copy is like a new database
@@ -187,6 +187,7 @@ async def test_replaced_database_resets_the_history(start, say, database, engine
     backup.replace(database)
     service, _ = await asyncio.gather(start(), start())
     assert service.gateway.revocations.is_revoked(Grant(user="1")) == restored
+    assert caplog.text.count("1 revocations were lifted") == (0 if restored else 1)
     async with service.gateway.subscribe("user:1", cursor=cursor) as events, asyncio.timeout(60):
         await anext(one async for one in events if one.type == "state_resync_required")
         say("c")

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 from tidegate._internal.extras import require_modules
 from tidegate.backends.sql.database import Database
-from tidegate.backends.sql.sqlite_application import use_engines_driver
+from tidegate.backends.sql.sqlite_application import MEMORY, use_engines_driver
 from tidegate.backends.sql.sqlite_library import forget_library
 from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
 from tidegate.live.default_broker import choose_log
-from tidegate.live.engines import MEMORY, build_engine_url, describe_engine
+from tidegate.live.engines import build_engine_url, describe_engine
 from tidegate.live.outbox import Outbox
 from tidegate.live.runtime import Runtime
 from tidegate.live.sqlite import protect_database

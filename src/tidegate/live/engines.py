@@ -5,9 +5,7 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, Final
-from urllib.parse import unquote
 
 import sqlalchemy as sa
 
@@ -18,9 +16,7 @@ from tidegate.backends.sql.application_engine import (
     register_engine,
 )
 from tidegate.backends.sql.database import DIALECTS
-
-MEMORY: Final = ":memory:"
-"""The database name that `describe_engine` gives every in-memory SQLite database."""
+from tidegate.backends.sql.sqlite_application import find_path
 
 _URL_PARTS: Final = {
     **dict.fromkeys(("database", "dbname", "db"), "database"),
@@ -50,13 +46,9 @@ def build_engine_url(engine: sa.Engine) -> str:
 def describe_engine(engine: sa.Engine) -> sa.URL:
     """Return a URL without a driver that includes the relevant ``connect_args``. Does no I/O."""
     url = engine.url.set(drivername=DIALECTS.get(engine.dialect.name, engine.dialect.name))
-    arguments = read_connect_args(engine) or {}
     if url.drivername == "sqlite":
-        name = url.database or MEMORY
-        if "uri" in url.query:
-            name = unquote(name.removeprefix("file:"))
-        in_memory = name == MEMORY or url.query.get("mode") == "memory"
-        return sa.URL.create("sqlite", database=MEMORY if in_memory else str(Path(name).resolve()))
+        return sa.URL.create("sqlite", database=find_path(engine))
+    arguments = read_connect_args(engine) or {}
     query: dict[str, Any] = {}
     for name, value in arguments.items():
         if name in _URL_PARTS and isinstance(value, str):

@@ -33,6 +33,7 @@ _LOG: Final = logging.getLogger("tidegate.live")
 _SELECT_ROW: Final = """
 SELECT id, channels, frame FROM tidegate_outbox
 WHERE id = (SELECT max(id) - (max(id) - ?) % 4294967296 FROM tidegate_outbox)"""
+_COUNT_REVOCATIONS: Final = "SELECT count(*) FROM revocations WHERE until > ?"
 
 
 class _Unusable(Exception):
@@ -103,14 +104,28 @@ class _HistoryFile(SharedSqliteBroker):
         if (change := await self._read(lambda *_: self._find_change(checkpoints))) is None:
             return
 
-        def clear(store: SharedStore, _: float) -> None:
-            if store.read_checkpoint("").store == checkpoints[""]:  # or another process was faster
-                # In a new database, the same ids belong to other users.
-                store.clear(revocations=change == "is new")
+        def clear(store: SharedStore, now: float) -> int:
+            """Return the number of revocations that were still in force, and are now lifted."""
+            if store.read_checkpoint("").store != checkpoints[""]:
+                return 0  # another process was faster
+            if change == "was restored":
+                store.clear(revocations=False)
+                return 0
+            ((count,),) = store.connection.execute(_COUNT_REVOCATIONS, (now,))
+            store.clear(revocations=True)  # in a new database, the same ids belong to other users
+            return int(count)
 
-        await self._write_shared(clear)
+        lifted = await self._write_shared(clear)
         level = logging.INFO if change == "is new" else logging.WARNING
         _LOG.log(level, "The database %s %s, so its history starts again.", self._database, change)
+        if lifted:
+            _LOG.warning(
+                "The database %s is new, or a backup from before its first event. Its ids may "
+                "belong to other users, so %d revocations were lifted. If you have restored a "
+                "backup, revoke those users and tokens again.",
+                self._database,
+                lifted,
+            )
 
     def _find_change(self, checkpoints: dict[str, str]) -> Literal["is new", "was restored"] | None:
         """Compare the database with checkpoints that were read earlier."""

@@ -72,6 +72,9 @@ MAX_AGE: Final = 300.0
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 2.0
+_BRIEF_CATCH_UP_SECONDS: Final = 1.0
+"""The application starts after this long, even if a backlog remains. Streams go on waiting."""
+
 _MIN_CONNECTIONS: Final = 3  # one listens, one relays, and one does the rest
 _USUAL_CONNECTIONS: Final = 4
 _ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
@@ -213,10 +216,20 @@ class LiveService:
         Raises:
             TidegateError: the database or the broker is unusable. The call can be repeated.
         """
+        task = await self._launch()
+        if not self._started.done():
+            await asyncio.wait([task, self._started], return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            task.result()
+
+    async def _launch(self) -> asyncio.Task[None]:
+        """Like `start`, without waiting for the events that were committed earlier."""
         enable_loggers()
         loop = asyncio.get_running_loop()
         await self._leave_interim_thread()
         if (task := self._find_task()) is None:
+            # The gateway and the relay run; and after that, they have also caught up.
+            self._launched: asyncio.Future[None] = loop.create_future()
             self._started: asyncio.Future[None] = loop.create_future()
             self._stopping = asyncio.Event()
             # The task outlives the request that may have started it.
@@ -227,10 +240,11 @@ class LiveService:
             self._task = task
         elif task.get_loop() is not loop:
             raise BusNotStarted("live updates run in another event loop; use one client at a time")
-        if not self._started.done():
-            await asyncio.wait([task, self._started], return_when=asyncio.FIRST_COMPLETED)
+        if not self._launched.done():
+            await asyncio.wait([task, self._launched], return_when=asyncio.FIRST_COMPLETED)
         if task.done():
             task.result()
+        return task
 
     async def stop(self) -> None:
         """Wait for the runs, close all streams and stop, if running in this event loop."""
@@ -271,20 +285,24 @@ class LiveService:
         if self._in_lifespan or (task and task.get_loop() is not asyncio.get_running_loop()):
             yield
             return
-        self._in_lifespan, retrying = True, None
+        self._in_lifespan = True
+        starting: asyncio.Task[None] | None = None
         try:
             try:
-                await self.start()
+                await self._launch()
             except MissingExtra:
                 raise
             except TidegateError:
-                retrying = asyncio.create_task(self._retry(), name="tidegate live start")
+                starting = asyncio.create_task(self._retry(), name="tidegate live start")
+            else:
+                starting = asyncio.create_task(self._finish_start(), name="tidegate live start")
+                await asyncio.wait([starting], timeout=_BRIEF_CATCH_UP_SECONDS)
             yield
         finally:
             self._in_lifespan = False
-            if retrying is not None:
-                retrying.cancel()
-                await asyncio.wait([retrying])
+            if starting is not None:
+                starting.cancel()
+                await asyncio.wait([starting])
             await self.stop()
 
     async def stream(
@@ -335,6 +353,7 @@ class LiveService:
         async with self.gateway, bus:
             self._problem = ""
             await self._check()
+            self._launched.set_result(None)
             await self._outbox.catch_up()
             self.gateway.run_closers = set()
             self.results.start()
@@ -354,6 +373,12 @@ class LiveService:
                 raise
             except TidegateError as error:  # live updates work without it
                 _LOG.warning("The watched models could not be checked: %s", error)
+
+    async def _finish_start(self) -> None:
+        try:
+            await self.start()
+        except Exception:  # noqa: BLE001 - `_report` logs it
+            await self._retry()
 
     async def _retry(self) -> None:
         while True:

@@ -11,6 +11,9 @@ Every process that is awake repeats one step whenever the database has changed:
 
 So there is no leader, and any process may die at any time.
 
+A new history file, as on a host that has restored the database, skips rows that are over an hour
+old. It has no client that could resume from them.
+
 ``tidegate_outbox`` can have rows for the same channels, as from a writer of release 0.2.0. The
 reader waits for older ones, and makes this release's relay hold back newer ones (`keep_older`). A
 relay of 0.2.0 does not wait. If it has overtaken a logged row, a gap takes that row's place.
@@ -28,7 +31,7 @@ import asyncio
 import logging
 import math
 import sqlite3
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -83,6 +86,8 @@ _REST_SECONDS: Final = 0.4
 _LINGER_SECONDS: Final = 2.0
 """A relay that was started on demand runs for this long after the last row that needed it."""
 
+_OLD_ROW_SECONDS: Final = 3600.0
+
 _LEAD_SECONDS: Final = 1.0
 """It starts this long before a delayed row is due."""
 
@@ -131,6 +136,12 @@ SELECT (SELECT destination {FROM_LOG_ROW}), start, last,
     (SELECT json_array(source, destination, batch) FROM tidegate_outbox_target
         WHERE name = '{TARGET}')
 FROM (SELECT {_START} AS start, ({SELECT_END}) AS last)"""
+# It scans backwards, and so reads only recent rows. A relay archives in the order of completion.
+_SELECT_LAST_OLD: Final = f"""
+SELECT id, event_id FROM (SELECT 1) LEFT JOIN (
+    SELECT id, event_id FROM tidegate_outbox_history
+    WHERE id > :start AND CASE WHEN {IS_LOGGED} THEN created_at ELSE completed_at END < :cutoff
+    ORDER BY id DESC LIMIT 1)"""
 _SELECT_NEWER: Final = sa.text(f"""
 SELECT id FROM tidegate_outbox WHERE id BETWEEN :first AND :last AND created_at > (
     SELECT created_at FROM tidegate_outbox_history WHERE id > {_START} AND {IS_LOGGED}
@@ -297,7 +308,7 @@ class LogReader(Sleeper):
 
         After a failure or a timeout, streams wait for their events as in any outage.
         """
-        started = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S.%f}"
+        started = _format_time(0)
         now = monotonic()
         deadline = now + _CATCH_UP_SECONDS
         stalled_at = now + _STALL_SECONDS  # it moves whenever a step makes progress
@@ -406,7 +417,9 @@ class LogReader(Sleeper):
             lacks_batches = page.stored_batch < journal.batch
             was_elsewhere = journal.destination not in (values[""], self._destination)
 
-        if not await self._check(page, position, expected):
+        if (
+            position is None and await self._skip_old_rows(page, expected)
+        ) or not await self._check(page, position, expected):
             self._start_over()
         elif lacks_batches:
             self._oldest = ""  # the relay resends them first
@@ -463,6 +476,31 @@ class LogReader(Sleeper):
                 batches.get(journal.source),
             ]
         )
+
+    async def _skip_old_rows(self, page: _Page, expected: Checkpoint) -> bool:
+        """Start a new history after the rows that are older than both it and an hour, if any."""
+        assert self._watcher is not None  # noqa: S101 - `stop` cancels the step first
+        has_relayed_here = page.stored_batch is not None
+        if page.database_id is None or not page.rows or has_relayed_here:
+            return False
+        if page.rows[0].created_at >= _format_time(_OLD_ROW_SECONDS):
+            return False
+        age = await self._store.measure_age()
+        if age == math.inf:
+            return False
+        cutoff = _format_time(max(age, _OLD_ROW_SECONDS))
+        row, event_id = await self._watcher.read(
+            _SELECT_LAST_OLD, {"start": page.start, "cutoff": cutoff}
+        )
+        if row is None:
+            return False
+        # Not only a new position: should a client have a cursor after all, it has to resync.
+        value = Position.at(page.database_id, row, event_id).encode()
+        self._archived = {}
+        self._scanned = 0
+        if await self._store.restart_history(self._source, expected, value):
+            _LOG.info("The new history of %s skips events before %s UTC.", self._database, cutoff)
+        return True
 
     async def _check(self, page: _Page, position: Position | None, expected: Checkpoint) -> bool:
         """Return whether the page continues the history. If not, start the history again."""
@@ -620,6 +658,11 @@ class LogReader(Sleeper):
             await self._relay.set_running(False)
             self._needed_at = None
             self._target.stand_by(None)
+
+
+def _format_time(seconds_ago: float) -> str:
+    """Return a time that can be compared with those of the rows."""
+    return f"{datetime.now(UTC) - timedelta(seconds=seconds_ago):%Y-%m-%d %H:%M:%S.%f}"
 
 
 def _parse_relay_batches(values: dict[str, str]) -> dict[str, int]:

@@ -122,6 +122,10 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
         """See `LogStore.read_all_checkpoints`."""
         return await self._read(select_checkpoints)
 
+    async def measure_age(self) -> float:
+        """See `LogStore.measure_age`."""
+        return await self.measure_quiet({})
+
     async def restart_history(self, source: str, expected: Checkpoint, value: str) -> bool:
         """See `LogStore.restart_history`."""
 
