@@ -1,5 +1,7 @@
 """The app under Django's own commands: test, migrate, makemigrations and check."""
 
+import re
+
 import pytest
 
 pytestmark = pytest.mark.timeout(600)
@@ -19,7 +21,8 @@ def test_its_tests_pass_unchanged_and_so_do_the_edge_cases(create_project, datab
     output = project.run("manage.py", "test", "-v2", "--settings=edge.settings", "catalog", "edge")
     assert "catalog.tests.WithCommits" in output
     assert "edge.tests.LiveServer" in output
-    assert "no issues" in output
+    assert set(re.findall(r"tidegate\.[EWI]\d+", output)) <= {"tidegate.I001"}
+    assert ("no issues" in output) == (not database.startswith("sqlite"))
 
 
 @pytest.mark.long

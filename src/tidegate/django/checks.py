@@ -23,6 +23,7 @@ from tidegate.django.conf import read_settings
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.mounts import list_mounts
 from tidegate.django.tenants import check_tenant_channels
+from tidegate.django.transaction_mode import check_transaction_mode
 from tidegate.django.users import load_user_id_function
 from tidegate.errors import ConfigError, TidegateError
 
@@ -66,7 +67,7 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[A
     elif models:
         hint = 'Add path("live/", include("tidegate.django.urls")) to urlpatterns.'
         found.append(checks.Warning("No URL serves the events.", hint, id="tidegate.W001"))
-    return found
+    return found + check_transaction_mode()
 
 
 def _check_sqlite_driver(connection: Any) -> Iterator[Any]:

@@ -16,6 +16,7 @@ from tidegate.backends.sql import libpq
 from tidegate.capture.database import VENDORS
 from tidegate.django.conf import read_settings
 from tidegate.django.tenants import has_shared_outbox
+from tidegate.django.transaction_mode import choose_transaction_mode
 
 if TYPE_CHECKING:
     from tidegate.events.outbox.log import Log
@@ -37,14 +38,8 @@ def prepare_databases() -> None:
     """Remember the configured names, and let SQLite transactions wait for other writers."""
     for connection in _list_usable():
         _configured_names.setdefault(connection.alias, read_name(connection))
-        options = connection.settings_dict["OPTIONS"]
-        if connection.vendor == "sqlite" and "transaction_mode" not in options:
-            # A deferred transaction that has read fails at once if another connection writes.
-            options["transaction_mode"] = "IMMEDIATE"
-            if connection.settings_dict["ATOMIC_REQUESTS"]:
-                from tidegate.django import atomic_requests  # noqa: PLC0415 - needs sqlite3
-
-                atomic_requests.defer_reading_requests(connection.alias)
+        if connection.vendor == "sqlite":
+            choose_transaction_mode(connection)
 
 
 def list_aliases() -> list[str]:

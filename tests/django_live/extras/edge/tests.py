@@ -455,7 +455,8 @@ class Configuration(SimpleTestCase):
         ]:
             with override_settings(**changes):
                 found = checks.run_checks(tags=["tidegate"])
-            assert {one.id.removeprefix("tidegate.") for one in found} == expected, changes
+            ids = {one.id.removeprefix("tidegate.") for one in found if one.level > checks.INFO}
+            assert ids == expected, changes
 
     @isolate_apps("edge")
     def test_decorator_mistakes_are_named(self):

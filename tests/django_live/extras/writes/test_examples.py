@@ -421,7 +421,8 @@ class Values(TestCase):
                 broadcasts(channel, **options)(Line)
 
     def test_colliding_templates_are_reported(self):
-        assert not checks.run_checks(tags=["tidegate"])[1:]  # besides the missing URLs
+        found = {message.id for message in checks.run_checks(tags=["tidegate"])}
+        assert found <= {"tidegate.W001", "tidegate.I001"}  # no URLs, and SQLite's default mode
         options = {"fields": [], "name": None, "ignore": [], "bulk": True}
         watch = Declaration(Note, ["user:{team}", "user:{team}:billing"], **options)
         with mock.patch("tidegate.capture.django.warnings.list_declarations", return_value=[watch]):
