@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from sqlalchemy import create_engine, text
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.exc import DBAPIError
 
 import tidegate
@@ -60,6 +60,8 @@ class Deployment:
     """Whether this is SQLite with the default broker, so that `Live` writes to the log."""
     mixes_tables = False
     """Whether the writers' bus then still uses the outbox table, and so needs a relay."""
+    is_pooled = True
+    """If false, the application opens a connection for each transaction, as Django does."""
 
     def __init__(self, stack, folder, broker, *, source=SOURCE, without=None, live=None):
         self.stack, self.folder, self.broker, self.source = stack, folder, broker, source
@@ -79,7 +81,8 @@ class Deployment:
             self.url = self.database.create_database().replace(":", "+psycopg:", 1)
         else:
             self.transport, self.url = "memory", f"sqlite:///{folder}/shop.db"
-        self.engine = create_engine(self.url, pool_pre_ping=True)
+        pool = None if self.is_pooled else NullPool
+        self.engine = create_engine(self.url, pool_pre_ping=True, poolclass=pool)
         stack.callback(self.engine.dispose)
         self.network = stack.enter_context(Network())
 
@@ -107,6 +110,8 @@ class Deployment:
     def _add(self, name, arguments, **options):
         process = Process(self.folder / name, self.source, arguments, **options)
         process.env["CHAOS_WITHOUT"] = self.without
+        if not self.is_pooled:
+            process.env["CHAOS_UNPOOLED"] = "1"
         if self.engine.name == "sqlite" and not self.uses_log:
             # With default settings, a writer's `Live` and its bus would use different tables.
             process.env["CHAOS_BROKER"] = "memory:"

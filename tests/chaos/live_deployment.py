@@ -67,12 +67,18 @@ class LiveDeployment(Deployment):
         if self.on_postgres:
             self.query(TRIGGER)
 
-    def commit_in(self, node, channel, api):
-        """Run one transaction in a process that serves."""
-        url, params = f"{self.urls[node.name]}/commit", {"channel": channel, "api": api}
+    def commit_in(self, node, channel, api, **options):
+        """Run one transaction in a process that serves. ``event_id`` makes it a single event."""
+        url = f"{self.urls[node.name]}/commit"
+        params = {"channel": channel, "api": api, **options}
         with httpx.Client(timeout=TIMEOUT, trust_env=False) as http:
             while not http.post(url, params=params).raise_for_status().json():
                 time.sleep(0.1)
+
+    def download_in(self, node):
+        """Make a process that serves open and close the SQLite file."""
+        url = f"{self.urls[node.name]}/download"
+        httpx.post(url, timeout=TIMEOUT, trust_env=False).raise_for_status()
 
     def fall_asleep(self):
         """Disconnect every client, and wait until statements, or on SQLite writes, have stopped."""

@@ -35,7 +35,12 @@ from tests.chaos.oracle import Loss
 from tests.chaos.programs.defects import DEFECTS
 from tests.chaos.push_faults import PushFaults
 from tests.chaos.sleep_faults import PostgresSleepFaults, SqliteSleepFaults
-from tests.chaos.worker_faults import PollingWorkerFaults, WorkerFaults
+from tests.chaos.worker_faults import (
+    PollingWorkerFaults,
+    UnpooledPollingWorkerFaults,
+    UnpooledWorkerFaults,
+    WorkerFaults,
+)
 
 LEGS = {
     "postgres": PostgresFaults,
@@ -48,6 +53,8 @@ LEGS = {
     "sqlite-streams": WorkerFaults,
     "sqlite-polls": PollingWorkerFaults,
     "wsgi-push": PushFaults,
+    "sqlite-streams-unpooled": UnpooledWorkerFaults,
+    "sqlite-polls-unpooled": UnpooledPollingWorkerFaults,
     "sleep-postgres": PostgresSleepFaults,
     "sleep-sqlite": SqliteSleepFaults,
 }
@@ -62,6 +69,8 @@ FULL_SIZE = SLEEP_SIZE | {
     "sqlite-streams": 20,
     "sqlite-polls": 20,
     "wsgi-push": 20,
+    "sqlite-streams-unpooled": 20,
+    "sqlite-polls-unpooled": 20,
 }
 
 

@@ -1,19 +1,44 @@
 """Faults of three workers on SQLite, which share the default history file."""
 
+import os
+import secrets
+import signal
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from types import SimpleNamespace
 
 from tests.chaos.deployment import RELAYED, SOURCE
 from tests.chaos.faults import BEYOND_LEASE, BaseFaults, fault
 from tests.chaos.live_deployment import LiveDeployment
 from tests.chaos.oracle import Violation
-from tests.chaos.processes import start
+from tests.chaos.processes import TIMEOUT, start
+from tests.support.servers import wait_until
+
+
+def list_readers(nodes):
+    """Return the ids of the child processes that read the database for these nodes."""
+    parents = {f"PPid:\t{node.popen.pid}" for node in nodes}
+    readers = []
+    for status in Path("/proc").glob("[0-9]*/status"):
+        with suppress(OSError):  # it has exited
+            is_child = parents & set(status.read_text(errors="replace").splitlines())
+            if is_child and b"sqlite_process" in status.with_name("cmdline").read_bytes():
+                readers.append(int(status.parent.name))
+    return readers
 
 
 class PollingDeployment(LiveDeployment):
     site = "wsgi_site"
     mixes_tables = True
+
+
+class UnpooledDeployment(LiveDeployment):
+    is_pooled = False
+
+
+class UnpooledPollingDeployment(PollingDeployment):
+    is_pooled = False
 
 
 class WorkerFaults(BaseFaults):
@@ -87,6 +112,52 @@ class WorkerFaults(BaseFaults):
         self.deployment.set_offline([])
         self.deployment.set_load(busy=True)
 
+    @fault(2)
+    def kill_reader(self):
+        wait_until(lambda: list_readers(self.deployment.nodes), TIMEOUT)
+        for pid in list_readers(self.deployment.nodes):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self._wait_for_backlog()
+
+    @fault(2)
+    def download_database(self):
+        """Every worker loses its locks, and no other process of the application has any.
+
+        Without Tidegate, no connection would close beside a pooled one, so no commit is lost.
+        """
+        deployment = self.deployment
+        deployment.set_load(busy=False)
+        committed = []
+
+        def commit_in_each_node():
+            for node in deployment.nodes:
+                committed.append(secrets.token_hex(6))
+                deployment.commit_in(node, RELAYED[0], "live.publish", event_id=committed[-1])
+                time.sleep(0.3)  # long enough for every worker to read it
+
+        commit_in_each_node()  # so that each pool has a connection, and a lock
+        deployment.engine.dispose()
+        with self._killed(*deployment.writers):
+            for node in deployment.nodes:
+                deployment.download_in(node)
+            commit_in_each_node()
+            commit_in_each_node()
+        stored = {event_id for (event_id,) in deployment.query("SELECT id FROM changes")}
+        if lost := set(committed) - stored:
+            raise Violation(f"lost commits: {len(lost)} of {len(committed)}")
+        if (problems := deployment.query("PRAGMA integrity_check")) != [("ok",)]:
+            raise Violation(f"corrupt database: {problems}")
+        deployment.set_load(busy=True)
+
 
 class PollingWorkerFaults(WorkerFaults):
     deployment_class = PollingDeployment
+
+
+class UnpooledWorkerFaults(WorkerFaults):
+    deployment_class = UnpooledDeployment
+
+
+class UnpooledPollingWorkerFaults(WorkerFaults):
+    deployment_class = UnpooledPollingDeployment

@@ -29,8 +29,13 @@ def create_app(url, broker=None):
             raise HTTPException(503) from None
 
     @app.post("/commit")
-    def commit(channel: str, api: str):
-        return writer.commit([channel], api=api)
+    def commit(channel: str, api: str, event_id: str | None = None):
+        shape = "single" if event_id else None
+        return writer.commit([channel], api=api, shape=shape, event_id=event_id)
+
+    @app.post("/download")
+    def download():
+        writer.download_database()
 
     return app
 

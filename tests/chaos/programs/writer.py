@@ -10,8 +10,9 @@ import random
 import secrets
 import sys
 import time
+from pathlib import Path
 
-from sqlalchemy import create_engine, text
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
@@ -39,7 +40,9 @@ class Writer:
     """A ``legacy`` writer relies only on what the first release guarantees."""
 
     def __init__(self, url, config, *, legacy=False, **options):
-        self.engine, self.legacy = create_engine(url), legacy
+        pool = NullPool if "CHAOS_UNPOOLED" in os.environ else None
+        self.engine = create_engine(url, poolclass=pool)
+        self.legacy = legacy
         self.bus = tidegate.EventBus.from_config(config)
         if not legacy:
             options["broker"] = options.get("broker") or os.environ.get("CHAOS_BROKER")
@@ -47,6 +50,10 @@ class Writer:
             self.live.watch(Change, "{channel}", fields=["id", "padding"])
         if "CHAOS_LIVE_BUS" in os.environ:
             self.bus = self.live.bus
+
+    def download_database(self):
+        """Open and close the SQLite file, which drops this process's locks on it."""
+        Path(self.engine.url.database).read_bytes()
 
     def commit(self, channels, *, api=None, shape=None, event_id=None, hold=False):
         """Run one transaction, and return whether it committed.

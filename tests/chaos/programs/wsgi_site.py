@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 
-from flask import Flask, request
+from flask import Flask, jsonify, request
 from werkzeug.serving import make_server
 
 from tests.chaos.programs.application import MAX_EVENT_BYTES, sleep_early
@@ -17,7 +17,8 @@ from tidegate.errors import TidegateError
 
 def create_app(url, **options):
     app = Flask(__name__)
-    live = Writer(url, os.environ["CHAOS_CONFIG"], max_event_bytes=MAX_EVENT_BYTES, **options).live
+    writer = Writer(url, os.environ["CHAOS_CONFIG"], max_event_bytes=MAX_EVENT_BYTES, **options)
+    live = writer.live
 
     @live.channels(app, "/v1/stream")
     def channels():
@@ -30,6 +31,16 @@ def create_app(url, **options):
             live.gateway.sync.publish(event["channel"], event["type"], event["data"])
         except TidegateError:
             return "", 503
+        return ""
+
+    @app.post("/commit")
+    def commit():
+        channel, api, event_id = (request.args[key] for key in ("channel", "api", "event_id"))
+        return jsonify(writer.commit([channel], api=api, shape="single", event_id=event_id))
+
+    @app.post("/download")
+    def download():
+        writer.download_database()
         return ""
 
     return app
