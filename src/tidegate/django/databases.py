@@ -111,7 +111,8 @@ def find_test_name(dialect: str, name: str) -> str | None:
     """Return the name of the test database that currently replaces a configured one."""
     for alias, configured in _configured_names.items():
         connection = connections[alias]
-        if (connection.vendor, configured) == (dialect, name) and is_test_database(connection):
+        # Any new name counts, because a bus must never stay on the real database during a test.
+        if (connection.vendor, configured) == (dialect, name) and read_name(connection) != name:
             return read_name(connection)
     return None
 
