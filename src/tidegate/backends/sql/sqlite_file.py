@@ -86,8 +86,8 @@ class _Connection:
 
 def build_factory(file: OpenedFile) -> Callable[..., sqlite3.Connection]:
     """Return the ``factory`` argument of `sqlite3.connect` for an application's database."""
-    connection_class = _combine(find_library(file.path).connection_class)
-    return partial(connection_class, file, threading.get_ident())
+    base: type = find_library(file.path).connection_class
+    return partial(_combine(base), file, threading.get_ident())
 
 
 @cache

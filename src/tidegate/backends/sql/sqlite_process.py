@@ -155,6 +155,7 @@ def is_busy(error: BaseException | None) -> bool:
 
 def serve(path: str) -> None:
     """In the child, answer the parent's queries until it closes the socket."""
+    response: tuple[Any, str | None, int]  # a row, or an error's text and code
     with suppress(EOFError):
         while True:
             query, values = marshal.load(sys.stdin.buffer)  # noqa: S302 - from the parent

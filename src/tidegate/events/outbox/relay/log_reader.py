@@ -417,9 +417,8 @@ class LogReader(Sleeper):
             lacks_batches = page.stored_batch < journal.batch
             was_elsewhere = journal.destination not in (values[""], self._destination)
 
-        if (
-            position is None and await self._skip_old_rows(page, expected)
-        ) or not await self._check(page, position, expected):
+        has_skipped = position is None and await self._skip_old_rows(page, expected)
+        if has_skipped or not await self._check(page, position, expected):
             self._start_over()
         elif lacks_batches:
             self._oldest = ""  # the relay resends them first
