@@ -319,11 +319,11 @@ export class Connection {
     if (FULL_CLIENT && token) headers.set("Authorization", `Bearer ${token}`);
     if (this.cursor) headers.set("Last-Event-ID", this.cursor);
     if (typeof this.#address === "function") this.#url = buildUrl(this.#address, this.#options);
-    const query = this.#url.searchParams;
+    const url = new URL(this.#url);
+    const query = url.searchParams;
     query.delete("channel");
     for (const name of this.channels ?? []) query.append("channel", name);
-    query.delete("tidegate_poll");
-    if (Date.now() < this.#pollUntil) query.append("tidegate_poll", "1");
+    if (Date.now() < this.#pollUntil) query.set("tidegate_poll", "1");
 
     if (FULL_CLIENT && this.#options.results) {
       // Not in the URL, whose parameters the application's route may validate or sign.
@@ -332,7 +332,7 @@ export class Connection {
       this.#options.sync?.addHeader(headers);
     }
 
-    const response = await send(this.#url, { headers, credentials, signal, cache: "no-store" });
+    const response = await send(url, { headers, credentials, signal, cache: "no-store" });
     const { status } = response;
     this.#login = describeLogin(token, this.#options, response);
     // While the stream is refused, the page may load the data of another login.

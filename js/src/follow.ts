@@ -50,12 +50,17 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     else if (error.fatal || /_failed$/.test(error.code)) console.error(error);
   }
 
-  /** Aborted once no more data can arrive. */
-  const ended = new AbortController();
+  /** The calls of `sync` in progress. Undefined once no more data can arrive. */
+  let syncCalls: Set<AbortController> | undefined = new Set();
+
+  function endSyncCalls(): void {
+    for (const call of syncCalls ?? []) call.abort();
+    syncCalls = undefined;
+  }
 
   function close(): void {
     signal?.removeEventListener("abort", close);
-    ended.abort();
+    endSyncCalls();
     loader.close();
     stream.close();
   }
@@ -78,7 +83,7 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   }
 
   function noteQueryStatus(status: Status): void {
-    if (status === "closed") ended.abort();
+    if (status === "closed") endSyncCalls();
     options.onStatus?.(status);
   }
 
@@ -89,6 +94,17 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     }
     // For a query, this passes on the newest result, even if it is the same.
     return loader.sync();
+  }
+
+  async function sync(): Promise<boolean> {
+    if (!syncCalls) return false;
+    const call = new AbortController();
+    syncCalls.add(call);
+    // A long pause between loads is no stall.
+    const timeoutMs = (options.stallTimeoutMs ?? STALL_MS) + 2 * minInterval;
+    const succeeded = await withTimeout(readAgain(), call.signal, timeoutMs).catch(() => false);
+    syncCalls?.delete(call);
+    return succeeded;
   }
 
   const querySync = new QuerySync();
@@ -116,11 +132,7 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     refresh() {
       if (load || latest) loader.refresh();
     },
-    sync() {
-      // A long pause between loads is no stall.
-      const timeoutMs = (options.stallTimeoutMs ?? STALL_MS) + 2 * minInterval;
-      return withTimeout(readAgain(), ended.signal, timeoutMs).catch(() => false);
-    },
+    sync,
     close,
   };
 }
