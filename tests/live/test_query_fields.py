@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import inspect
+import itertools
 from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Annotated, Any, Generic, Literal, NamedTuple, Optional, TypedDict, TypeVar
@@ -138,17 +139,20 @@ def site(tmp_path_factory):
     metadata.create_all(engine)
     live.channels(app)(lambda: bound[-1:])
 
+    numbers = itertools.count()
+
     def send(query):
         bound.append(query)
         with read_stream(f"{url}/live", verify=False) as frames:
             return receive(frames)
 
-    def evaluate(annotation, load):
+    def evaluate(annotation, load, **options):
         def read():
             return load()
 
+        read.__qualname__ = f"read{next(numbers)}"  # failures are logged once per name
         read.__annotations__ = {} if annotation is None else {"return": annotation}
-        return send(live.query("news")(read).bind())
+        return send(live.query("news", **options)(read).bind())
 
     with serve_app(app) as url:
         yield SimpleNamespace(send=send, evaluate=evaluate)

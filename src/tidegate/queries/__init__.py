@@ -12,6 +12,7 @@
 5. `outcomes` builds the frames, with the edits from `difference`.
 6. `feed` adds the newest result to a stream, and `polling` to a poll. `logins` frees a poll's
    database connection first.
+7. `sync` lets a client ask for a new evaluation, and tells it when that has ended.
 
 A result travels in a ``query_result`` or ``query_diff`` control frame, and a failure in
 ``query_failed``. None is stored in the broker: a client that reconnects needs only the current one.

@@ -163,7 +163,7 @@ class _Reader:
             shape.members.append(self.read(cls.__value__, scope))
         elif not isinstance(cls, type) or cls in (str, bytes):
             pass
-        elif getattr(cls, "__pydantic_root_model__", False):
+        elif hooks.is_root_model(cls):
             self._read_root_model(shape, cls, variables)
         elif _has_named_fields(cls):
             shape.model = Model(cls, annotation)

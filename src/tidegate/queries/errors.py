@@ -15,9 +15,10 @@ class ResultError(Exception):
 def describe_exception(error: BaseException) -> str:
     """Name an exception and the application's code that raised it. Its text may contain values."""
     description = type(error).__name__
-    for raised in (error, error.__cause__):  # pydantic wraps what a serializer raises
-        if raised is None:
-            continue
+    causes = [error]  # pydantic wraps what a serializer raises
+    while causes[-1].__cause__ is not None and causes[-1].__cause__ not in causes:
+        causes.append(causes[-1].__cause__)
+    for raised in causes:
         for frame, line in traceback.walk_tb(raised.__traceback__):
             package = str(frame.f_globals.get("__name__")).partition(".")[0]
             if package not in _LIBRARIES:

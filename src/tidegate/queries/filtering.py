@@ -80,6 +80,8 @@ class _Walker:
 
     def select(self, value: Any, shape: Shape) -> object:
         """Return what may be sent of a value."""
+        if type(value) in SCALARS and summarize(shape).is_plain:
+            return value
         is_dumped = type(value) is Dumped
         content = value.output if is_dumped else value
         if content is None or content is msgspec.UNSET:
@@ -113,11 +115,11 @@ class _Walker:
     def _select_items(self, value: Any, shape: Shape) -> object:
         items, names = values.read_items(value)
         summary = summarize(shape)
+        if names and summary.models and _stands_for_model(names, shape):
+            return self._select_columns(items, names, shape)
         if not summary.has_collection:
             if summary.opaque_name and not summary.models:
                 self._warnings.warn_of_opaque_class(summary.opaque_name)
-            if summary.models and names:
-                return self._select_columns(items, names, shape)
             if summary.models and not SCALARS.isdisjoint(map(type, items)):
                 self._check_unnamed_values(summary.models)
         return [*map(self.select, items, list_item_shapes(len(items), shape))]
@@ -278,6 +280,18 @@ def _require_schema(shape: Shape) -> Schema:
 
 def _contains_hooks(shape: Shape) -> bool:
     return summarize(shape).contains_hooks
+
+
+def _stands_for_model(names: Sequence[str], shape: Shape) -> bool:
+    """Return whether a row of columns is one value of a model, rather than a collection of them."""
+    summary = summarize(shape)
+    if not summary.has_collection:
+        return True
+    if any(option.positions for option in summary.options):
+        return False
+    items = list_item_shapes(1, shape)[0]
+    only_models = all(option.model for option in summarize(items).options)
+    return (only_models or summary.names_model) and has_any_field(names, summary.models)
 
 
 def _may_belong_to_hooked_model(value: object, shape: Shape) -> bool:

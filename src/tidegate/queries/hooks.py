@@ -8,7 +8,12 @@ from __future__ import annotations
 
 import sys
 from functools import lru_cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_Function = TypeVar("_Function", bound="Callable[..., Any]")
 
 _LIBRARIES: Final = ("pydantic", "sqlmodel", "ninja")
 _DECORATOR_KINDS: Final = (
@@ -29,6 +34,12 @@ _CHECKS: Final = frozenset(
 """pydantic's own types and markers that hide nothing, beside those for URLs and addresses."""
 
 
+def cache_by_class(function: _Function) -> _Function:
+    """Cache what a function says about a class. mypy rejects a class as `lru_cache`'s argument."""
+    return cast("_Function", lru_cache(maxsize=1024)(function))
+
+
+@cache_by_class
 def is_pydantic_model(cls: type) -> bool:
     """Return whether a class is a pydantic model."""
     return hasattr(cls, "model_fields") and hasattr(cls, "model_dump")
@@ -62,11 +73,24 @@ def get_pydantic_fields(cls: Any) -> dict[str, Any]:
     return fields
 
 
+@cache_by_class
+def list_field_names(cls: type) -> list[str]:
+    """Return the names of those fields, in their order."""
+    return list(get_pydantic_fields(cls))
+
+
 def unwrap_root(value: Any) -> Any:
     """Return the content of a ``RootModel``, or any other value as it is."""
-    return value.root if getattr(type(value), "__pydantic_root_model__", False) else value
+    return value.root if is_root_model(type(value)) else value
 
 
+@cache_by_class
+def is_root_model(cls: type) -> bool:
+    """Return whether a class is a ``RootModel``."""
+    return bool(getattr(cls, "__pydantic_root_model__", False))
+
+
+@cache_by_class
 def get_computed_fields(cls: type) -> dict[str, Any]:
     """Return the ``ComputedFieldInfo`` of each computed field."""
     decorators = getattr(cls, "__pydantic_decorators__", None)
@@ -127,13 +151,13 @@ def overrides(cls: type, name: str) -> bool:
     return False
 
 
-@lru_cache(maxsize=1024)
+@cache_by_class
 def overrides_dump(cls: Any) -> bool:
     """Return whether the application has defined a class's ``model_dump``."""
     return overrides(cls, "model_dump")
 
 
-@lru_cache(maxsize=1024)
+@cache_by_class
 def hides_more(cls: Any, other: Any, names: frozenset[str]) -> bool:
     """Return whether a pydantic model changes or excludes fields in a way that another does not."""
     shared = _list_output_hooks(other, names) if is_pydantic_model(other) else []

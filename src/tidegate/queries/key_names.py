@@ -7,7 +7,6 @@ annotation renames nothing, so each key is changed back. This never adds a value
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 import msgspec
@@ -51,7 +50,7 @@ def restore_keys(dumped: Any, validated: Any, source: Any) -> Any:
     return restored
 
 
-@lru_cache(maxsize=1024)
+@hooks.cache_by_class
 def map_own_keys(cls: Any) -> dict[str, str]:
     """Return, by field name, the other keys under which a class's instances encode themselves."""
     if issubclass(cls, msgspec.Struct):
@@ -90,7 +89,7 @@ def _map_serialization_aliases(cls: type) -> dict[str, str]:
     return {name: alias for name, alias in aliases.items() if alias}
 
 
-@lru_cache(maxsize=1024)
+@hooks.cache_by_class
 def _map_output_keys(cls: Any) -> dict[str, _Field]:
     """Return the field behind each key that `Schema.dump` may return for a class."""
     output_keys = _map_serialization_aliases(cls)

@@ -95,9 +95,9 @@ def allows_own_envelope(shape: Shape) -> bool:
     return all(model.required for model in summary.models)
 
 
-def has_any_field(value: Mapping[Any, Any], models: Iterable[Model]) -> bool:
-    """Return whether a dict has a field of one of the models."""
-    return any(model.has_key(key) for model in models for key in value)
+def has_any_field(keys: Collection[Any], models: Iterable[Model]) -> bool:
+    """Return whether one of the keys is a field of one of the models."""
+    return any(model.has_key(key) for model in models for key in keys)
 
 
 def is_container(value: object) -> bool:

@@ -99,6 +99,7 @@ class Summary(NamedTuple):
         has_hooks: one of its options has hooks.
         contains_hooks: an option or a part of a collection has hooks. Models are not searched.
         opaque_name: that of one of its options.
+        is_plain: it has no model, hook or opaque class, so a scalar needs no further look.
     """
 
     options: list[Shape]
@@ -109,6 +110,7 @@ class Summary(NamedTuple):
     has_hooks: bool
     contains_hooks: bool
     opaque_name: str | None
+    is_plain: bool
 
 
 @lru_cache(maxsize=4096)
@@ -121,6 +123,7 @@ def summarize(shape: Shape) -> Summary:
     if ANY in options:
         values.append(ANY)
     opaque_names = [option.opaque_name for option in options if option.opaque_name]
+    contains_hooks = any(part.has_hooks for part in contents)
     return Summary(
         options=options,
         models=named or [part.model for part in contents if part.model],
@@ -128,8 +131,9 @@ def summarize(shape: Shape) -> Summary:
         has_collection=any(option.item or option.positions for option in options),
         mapping_value=unite(*values) if values else None,
         has_hooks=any(option.has_hooks for option in options),
-        contains_hooks=any(part.has_hooks for part in contents),
+        contains_hooks=contains_hooks,
         opaque_name=opaque_names[0] if opaque_names else None,
+        is_plain=not (named or contains_hooks or opaque_names),
     )
 
 

@@ -9,9 +9,13 @@ import json
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import date, datetime
+from decimal import Decimal
 from functools import lru_cache
+from itertools import islice
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Union
+from uuid import UUID
 
 from tidegate.queries import hooks, rows
 from tidegate.queries.annotations import read_shape
@@ -19,13 +23,19 @@ from tidegate.queries.errors import ResultError, describe_exception
 from tidegate.queries.shapes import ANY, Shape, list_all_models, summarize
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from tidegate.queries.response_models import ResponseModel
 
 _T = TypeVar("_T")
-_SCALARS: Final = frozenset({NoneType, bool, int, float, str})
+_SCALARS: Final = frozenset({NoneType, bool, int, float, str, date, datetime, Decimal, UUID})
+"""The usual values of columns, which the searches in a result skip."""
+
 _MAX_PROBLEMS: Final = 5
+_MAX_PATH: Final = 10
+_MAX_SEARCHED: Final = 1000
+"""Of a collection's items, for one that cannot be serialized."""
+
 _NOT_LOADED: Final = ("StatementForbidden", "DetachedInstanceError", "MissingGreenlet")
 _LOAD_ADVICE: Final = (
     "Encoding runs no statement, so load the data in the function, as with selectinload, "
@@ -69,12 +79,13 @@ class Schema:
                 exclude=exclude or None,
                 warnings=False,  # they quote values
                 **self._options,
-            )
+            ),
+            validated,
         )
 
     def encode(self, validated: object, *, by_alias: bool) -> bytes:
         """Return the JSON that the route would send."""
-        return self._run(lambda: self._encode(validated, by_alias=by_alias))
+        return self._run(lambda: self._encode(validated, by_alias=by_alias), validated)
 
     def _validate(self, value: object, *, accepts_names: bool) -> object:
         options = {"from_attributes": True, **self._options}
@@ -116,12 +127,13 @@ class Schema:
             return json.dumps(parsed, ensure_ascii=False, separators=(",", ":")).encode()
         return encoded
 
-    def _run(self, step: Callable[[], _T]) -> _T:
+    def _run(self, step: Callable[[], _T], validated: object = None) -> _T:
+        """Run a step of pydantic's. One that serializes passes its value."""
         with rows.forbid_all_statements() as refused:
             try:
                 outcome = step()
             except Exception as error:  # noqa: BLE001 - from the application's validators
-                problem = self._describe(error)
+                problem = self._describe(error, validated)
             else:
                 if not refused:
                     return outcome
@@ -132,11 +144,38 @@ class Schema:
         # Outside the `except` block, so that the original error is not its context.
         raise ResultError(f"its result does not fit {self._subject}: {problem}")
 
-    def _describe(self, error: Exception) -> str:
-        if not isinstance(error, sys.modules["pydantic_core"].ValidationError):
+    def _describe(self, error: Exception, validated: object) -> str:
+        if isinstance(error, sys.modules["pydantic_core"].ValidationError):
+            problems = dict.fromkeys(map(self._describe_problem, error.errors()))
+            return ", ".join(list(problems)[:_MAX_PROBLEMS])
+        if validated is None:
             return describe_exception(error)
-        problems = dict.fromkeys(map(self._describe_problem, error.errors()))
-        return ", ".join(list(problems)[:_MAX_PROBLEMS])
+        # A serializer's error has no location, so search for the part that fails by itself.
+        path: list[object] = []
+        part = validated
+        while len(path) < _MAX_PATH and self._try_dump(validated, path, {}) is None:
+            for key, inner in islice(_list_parts(part), _MAX_SEARCHED):
+                failure = self._try_dump(validated, path, {key: True})
+                if failure is not None:
+                    error = failure
+                    part = inner
+                    path.append(key)
+                    break
+            else:
+                break
+        return f"{self._describe_path(path)} ({describe_exception(error)})"
+
+    def _try_dump(self, validated: object, path: list[object], include: Any) -> Exception | None:
+        """Return the error from dumping only some parts of the value at a path."""
+        for key in reversed(path):
+            include = {key: include}
+        try:
+            self._adapter.dump_python(
+                validated, mode="json", include=include, warnings=False, **self._options
+            )
+        except Exception as error:  # noqa: BLE001 - from the application's serializers
+            return error
+        return None
 
     def _describe_problem(self, problem: dict[str, Any]) -> str:
         """Name the field and the kind of error. pydantic's message can quote the value."""
@@ -146,12 +185,15 @@ class Schema:
             kind = f"reading it raised {raised}"
         if kind == "iteration_error" and rows.is_unread_result(type(problem["input"])):
             kind = "it cannot be read any more: call .all() on it in the function"
-        # The other parts of a location are indexes and the keys of dicts, which are data.
-        parts = [part if self._is_field(part) else "*" for part in problem["loc"]]
-        return f"{'.'.join(parts) or 'the value'} ({kind})"
+        return f"{self._describe_path(problem['loc'])} ({kind})"
 
-    def _is_field(self, key: object) -> bool:
-        return any(model.has_key(key) for model in self._models)
+    def _describe_path(self, path: Iterable[object]) -> str:
+        """Name only the fields. Indexes and the keys of dicts are data."""
+        parts = []
+        for key in path:
+            is_field = any(model.has_key(key) for model in self._models)
+            parts.append(str(key) if is_field else "*")
+        return ".".join(parts) or "the value"
 
 
 def encode_response(response_model: ResponseModel, result: object) -> bytes:
@@ -187,6 +229,16 @@ def build_schema(shape: Shape) -> Schema | None:
     return Schema(adapter, shape, f"{names} in its return annotation")
 
 
+def _list_parts(value: object) -> Iterable[tuple[object, object]]:
+    value = hooks.unwrap_root(value)
+    if isinstance(value, list | tuple):
+        return enumerate(value)
+    if isinstance(value, dict):
+        return value.items()
+    computed = dict.fromkeys(hooks.get_computed_fields(type(value)))
+    return (computed | getattr(value, "__dict__", {})).items()
+
+
 def _read_iterators(result: Any) -> object:
     """Read what a function has returned unread, while its statements are still allowed."""
     if type(result) is dict:
@@ -207,12 +259,12 @@ def _read_iterators(result: Any) -> object:
 
 def _load_querysets(value: Any) -> None:
     """Run the querysets that a function has returned. They are its own statements."""
-    if rows.is_queryset(type(value)):
-        len(value)  # fills its cache
-    elif type(value) in (dict, list, tuple):
+    if type(value) in (dict, list, tuple):
         for part in value.values() if type(value) is dict else value:
             if type(part) not in _SCALARS:
                 _load_querysets(part)
+    elif rows.is_queryset(type(value)):
+        len(value)  # fills its cache
 
 
 def _prepare_table_rows(value: Any, visited: set[int]) -> None:
@@ -221,7 +273,7 @@ def _prepare_table_rows(value: Any, visited: set[int]) -> None:
         parts = value.values()
     elif isinstance(value, list | tuple):
         parts = value  # type: ignore[assignment]
-    elif not hasattr(type(value), "__pydantic_fields__") or id(value) in visited:
+    elif not hooks.list_field_names(type(value)) or id(value) in visited:
         return
     elif rows.is_row(value):
         if rows.is_expired(value):
@@ -229,7 +281,8 @@ def _prepare_table_rows(value: Any, visited: set[int]) -> None:
         # pydantic dumps in the order of this dict, which varies between processes. Equal results
         # would get different digests.
         loaded = vars(value)
-        ordered = {name: loaded[name] for name in _list_field_names(type(value)) if name in loaded}
+        names = hooks.list_field_names(type(value))
+        ordered = {name: loaded[name] for name in names if name in loaded}
         object.__setattr__(value, "__dict__", ordered | loaded)
         return
     else:
@@ -239,8 +292,3 @@ def _prepare_table_rows(value: Any, visited: set[int]) -> None:
         for part in parts:
             if type(part) not in _SCALARS:
                 _prepare_table_rows(part, visited)
-
-
-@lru_cache(maxsize=1024)
-def _list_field_names(cls: Any) -> list[str]:
-    return list(hooks.get_pydantic_fields(cls))

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum, auto
-from functools import lru_cache
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
@@ -78,7 +77,7 @@ class Field(NamedTuple):
     shape: Shape
 
 
-@lru_cache(maxsize=1024)
+@hooks.cache_by_class
 def classify(cls: Any) -> Kind:
     """Return how the instances of a class are taken apart."""
     scalars = (*SCALARS, Enum, type, bytes, date, time, timedelta, Decimal, UUID)
@@ -188,7 +187,7 @@ class FieldReader:
         """Give a dumped row exactly the relationships that its model names."""
         by_key = {field.key: field for field in columns}
         # Their order varies between processes, which would give equal results different digests.
-        declared = [name for name in getattr(type(row), "model_fields", ()) if name in by_key]
+        declared = [name for name in hooks.list_field_names(type(row)) if name in by_key]
         keys = dict.fromkeys([*declared, *by_key])
         fields = [by_key[key] for key in keys if not rows.is_relationship(row, key)]
         if selection.model is None:
@@ -308,18 +307,24 @@ def _read_dumped(dumped: Dumped, owner: Any, selection: Selection) -> list[Field
     for key, output in dumped.output.items():
         name = names.get(key, key)
         shape = selection.find_shape(name) or (ANY if is_own_class else None)
-        if shape is not None:
+        if shape is None:
+            continue
+        if type(output) not in SCALARS:
             part = Dumped(output, originals.get(name, output), dumped.is_final)
             fields.append(Field(key, part, shape))
+        elif dumped.is_final:
+            fields.append(Field(key, output, ANY))  # its hooks have run
+        else:
+            fields.append(Field(key, output, shape))
     return fields
 
 
 def _find_dropped(value: Any, shape: Shape) -> dict[Any, Any]:
     """Return pydantic's ``exclude`` for a value. The walker still filters the output."""
+    if not summarize(shape).models:
+        return {}
     value = hooks.unwrap_root(value)
     kind = classify(type(value))
-    if kind is Kind.SCALAR or not summarize(shape).models:
-        return {}
     parts: Iterable[tuple[Any, Any, Shape | None]]
     if isinstance(value, list | tuple):
         shapes = list_item_shapes(len(value), shape)
@@ -337,20 +342,26 @@ def _find_dropped(value: Any, shape: Shape) -> dict[Any, Any]:
         return {}
     dropped = {}
     for key, part, part_shape in parts:
-        inner = True if part_shape is None else _find_dropped(part, part_shape)
-        if inner:
-            dropped[key] = inner
+        if part_shape is None:
+            dropped[key] = True
+        elif type(part) not in SCALARS:
+            inner = _find_dropped(part, part_shape)
+            if inner:
+                dropped[key] = inner
     return dropped
 
 
 def _list_dumped_names(value: Any) -> list[str]:
-    cls = type(value)
-    if not hooks.is_pydantic_model(cls):
+    if not hooks.is_pydantic_model(type(value)):
         return _list_field_names(value)
-    return [*cls.model_fields, *hooks.get_computed_fields(cls), *(value.model_extra or ())]
+    return [
+        *hooks.list_field_names(type(value)),
+        *hooks.get_computed_fields(type(value)),
+        *(value.model_extra or ()),
+    ]
 
 
-@lru_cache(maxsize=1024)
+@hooks.cache_by_class
 def _has_serializer(cls: Any) -> bool:
     """A model serializer may read any field from the output of its handler."""
     return bool(getattr(getattr(cls, "__pydantic_decorators__", None), "model_serializers", None))

@@ -1,0 +1,172 @@
+"""Serves each schema as a Django Ninja route and as a query, and compares what the two send."""
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = """
+import datetime, json, time
+import pydantic
+from django.contrib.auth.models import Group, Permission, User
+from django.core.management import call_command
+from django.core.wsgi import get_wsgi_application
+from django.test import RequestFactory
+from django.urls import get_resolver, path
+from django.utils.translation import gettext_lazy
+from ninja import Field, ModelSchema, Router, Schema
+from ninja.testing import TestClient
+from pydantic.alias_generators import to_camel
+from tidegate.django import query, stream
+
+call_command("migrate", verbosity=0)
+User.objects.all().delete()
+ada = User.objects.create(
+    username="ada", first_name="Ada", password="private", email="private@example.org",
+    date_joined=datetime.datetime(2020, 1, 2, 3, 4, 5, 678901, datetime.UTC),
+)
+ada.groups.create(name="private group")
+
+class Plain(Schema):
+    id: int
+    username: str
+
+class Dated(Plain):
+    date_joined: datetime.datetime
+    pause: datetime.timedelta = datetime.timedelta(seconds=90)
+
+class Resolved(Plain):
+    email: str
+
+    @staticmethod
+    def resolve_email(user):
+        return "***"
+
+class Inherited(Resolved):
+    first_name: str
+
+class Method(Plain):
+    email: str = Field(alias="get_short_name")
+
+class Serialized(Plain):
+    email: str
+
+    @pydantic.field_serializer("email")
+    def hide(self, email):
+        return "***"
+
+class Camel(Resolved):
+    model_config = pydantic.ConfigDict(alias_generator=to_camel, populate_by_name=True)
+    first_name: str
+
+class HiddenGroup(Schema):
+    name: str
+
+    @staticmethod
+    def resolve_name(group):
+        return f"Group {group.id}"
+
+class Nested(Plain):
+    groups: list[HiddenGroup]
+
+class FromModel(ModelSchema):
+    class Meta:
+        model = User
+        fields = ["id", "username", "date_joined", "groups"]
+
+class ForeignKey(ModelSchema):
+    class Meta:
+        model = Permission
+        fields = ["codename", "content_type"]
+
+class Dotted(Schema):
+    name: str = Field(alias="content_type.model")
+
+class Page(Schema):
+    items: list[Resolved]
+    count: int
+
+def load_users():
+    return User.objects.prefetch_related("groups")
+
+def load_permissions():
+    return Permission.objects.select_related("content_type")[:2]
+
+bound = []
+get_resolver().url_patterns.insert(0, path("follow", lambda request: stream(request, bound[-1:])))
+application = get_wsgi_application()
+
+def read_query(load, annotation=None, **options):
+    def read():
+        return load()
+
+    read.__annotations__ = {"return": annotation}
+    bound.append(query("users", **options)(read).bind())
+    deadline = time.monotonic() + 60
+    while time.monotonic() < deadline:
+        environ = RequestFactory().get("/follow", SERVER_NAME="127.0.0.1").environ
+        response = application(environ, lambda *_: None)
+        response.close()
+        text = response.content.decode()
+        if "query_failed" in text:
+            return "failed"
+        if "query_result" in text:
+            return json.loads(text.rpartition("data: ")[2].splitlines()[0])["data"]["result"]
+    raise TimeoutError
+
+def compare(schema, load):
+    for by_alias in True, False:
+        router = Router()
+        router.get("/", response=schema, by_alias=by_alias)(lambda request: load())
+        route = TestClient(router).get("/").json()
+        assert "private" not in str(route), route
+        sent = read_query(load, response_model=schema, response_model_by_alias=by_alias)
+        assert sent == route, (schema, sent, route)
+    annotated = read_query(load, schema)
+    assert annotated != "failed" and "private" not in str(annotated), (schema, annotated)
+
+for schema in Plain, Dated, Resolved, Inherited, Method, Serialized, Camel, Nested, FromModel:
+    compare(list[schema], load_users)
+compare(list[ForeignKey], load_permissions)
+compare(list[Dotted], load_permissions)
+compare(list[Resolved], lambda: User.objects.values())
+compare(Page, lambda: {"items": load_users(), "count": 1})
+compare(HiddenGroup, lambda: HiddenGroup.from_orm(Group.objects.get(name="private group")))
+
+# A plain schema keeps its keys, and still leaves out what is not loaded.
+assert read_query(User.objects.all, list[Nested]) == [{"id": ada.id, "username": "ada"}]
+assert [*read_query(load_users, list[Camel])[0]] == ["id", "username", "email", "first_name"]
+tuples = read_query(lambda: User.objects.values_list("email", "id", "username"), list[Resolved])
+assert tuples == [["***", ada.id, "ada"]]
+assert read_query(User.objects.all, response_model=list[Nested]) == "failed"
+
+# A model that is not Ninja's reads related managers and lazy translations too.
+class GroupId(pydantic.BaseModel):
+    id: int
+
+class Member(pydantic.BaseModel):
+    password: pydantic.SecretStr
+    groups: list[GroupId]
+    label: str
+
+User.label = gettext_lazy("Member")
+member = {"password": "**********", "groups": [{"id": ada.groups.get().id}], "label": "Member"}
+assert read_query(load_users, list[Member]) == [member]
+assert read_query(load_users, response_model=list[Member]) == [member]
+
+from rest_framework import serializers
+
+class UserSerializer(serializers.Serializer):
+    username = serializers.CharField()
+
+assert read_query(lambda: User.objects.values("id"), list[UserSerializer]) == [{"id": ada.id}]
+print("checked")
+"""
+
+
+def test_a_query_matches_its_ninja_route(create_project):
+    project = create_project("sqlite")
+    project.adopt()
+    output = project.execute(SCRIPT)
+    assert "checked" in output
+    assert output.count("cannot read the fields of UserSerializer") == 1
+    assert "private" not in output
