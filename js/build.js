@@ -12,15 +12,20 @@ const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", 
 const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.";
 // The blocks' script exports nothing, so these can be shortened. List no name of the DOM or the wire.
 const INTERNAL_PROPERTIES = `
-  applyPage areExpiring assumeDuration avoidsBuffering cacheToken canRelease clues confirmVisit
-  conflicts current deniedRoutes describeChannels doubtful drafts durationMs emptied fetched fetchPage
-  findRelease followed forgetClosed getToken hasShifted hold inPanel invalidate isChecking
-  isCurrent isEcho isFree isPinned keepOpen lifetimeMs listBlocks listed listSigned live loader
-  loadMs maxEventLength minInterval nested newest news olds onAudiences onComment onControl onData
-  onError onEvent onRestart onStatus openAll owned packed pair pairInOrder pairs pairUnique pinned
-  planNext previous proxyRetries rank readState renew renumbered reopen repeated requestLoad
-  restores retargeted reviver reworded score serverMs setAudience setChannels shared showStatus
-  signature signatures staleBlocks stallTimeoutMs stamp sync taken tree trees visit waitForRenewal`;
+  address applyPage areExpiring assumeDuration avoidsBuffering block cacheToken canRelease clues
+  comment compare confirmVisit conflicts copy current deniedRoutes describeChannels doubtful
+  drafts durationMs emptied end feed fetched fetchPage finish followed forgetClosed frames
+  getToken groups hasDeniedBlock hasShifted hold inPanel invalidate isCached isChecking isCurrent
+  isFree isPinned isSideEffect items judgeRelease keepOpen lifetimeMs listBlocks listed listSigned
+  live loader loadMs marker maxEventLength minInterval nested newest news olds onAudiences
+  onComment onControl onData onError onEvent onRestart onStatus openAll owned packed page pair
+  pairInOrder pairs pairUnique parent pinned planNext postpone previous proxyRetries rank
+  readState release renew renumbered reopen repeated replacesList requestLoad rest restores retain
+  retargeted reviver reworded save score serverMs setAudience setChannels shared showStatus
+  signature signatures slot source staleBlocks stallTimeoutMs stamp start sync tag taken tree
+  trees visit waitForRenewal withheld`;
+// The last two keep the code more repetitive, which gzip rewards.
+const COMPRESSION = { passes: 3, comparisons: false, lhs_constants: false };
 const withoutFullClient = {
   name: "features",
   setup: ({ onLoad }) =>
@@ -52,7 +57,7 @@ for (const [source, target, notice] of [
   let code = outputFiles[0].text;
   // Terser takes about 5 % off the gzipped size of the largest script.
   if (isBlocks)
-    code = `${(await minify(code, { module: true, ecma: 2020, compress: { passes: 3 } })).code}\n`;
+    code = `${(await minify(code, { module: true, ecma: 2020, compress: COMPRESSION })).code}\n`;
   const text = `/*! ${notice.replaceAll("\r", "")} */\n${code}`;
   const path = `../src/tidegate/web/${target}`;
   const size = gzipSync(text).length;

@@ -1,5 +1,5 @@
 // A block's baseline is its HTML as the server last sent it. A comment before the block holds a
-// compressed copy: <!--tidegate-html ORIGIN PACKED PADDING STAMP SOURCE DURATION SUBMITTED-->.
+// compressed copy: <!--tidegate-html ORIGIN PACKED PADDING STAMP SOURCE DURATION SUBMITTED ECHO-->.
 // Unlike our own state, the comment is there before any script runs, and survives the snapshots
 // that Turbo and htmx restore. live/blocks.py describes its fields.
 import { type Block, findBlocks, findWholeBlocks, getSpan, listContent } from "./blocks.js";
@@ -53,6 +53,25 @@ export function readStamp(block: Block): number {
 /** Returns hashes of the block's source, and of its template's name and text, if it has them. */
 export function readHashes(block: Block): string[] {
   return readField(block, 5).match(/.{8}/g) ?? [];
+}
+
+/** Returns the hash of the block's own source, if it has one. */
+export function readSource(block: Block): string | undefined {
+  return readHashes(block)[0];
+}
+
+export function writeHashes(block: Block, hashes: string[]): void {
+  const comment = findComment(block);
+  const fields = comment?.data.split(" ") ?? [];
+  fields[5] = hashes.join("");
+  if (comment) comment.data = fields.join(" ");
+}
+
+/** Whether a block answers another request than the one that has sent `echo`. */
+export function lacksEcho(block: Block, echo: number): boolean {
+  // Servers up to 0.3.0 do not have the field.
+  const field = findComment(block)?.data.split(" ")[8];
+  return field !== undefined && decodeNumber(field) !== echo;
 }
 
 /** Returns how long the server needs for a page, by its own estimate, or NaN. */

@@ -44,9 +44,7 @@ export function findWholeBlocks(page: Document): Block[] {
   }
   return blocks
     .filter(({ start, end }) => start.parentNode === end.parentNode)
-    .sort((a, b) =>
-      a.start.compareDocumentPosition(b.start) & Node.DOCUMENT_POSITION_FOLLOWING ? -1 : 1,
-    );
+    .sort((a, b) => (isBefore(a.start, b.start) ? -1 : 1));
 }
 
 export function getSpan({ start, end }: Block): Span {
@@ -55,4 +53,17 @@ export function getSpan({ start, end }: Block): Span {
 
 export function listContent({ start, end }: Block): ChildNode[] {
   return listSiblings(start.nextSibling, end);
+}
+
+/** Whether events or the clock refresh the block. */
+export function isLive({ signature, every }: Block): boolean {
+  return !!(signature || every);
+}
+
+export function isInBlock({ start, end }: Block, node: Node): boolean {
+  return isBefore(start, node) && isBefore(node, end);
+}
+
+function isBefore(first: Node, second: Node): boolean {
+  return !!(first.compareDocumentPosition(second) & Node.DOCUMENT_POSITION_FOLLOWING);
 }

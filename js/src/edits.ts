@@ -8,8 +8,30 @@ export type Control = HTMLInputElement;
 
 /** The text of each rich text editor before the user changed it. */
 const originals = new WeakMap<Element, string>();
-/** Forms that a POST has sent back with errors. Their default values are the draft. */
-export const rejectedForms = new WeakSet<Element>();
+/**
+ * The forms that the server has just sent in a POST's response or a partial. "echo" and "swap" may
+ * have been rejected, so their default values are a draft; the baseline does not describe a "swap".
+ * A "bystander" is rejected only if it has error markup, which htmx can add after a delay.
+ */
+export const postedForms = new WeakMap<Element, "echo" | "swap" | "bystander">();
+
+export const ERRORS = ".errorlist, .is-invalid, [aria-invalid=true]";
+
+export function mayBeRejected(form: HTMLFormElement): boolean {
+  const kind = postedForms.get(form);
+  return kind === "bystander" ? !!form.querySelector(ERRORS) : !!kind;
+}
+
+/** Whether a refresh has shown `newest` with the values of a posted form, and with its errors. */
+export function isAccepted(form: HTMLFormElement, newest: HTMLFormElement): boolean {
+  const describeErrors = (parent: Element) =>
+    JSON.stringify([...parent.querySelectorAll(ERRORS)].map(({ textContent }) => textContent));
+  const values = describeValues(newest);
+  const hasValues =
+    values === describeValues(form, readDefault) ||
+    (values !== "[]" && values === describeValues(form));
+  return hasValues && describeErrors(form) === describeErrors(newest);
+}
 
 export function watchEditors(): void {
   const remember = ({ target }: Event) => {
@@ -22,7 +44,7 @@ export function watchEditors(): void {
 
 /** Call it when a form takes the server's HTML again. */
 export function forgetEdits(form: HTMLFormElement): void {
-  rejectedForms.delete(form);
+  postedForms.delete(form);
   for (const control of listControls(form)) originals.delete(control);
 }
 
@@ -34,17 +56,17 @@ export function listControls(form: HTMLFormElement): Control[] {
 
 export function isEdited(form: HTMLFormElement): boolean {
   const isChanged = (field: Control) => readValue(field) !== readDefault(field);
-  return rejectedForms.has(form) || listFields(form).some(isChanged);
+  return mayBeRejected(form) || listFields(form).some(isChanged);
 }
 
 /** Equal for forms with the same visible values. A blank row of a formset adds nothing. */
-export function describeValues(form: HTMLFormElement): string {
-  const filled = listFields(form).filter(readValue);
-  return JSON.stringify(filled.map((field) => [field.name, readValue(field)]));
+export function describeValues(form: HTMLFormElement, read = readValue): string {
+  const filled = listFields(form).filter(read);
+  return JSON.stringify(filled.map((field) => [field.name, read(field)]));
 }
 
 /** Returns the controls in which a change is an edit. */
-function listFields(form: HTMLFormElement): Control[] {
+export function listFields(form: HTMLFormElement): Control[] {
   const controls = listControls(form);
   const selections = new Map<string, boolean>();
   const fields = controls.filter(({ name, type }) => {
@@ -94,7 +116,7 @@ function readValue(field: Control): string {
 }
 
 /** Resets a copy, because the browser derives some defaults, as for a slider or a <select>. */
-function readDefault(field: Control): string {
+export function readDefault(field: Control): string {
   if (!field.form) return originals.get(field) ?? readValue(field);
   const form = document.createElement("form");
   const copy = form.appendChild(field.cloneNode(true) as Control);

@@ -1,5 +1,6 @@
 // The requests of the blocks' script.
-import { readServerMs } from "./baseline.js";
+import { lacksEcho, readServerMs } from "./baseline.js";
+import { findBlocks, isLive } from "./blocks.js";
 import { MASK_ATTRIBUTE, trustHtml } from "./tree.js";
 
 const REFRESH_HEADERS = {
@@ -11,7 +12,7 @@ const REFRESH_HEADERS = {
 export interface FetchOptions {
   signal: AbortSignal;
   /** Whether only the side effects of other refreshes have caused this one. */
-  isEcho: boolean;
+  isSideEffect: boolean;
 }
 
 export interface PageResponse {
@@ -21,6 +22,8 @@ export interface PageResponse {
   page: Document | null;
   /** From `Server-Timing` or the blocks, or NaN. */
   serverMs: number;
+  /** Whether a cache has sent a block that was rendered for an earlier request. */
+  isCached?: boolean;
 }
 
 /** Cleared if Trusted Types forbid it. XHR can always parse, but reports each style's nonce. */
@@ -35,9 +38,14 @@ export async function isRedirected(url: URL | string, init: RequestInit): Promis
 
 export async function requestPage(
   address: string,
-  { signal, isEcho }: FetchOptions,
+  { signal, isSideEffect }: FetchOptions,
 ): Promise<PageResponse> {
-  const headers = { ...REFRESH_HEADERS, ...(isEcho && { "Tidegate-Cause": "side-effect" }) };
+  const echo = Math.floor(Math.random() * 2 ** 32);
+  const headers = {
+    ...REFRESH_HEADERS,
+    "Tidegate-Echo": echo.toString(16),
+    ...(isSideEffect && { "Tidegate-Cause": "side-effect" }),
+  };
   const xhr = new XMLHttpRequest();
   const readHeader = (name: string) => xhr.getResponseHeader(name) ?? "";
   const nonce = document.querySelector<HTMLElement>("style[nonce]")?.nonce;
@@ -62,7 +70,9 @@ export async function requestPage(
   const page = typeof response === "string" ? parseMasked(response, nonce) : response;
   const timing = /tidegate;dur=([\d.]+)/.exec(readHeader("Server-Timing"))?.[1];
   const serverMs = page && !timing ? readServerMs(page) : Number(timing);
-  return { status, url, page, serverMs };
+  const isCached =
+    page && findBlocks(page).some((block) => isLive(block) && lacksEcho(block, echo));
+  return { status, url, page, serverMs, isCached };
 }
 
 /**

@@ -1,11 +1,30 @@
 // Once the user has edited a form, it submits what it would have submitted without refreshes.
 // This module decides when a form is held and released. holding.ts keeps the changes away from it.
 import type { Block } from "./blocks.js";
-import { type Control, describeValues, forgetEdits, isEdited, listControls } from "./edits.js";
-import { type Draft, holdForm } from "./holding.js";
+import {
+  type Control,
+  describeValues,
+  ERRORS,
+  forgetEdits,
+  isAccepted,
+  isEdited,
+  listControls,
+  listFields,
+  mayBeRejected,
+  postedForms,
+} from "./edits.js";
+import { type Draft, freeze, holdForm } from "./holding.js";
 import { isItem } from "./pairing.js";
 import { pairAround } from "./successors.js";
-import { contains, listAncestors, serialize, TOKEN_FIELD, type Tree, walk } from "./tree.js";
+import {
+  contains,
+  listAncestors,
+  readLiveTrees,
+  serialize,
+  TOKEN_FIELD,
+  type Tree,
+  walk,
+} from "./tree.js";
 
 const STALE = "data-tidegate-stale";
 /** Scripts can reset a form without any event, so stale forms are checked this often. */
@@ -45,7 +64,7 @@ export class Drafts {
 
   /** Whether a form that has changes waiting could take them now. */
   canRelease(): boolean {
-    return [...this.#stale].some((draft) => !this.#isEdited(draft.form) || isSaved(draft));
+    return [...this.#stale].some((draft) => isConfirmed(draft) || this.#canRelease(draft));
   }
 
   isPinned(node: Node | undefined): boolean {
@@ -74,14 +93,17 @@ export class Drafts {
           : ((next?.source as Element) ?? this.#page.getElementById(form.getAttribute("id") ?? ""));
         draft.newest ??= found?.closest("form");
       }
+      // What the user has typed since an accepted POST is an ordinary draft.
+      if (isConfirmed(draft)) postedForms.delete(form);
       // After a login as another user, the block must not keep the previous user's rows.
-      if (isSaved(draft) || (omitted.has(draft) && block.channel !== source.channel)) {
+      const isForbidden = omitted.has(draft) && block.channel !== source.channel;
+      if (isForbidden || this.#canRelease(draft)) {
         this.#drafts.delete(draft);
         forgetEdits(form);
       }
     }
     for (const draft of this.#drafts) {
-      const held = holdForm(draft, olds, news, contains(draft.form, block.start));
+      const held = holdDraft(draft, block, olds, news);
       if (omitted.has(draft) || `${held.map(serialize)}` !== `${news.map(serialize)}`) {
         this.#stale.add(draft);
         this.staleBlocks.add(block);
@@ -107,6 +129,10 @@ export class Drafts {
     }
   }
 
+  #canRelease(draft: Draft): boolean {
+    return !this.#isEdited(draft.form) || isSaved(draft);
+  }
+
   /** A row that the user has added to a formset is an edit, even while it is blank. */
   #isEdited(form: HTMLFormElement): boolean {
     const hasGrown = ({ live, attributes }: Tree) =>
@@ -120,5 +146,29 @@ function hasSelection(node: Node | undefined): boolean {
 }
 
 function isSaved({ form, newest }: Draft): boolean {
-  return !!newest && isEdited(form) && describeValues(form) === describeValues(newest);
+  if (!newest || mayBeRejected(form)) return false;
+  return isEdited(form) && describeValues(form) === describeValues(newest);
+}
+
+/** Whether a form that may have been rejected has turned out to be saved. */
+function isConfirmed({ form, newest }: Draft): boolean {
+  return !!newest && mayBeRejected(form) && isAccepted(form, newest);
+}
+
+/** Returns `news` without its changes to a form. One that may have been rejected is held whole. */
+function holdDraft(draft: Draft, block: Block, olds: Tree[], news: Tree[]): Tree[] {
+  const { form } = draft;
+  const enclosesBlock = contains(form, block.start);
+  const isWhole = mayBeRejected(form);
+  if (isWhole && enclosesBlock) {
+    const parts: unknown[] = [...listFields(form), ...form.querySelectorAll(ERRORS)];
+    if (walk(olds).some(({ live }) => parts.includes(live))) return olds.map(freeze);
+  }
+  const swapped = postedForms.get(form) === "swap" && walk(olds).find(({ live }) => live === form);
+  if (swapped) {
+    // The refresh that releases the form must remove its messages.
+    Object.assign(swapped, readLiveTrees([form])[0]);
+    postedForms.set(form, "echo");
+  }
+  return holdForm(draft, olds, news, enclosesBlock, isWhole);
 }

@@ -18,12 +18,16 @@ export interface Draft {
   newest?: HTMLFormElement | null;
 }
 
-/** Returns `newRoots`, which are paired with `oldRoots`, without their changes to the form. */
+/**
+ * Returns `newRoots`, which are paired with `oldRoots`, without their changes to the form's
+ * controls or, with `isWhole`, to anything in it.
+ */
 export function holdForm(
   { form, pinned, newest }: Draft,
   oldRoots: Tree[],
   newRoots: Tree[],
   enclosesBlock: boolean,
+  isWhole: boolean,
 ): Tree[] {
   /** The trees of either response that are or contain a part of the form. */
   const parts = new Set<Tree>();
@@ -44,6 +48,7 @@ export function holdForm(
   function holdTree(next: Tree): Tree {
     const old = next.previous;
     if (!old) return { ...next, children: holdChildren([], next.children) };
+    if (isWhole && isForm(old)) return freeze(old);
     // Another record's text must not appear beside these controls.
     const isInside = isForm(old) || !hasForm(old);
     if (CONTROL.test(old.name) || (isInside && !isSameRecord(old, next))) return freeze(old);
@@ -131,6 +136,6 @@ function restore(kept: Tree[], olds: Tree[], trees: Tree[]): Tree[] {
 }
 
 /** Returns a successor that changes nothing. */
-function freeze(old: Tree): Tree {
+export function freeze(old: Tree): Tree {
   return { ...old, previous: old, children: old.children.map(freeze) };
 }

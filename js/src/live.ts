@@ -1,15 +1,19 @@
 // The script that the {% live %} tag includes. It fetches the page and updates its blocks.
 import { isFromPage, loadBaselines } from "./baseline.js";
-import { type Block, findBlocks } from "./blocks.js";
+import { type Block, findBlocks, findWholeBlocks } from "./blocks.js";
 import { watchEditors } from "./edits.js";
 import { type FetchOptions, requestPage } from "./fetching.js";
 import { RELEASE_CHECK_MS } from "./forms.js";
 import { Refresher } from "./refresher.js";
+import { watchRejections } from "./rejections.js";
 import { watchReleases } from "./releases.js";
-import { classifyResponse, type Fetched } from "./responses.js";
+import { classifyResponse, type Fetched, isWholePage } from "./responses.js";
+import { abandonSearch, getRefreshUrl, watchSearches } from "./searches.js";
 import { getAddress, watchSwaps } from "./swaps.js";
+import { readTrees, walk } from "./tree.js";
 import { listLiveBlocks, updateBlocks } from "./update.js";
 import { readVisit } from "./visit.js";
+import { warnOnce } from "./warnings.js";
 
 declare const window: {
   tidegateStarted?: boolean;
@@ -17,11 +21,15 @@ declare const window: {
 };
 
 async function fetchPage(options: FetchOptions): Promise<Fetched> {
-  const address = getAddress();
+  const address = getRefreshUrl();
   const response = await requestPage(address, options);
   await loadBaselines();
   const shown = findBlocks(document);
-  return classifyResponse(response, address, shown, shown.some(isFromPage));
+  const fetched = classifyResponse(response, address, shown, shown.some(isFromPage));
+  const isSearch = address === getRefreshUrl() && address !== getAddress();
+  // The refresher then discards this response, and requests the address.
+  if (isSearch && !isWholePage(fetched, shown)) abandonSearch();
+  return fetched;
 }
 
 /** The script would otherwise count in selectors such as :last-child. */
@@ -37,6 +45,26 @@ function prepareBlocks(): void {
   loadBaselines();
 }
 
+function notifyHtmx(added: Element[], retargeted: Element[]): void {
+  const { htmx } = window;
+  const changed = [...added, ...retargeted];
+  for (const element of changed) htmx?.process?.(element);
+  for (const element of added) htmx?.trigger?.(element, "htmx:load");
+  if (htmx) return;
+  const names = walk(readTrees(changed)).flatMap(({ attributes }) => [...attributes.keys()]);
+  if (names.some((name) => /^(data-)?hx-/.test(name))) {
+    warnOnce("New hx- attributes do nothing. Set window.htmx in your bundle.");
+  }
+}
+
+/** Only a block includes this script, so the page has had one. */
+function checkMarkers(): void {
+  const count = findBlocks(document).length;
+  if (!count) warnOnce("Found no block. If a minifier removes HTML comments, make it keep them.");
+  if (findWholeBlocks(document).length < count)
+    warnOnce("A block cannot update. Enclose whole elements.");
+}
+
 function announce(added: Element[]): void {
   document.dispatchEvent(new CustomEvent("tidegate:refresh", { detail: { added } }));
 }
@@ -44,12 +72,12 @@ function announce(added: Element[]): void {
 function start(): void {
   let releaseTimer: ReturnType<typeof setInterval> | undefined;
 
-  function applyPage(page: Document, forbidden?: Block[]): boolean {
+  function applyPage(page: Document, withheld: Block[]): boolean {
     if (page === document) {
       announce([]);
       return false;
     }
-    const { added, retargeted, emptied, drafts } = updateBlocks(page, forbidden);
+    const { added, retargeted, emptied, drafts } = updateBlocks(page, withheld);
     rememberBlocks();
     clearInterval(releaseTimer);
     if (drafts.staleBlocks.size) {
@@ -59,8 +87,7 @@ function start(): void {
         refresher.refresh();
       }, RELEASE_CHECK_MS);
     }
-    for (const element of [...added, ...retargeted]) window.htmx?.process?.(element);
-    for (const element of added) window.htmx?.trigger?.(element, "htmx:load");
+    notifyHtmx(added, retargeted);
     announce(added);
     return emptied;
   }
@@ -71,11 +98,15 @@ function start(): void {
     refresher.sync();
   });
   const refresher = new Refresher(
-    { listBlocks: listLiveBlocks, fetchPage, findRelease: watchReleases(), applyPage },
+    { listBlocks: listLiveBlocks, fetchPage, judgeRelease: watchReleases(), applyPage },
     readVisit(),
   );
   watchEditors();
+  watchSearches(() => refresher.sync());
+  checkMarkers();
   prepareBlocks();
+  // Not earlier: the result of a POST refreshes anyway, once its stream is open.
+  watchRejections(() => refresher.refresh());
 }
 
 // Each route serves this script, so a page can load it from several URLs.

@@ -1,14 +1,15 @@
 // Decides when a page is refreshed, and reports whether it is live.
-import { type Block, findBlocks } from "./blocks.js";
+import { type Block, findBlocks, isLive } from "./blocks.js";
 import type { FetchOptions } from "./fetching.js";
 import { createLoader, type Loader } from "./loader.js";
 import { Rechecks } from "./rechecks.js";
-import { listForbiddenBlocks, type Release } from "./releases.js";
+import { SAME_RELEASE, type Verdict } from "./releases.js";
 import type { Fetched } from "./responses.js";
+import { getRefreshUrl } from "./searches.js";
 import { mapSignatures, Signatures } from "./signatures.js";
 import { Subscriptions, type Timer } from "./subscriptions.js";
-import { getAddress } from "./swaps.js";
 import type { Visit } from "./visit.js";
+import { warnOnce } from "./warnings.js";
 
 /** Frequent swaps must not keep every fetch from being shown. */
 const MAX_DISCARDS = 2;
@@ -23,12 +24,12 @@ export interface LivePage {
   /** Rejects if the request should be retried. */
   fetchPage(options: FetchOptions): Promise<Fetched>;
   /** Compares a response with the document. If they differ, the page may reload. */
-  findRelease(page: Document): Release;
+  judgeRelease(page: Document): Verdict;
   /**
-   * Updates the blocks, or only empties those in `forbidden`. Returns whether it emptied one that
-   * had a signature. `page` is the document itself if the first refresh is skipped.
+   * Updates the blocks, except those in `withheld`. Returns whether it emptied one that had a
+   * signature. `page` is the document itself if the first refresh is skipped.
    */
-  applyPage(page: Document, forbidden?: Block[]): boolean;
+  applyPage(page: Document, withheld: Block[]): boolean;
 }
 
 /** A response, with the address and the time of its request. */
@@ -55,7 +56,8 @@ export class Refresher {
   #hasOwnCause = false;
   /** What keeps the page from being current, apart from its streams. */
   #hasFailedLoad = false;
-  #release: Release = "same";
+  #isCached = false;
+  #verdict = SAME_RELEASE;
   /** Starts the next refresh by the clock, or offers a postponed one again. */
   #timer: Timer;
 
@@ -93,7 +95,7 @@ export class Refresher {
     subscriptions.visit = visit;
     this.#isOvertaken = true;
     this.#rechecks.reset();
-    this.#release = "same";
+    this.#verdict = SAME_RELEASE;
     this.#signatures.deniedRoutes.clear();
     root.removeAttribute(STOPPED);
     clearTimeout(this.#timer);
@@ -112,16 +114,18 @@ export class Refresher {
   }
 
   #isLive(): boolean {
-    return this.#live.listBlocks().some(({ signature, every }) => signature || every);
+    return this.#live.listBlocks().some(isLive);
   }
 
   /** Leaves the attribute as it is while a stream connects for the first time. */
   #showStatus(): void {
     const state = this.#subscriptions.readState();
-    if (root.hasAttribute(STOPPED) || this.#release === "other")
+    const { release, withheld } = this.#verdict;
+    const hasOutdatedBlock = release === "other" && withheld.some(isLive);
+    const isRetrying = this.#hasFailedLoad || this.#isCached || state === "reconnecting";
+    if (root.hasAttribute(STOPPED) || hasOutdatedBlock || this.#signatures.hasDeniedBlock())
       root.setAttribute(STATUS, "stopped");
-    else if (this.#hasFailedLoad || state === "reconnecting")
-      root.setAttribute(STATUS, "reconnecting");
+    else if (isRetrying) root.setAttribute(STATUS, "reconnecting");
     else if (!this.#isLive()) root.removeAttribute(STATUS);
     else if (state === "open") root.setAttribute(STATUS, "live");
   }
@@ -133,16 +137,16 @@ export class Refresher {
   }
 
   async #load(signal: AbortSignal): Promise<Load> {
-    const isEcho = !this.#hasOwnCause;
+    const isSideEffect = !this.#hasOwnCause;
     this.#hasOwnCause = false;
     this.#isOvertaken = false;
-    const load: Load = { address: getAddress(), at: Date.now() };
+    const load: Load = { address: getRefreshUrl(), at: Date.now() };
     // A visit may have replaced the page since this load was requested.
     if (!this.#rechecks.isChecking && !this.#live.listBlocks().length) return load;
     try {
-      return { ...load, fetched: await this.#live.fetchPage({ signal, isEcho }) };
+      return { ...load, fetched: await this.#live.fetchPage({ signal, isSideEffect }) };
     } catch (error) {
-      this.#hasOwnCause ||= !isEcho; // for the retry
+      this.#hasOwnCause ||= !isSideEffect; // for the retry
       this.#hasFailedLoad = true;
       this.#showStatus();
       throw error;
@@ -161,26 +165,38 @@ export class Refresher {
   #receive({ address, at, fetched }: Load): void {
     this.#hasFailedLoad = false;
     if (!fetched) return;
-    if (address !== getAddress() || (this.#isOvertaken && this.#discards++ < MAX_DISCARDS)) {
+    if (address !== getRefreshUrl() || (this.#isOvertaken && this.#discards++ < MAX_DISCARDS)) {
       this.#requestLoad();
       return;
     }
     this.#discards = 0;
-    const { page } = fetched;
+    const { page, isCached = false } = fetched;
     const signed = mapSignatures(page ? findBlocks(page) : []);
     this.#signatures.renew(signed, address, at);
-    clearTimeout(this.#timer);
-    this.#release = page && page !== document ? this.#live.findRelease(page) : "same";
-    // Of another release's response, only a loss of access counts.
-    const forbidden = page && this.#release !== "same" ? listForbiddenBlocks(page) : undefined;
-    const changesBlocks = page !== null && forbidden?.length !== 0;
+    this.#isCached = isCached;
+    if (isCached)
+      warnOnce(
+        "A cache has answered a refresh. Exclude requests with the header Tidegate-Refresh.",
+      );
+    this.#verdict = page && page !== document ? this.#live.judgeRelease(page) : SAME_RELEASE;
     // A page cannot postpone the loss of its access.
-    const cancelable = signed.size > 0 || !mapSignatures(this.#live.listBlocks()).size;
-    const event = new Event("tidegate:before-refresh", { cancelable: cancelable && !forbidden });
-    if (changesBlocks && !document.dispatchEvent(event)) {
-      this.#timer = setTimeout(() => this.#receive({ address, at, fetched }), POSTPONE_MS);
+    this.#offer(fetched, signed.size > 0 || !mapSignatures(this.#live.listBlocks()).size);
+  }
+
+  /** Applies a response, unless the page postpones it. */
+  #offer(fetched: Fetched, cancelable: boolean): void {
+    clearTimeout(this.#timer);
+    const { page } = fetched;
+    const { withheld } = this.#verdict;
+    const isAllWithheld = withheld.length > 0 && withheld.length >= findBlocks(document).length;
+    const changesBlocks = page !== null && !isAllWithheld;
+    if (
+      changesBlocks &&
+      !document.dispatchEvent(new Event("tidegate:before-refresh", { cancelable }))
+    ) {
+      this.#timer = setTimeout(() => this.#offer(fetched, cancelable), POSTPONE_MS);
     } else {
-      const emptied = changesBlocks && this.#live.applyPage(page, forbidden);
+      const emptied = changesBlocks && this.#live.applyPage(page, withheld);
       this.#planNext(fetched, emptied);
     }
     this.#showStatus();
@@ -191,12 +207,13 @@ export class Refresher {
     const channels = this.#signatures.describeChannels();
     const intervals = page ? this.#live.listBlocks().map(({ every }) => every ?? Infinity) : [];
     const clockMs = 1000 * Math.min(...intervals);
-    const isOtherRelease = this.#release !== "same";
+    const isOtherRelease = this.#verdict.release !== "same";
     this.#markStopped(!channels && clockMs === Infinity && !isOtherRelease);
 
     // Without Content-Length, a truncated page looks like one that has fewer blocks.
     // During a deploy, the next response may come from this page's release again.
-    const needsRecheck = isOtherRelease || (!channels && (doubtful || emptied));
+    // A cache may have renewed its copy by then.
+    const needsRecheck = isOtherRelease || this.#isCached || (!channels && (doubtful || emptied));
     const delay = Math.min(clockMs, this.#rechecks.planNext(needsRecheck));
     if (delay < Infinity) this.#timer = setTimeout(() => this.#requestLoad(), delay);
 

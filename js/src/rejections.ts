@@ -1,28 +1,65 @@
-// A form that a POST has sent back with errors is a draft, because a GET would show it blank.
-// live/submissions.py lists what the POST submitted.
-import { type Block, listContent } from "./blocks.js";
+// A form that a POST has sent back may have been rejected, and a GET would then erase its values and
+// messages. But a saved form shows the same values. So forms.ts holds it until a refresh shows them
+// too. live/submissions.py lists what the POST submitted.
+import { type Block, getSpan, isInBlock } from "./blocks.js";
 import { crc32 } from "./checksum.js";
-import { type Control, listControls, rejectedForms } from "./edits.js";
-import { contains, TOKEN_FIELD } from "./tree.js";
+import {
+  type Control,
+  describeValues,
+  ERRORS,
+  listControls,
+  mayBeRejected,
+  postedForms,
+  readDefault,
+} from "./edits.js";
+import { attach } from "./morph.js";
+import { contains, TOKEN_FIELD, type Tree, walk } from "./tree.js";
 
-const ERRORS = ".errorlist, .is-invalid, [aria-invalid=true]";
 const CHOICE = /checkbox|radio|select/;
 const NOT_SHOWN = /hidden|submit|button|reset|fieldset|output|password|file|image/;
 
+let onHold = () => {};
+
+/** Calls `listener` whenever a form is held, which only a refresh can end. */
+export function watchRejections(listener: () => void): void {
+  onHold = listener;
+  addEventListener("reset", ({ target, defaultPrevented }) => {
+    if (!defaultPrevented) postedForms.delete(target as Element);
+  });
+}
+
 /** `blocks` come from a POST or a partial, and `submitted` has their checksums. */
 export function protectRejectedForms(blocks: Block[], submitted: Set<number>): void {
-  const content = blocks.flatMap(listContent);
-  const isInside = (form: Node) => content.some((node) => contains(node, form));
-  const forms = [...document.querySelectorAll("form")].filter(
-    (form) => isInside(form) || blocks.some(({ start }) => contains(form, start)),
+  const forms = [...document.querySelectorAll("form")].filter((form) =>
+    blocks.some((block) => isInBlock(block, form) || contains(form, block.start)),
   );
   const scores = forms.map((form) => rateForm(form, submitted));
   const best = Math.max(1, ...scores);
   forms.forEach((form, index) => {
-    if (scores[index] !== best && !form.querySelector(ERRORS)) return;
-    if (isInside(form)) form.setAttribute("data-tidegate-ignore", "");
-    rejectedForms.add(form);
+    postedForms.set(form, scores[index] === best ? "echo" : "bystander");
   });
+  if (forms.some(mayBeRejected)) onHold();
+}
+
+/** Whether a form of the baseline has lost all of its controls. */
+function isReplaced({ name, children }: Tree): boolean {
+  const controls =
+    name === "form" ? walk(children).filter(({ attributes }) => attributes.has("name")) : [];
+  return controls.length > 0 && controls.every(({ live }) => live && !live.isConnected);
+}
+
+/** Finds the forms that a partial without the tag has replaced. `trees` are the block's baseline. */
+export function protectSwappedForms(block: Block, trees: Tree[]): void {
+  const replaced = walk(trees).filter(isReplaced);
+  if (replaced.length) attach(trees, getSpan(block));
+  for (const tree of replaced) {
+    if (isReplaced(tree)) continue; // by something other than a version of this form
+    const form = tree.live as HTMLFormElement;
+    const sent = describeValues(tree.source as HTMLFormElement, readDefault);
+    if (describeValues(form, readDefault) === sent && !form.querySelector(ERRORS)) continue;
+    postedForms.set(form, "swap");
+    onHold();
+  }
 }
 
 /** Returns 0 if a form shows nothing that was submitted. Similar forms differ in their scores. */

@@ -1,7 +1,9 @@
 // Notices that a response comes from another release of the application, whose HTML may not suit
-// this page's styles, scripts and other blocks. The page then reloads, if that loses nothing.
-import { isFromPage, readHashes } from "./baseline.js";
-import { type Block, findBlocks } from "./blocks.js";
+// this page's styles and scripts. The page then reloads, if that loses nothing. Otherwise it goes
+// on updating the blocks whose own source is unchanged.
+import { AssetWatcher, type Release } from "./assets.js";
+import { isFromPage, readHashes, readSource, writeHashes } from "./baseline.js";
+import { type Block, findBlocks, isLive } from "./blocks.js";
 import { isEdited } from "./edits.js";
 import { getAddress } from "./swaps.js";
 
@@ -11,106 +13,86 @@ const RELOADED = "tidegate-reloaded";
 const MIN_RELOAD_INTERVAL_MS = 60_000;
 /** Lets the event's listeners save state, and a click that is under way reach its target. */
 const RELOAD_DELAY_MS = 500;
+/** Equals the hash of no template's text. */
+const FOREIGN_TEXT = "xxxxxxxx";
 
-/** The URLs of stylesheets and scripts, each with its element's name. */
-type Assets = Map<string, string>;
+export interface Verdict {
+  release: Release;
+  /** The document's blocks that the response must leave as they are. */
+  withheld: Block[];
+}
+
+export const SAME_RELEASE: Verdict = { release: "same", withheld: [] };
 
 const hasTag = (blocks: Block[], { tag }: Block) => blocks.some((block) => block.tag === tag);
-const stripQuery = (url: string) => url.split("?")[0] as string;
-
-/** Omits those in blocks, which depend on data, and those that a script has probably added. */
-function listAssets(page: Document): Assets {
-  const blocks = findBlocks(page);
-  const isBefore = (first: Node, second: Node) =>
-    first.compareDocumentPosition(second) & Node.DOCUMENT_POSITION_FOLLOWING;
-  const assets: Assets = new Map();
-  const selector = "link[rel~=stylesheet][href], script[src]:not([data-tidegate], [async])";
-  for (const element of page.querySelectorAll<HTMLScriptElement & HTMLLinkElement>(selector)) {
-    const isInBlock = blocks.some(
-      ({ start, end }) => isBefore(start, element) && isBefore(element, end),
-    );
-    const isInjected = page === document && element.async;
-    if (!isInBlock && !isInjected && !element.closest("noscript")) {
-      assets.set(element.href ?? element.src, element.localName);
-    }
-  }
-  return assets;
-}
+const hasVersion = (blocks: Block[], wanted: Block) =>
+  blocks.some((block) => block.tag === wanted.tag && readSource(block) === readSource(wanted));
 
 /** Whether a block's source has changed, or its tag, which depends on its place and arguments. */
-function hasOtherBlocks(page: Document): boolean {
-  const [shown, fetched] = [findBlocks(document), findBlocks(page)];
+function hasOtherBlocks(shown: Block[], fetched: Block[]): boolean {
+  // Templates without a name share their tags, so a tag can have several sources in one release.
+  const removed = shown.filter((block) => readSource(block) && !hasVersion(fetched, block));
+  const added = fetched.filter((next) => readSource(next) && !hasVersion(shown, next));
   const isOtherVersion = (block: Block, next: Block) => {
-    const [[source, name, text], [nextSource, nextName, nextText]] = [
-      readHashes(block),
-      readHashes(next),
-    ];
-    if (!source || !nextSource) return false;
-    if (block.tag === next.tag) return source !== nextSource;
+    if (block.tag === next.tag) return true;
+    if (hasTag(fetched, block) || hasTag(shown, next)) return false;
     // Data can exchange one block for another too, but only within the same template.
-    const isExchange = !hasTag(fetched, block) && !hasTag(shown, next);
-    return isExchange && (name === nextName ? text !== nextText : source === nextSource);
+    const [source, name, text] = readHashes(block);
+    const [nextSource, nextName, nextText] = readHashes(next);
+    return name === nextName ? text !== nextText : source === nextSource;
   };
-  return shown.some((block) => fetched.some((next) => isOtherVersion(block, next)));
+  return removed.some((block) => added.some((next) => isOtherVersion(block, next)));
 }
 
-/** The start markers of the blocks whose source another release's response has had too. */
-const unchanged = new WeakSet<Comment>();
+/** By start marker: the hash of the template in which another release had the same block. */
+const unchangedIn = new WeakMap<Comment, string | undefined>();
 
-/** Returns the blocks that the user may no longer see, given a response of another release. */
-export function listForbiddenBlocks(page: Document): Block[] {
-  const [shown, fetched] = [findBlocks(document), findBlocks(page)];
-  return shown.filter((block) => {
-    if (!block.signature || !isFromPage(block)) return false;
+/**
+ * Gives the unchanged blocks in another release's response the tags and hashes that they have in
+ * the document. They then update as usual, and the next response still differs from the document.
+ * Returns the document's blocks that the deploy has edited, and with `withholdsAll` the unchanged
+ * ones too. The user may no longer see the rest.
+ */
+function translateBlocks(shown: Block[], fetched: Block[], withholdsAll: boolean): Block[] {
+  const moved = shown.filter((block) => !hasVersion(fetched, block));
+  const findTwin = (next: Block) =>
+    shown.find((block) => hasVersion([block], next)) ??
+    moved.find((block) => block.channel === next.channel && readSource(block) === readSource(next));
+  const twins = new Map(fetched.map((next) => [next, findTwin(next)]));
+
+  const withheld = shown.filter((block) => {
     const allowed = fetched.filter(({ channel }) => channel === block.channel);
-    if (allowed.some((next) => readHashes(next)[0] === readHashes(block)[0])) {
-      unchanged.add(block.start);
-      return false;
+    const same = allowed.find(
+      (next) => twins.get(next)?.tag === block.tag && readSource(next) === readSource(block),
+    );
+    if (same) {
+      unchangedIn.set(block.start, readHashes(same)[2]);
+      return withholdsAll;
     }
-    const isEditedVersion = (next: Block) => next.tag === block.tag || !hasTag(shown, next);
-    return unchanged.has(block.start) || !allowed.some(isEditedVersion);
+    // A template that has had this very block cannot have an edited version of it.
+    const template = unchangedIn.get(block.start);
+    return allowed.some((next) => !twins.get(next) && readHashes(next)[2] !== template);
   });
+
+  for (const [next, twin] of twins) {
+    // A new block reaches the document only in a template that an unchanged block includes.
+    next.start.data = next.start.data.replace(next.tag, twin?.tag ?? `x${next.tag}`);
+    writeHashes(next, twin ? readHashes(twin) : [...readHashes(next).slice(0, 2), FOREIGN_TEXT]);
+  }
+  return withheld;
 }
 
-/** "suspect" needs another response, which tells a deploy from a URL that always changes. */
-export type Release = "same" | "suspect" | "other";
-
-/** Returns a function that classifies each response, and marks or reloads the page. */
-export function watchReleases(): (page: Document) => Release {
-  /** The assets of this release, and the address that has them. Other pages have other assets. */
-  let known = listAssets(document);
+/** Returns a function that judges each response once, and marks or reloads the page. */
+export function watchReleases(): (page: Document) => Verdict {
+  const assets = new AssetWatcher();
+  /** The address of the last response. Other pages have other assets. */
   let address = getAddress();
-  /** The assets that have replaced known ones in the last response. */
-  let suspects: string[] = [];
-  /** Paths that differ between requests, or whose query string does. */
-  const volatile = new Set<string>();
   /** A body in which the user has typed, or that a POST has sent. A Turbo visit replaces it. */
   let busyBody = findBlocks(document).every(isFromPage) ? null : document.body;
   let isReloadPrevented = false;
   const root = document.documentElement;
   for (const type of ["beforeinput", "input"]) {
     document.addEventListener(type, () => (busyBody = document.body), true);
-  }
-
-  function listReplacements(assets: Assets): string[] {
-    const listOnlyIn = (own: Assets, other: Assets) =>
-      [...own.keys()].filter((url) => !other.has(url) && !volatile.has(stripQuery(url)));
-    const removedKinds = listOnlyIn(known, assets).map((url) => known.get(url));
-    // If the page has loaded an asset, then one of its scripts has exchanged it, as for a theme.
-    return listOnlyIn(assets, known).filter(
-      (url) => removedKinds.includes(assets.get(url)) && !performance.getEntriesByName(url).length,
-    );
-  }
-
-  function compareAssets(assets: Assets): Release {
-    const [earlier, latest] = [suspects, listReplacements(assets)];
-    suspects = latest;
-    if (!latest.length) return "same";
-    if (root.hasAttribute(OUTDATED)) return "other";
-    if (!earlier.length) return "suspect";
-    for (const url of latest) if (!earlier.includes(url)) volatile.add(stripQuery(url));
-    suspects = listReplacements(assets);
-    return suspects.length ? "other" : "same";
   }
 
   function wouldLoseWork(): boolean {
@@ -122,32 +104,48 @@ export function watchReleases(): (page: Document) => Release {
     return busyBody === document.body || isFrameInUse || isPlaying || forms.some(isEdited);
   }
 
-  function reload(): void {
+  function canReload(): boolean {
     try {
       const elapsed = Date.now() - Number(sessionStorage.getItem(RELOADED));
-      if (Math.abs(elapsed) < MIN_RELOAD_INTERVAL_MS || wouldLoseWork()) return;
+      return Math.abs(elapsed) >= MIN_RELOAD_INTERVAL_MS && !isReloadPrevented && !wouldLoseWork();
+    } catch {
+      return false; // without the storage, two releases could make the page reload for ever
+    }
+  }
+
+  function reload(): void {
+    if (!canReload()) return;
+    try {
       sessionStorage.setItem(RELOADED, `${Date.now()}`);
+      assets.save();
       location.reload();
-    } catch {} // without the storage, two releases could make the page reload for ever
+    } catch {
+      isReloadPrevented = true; // the storage is full
+    }
   }
 
   return (page) => {
+    const shown = findBlocks(document);
+    const fetched = findBlocks(page);
     // A page without access, or a proxy's page, tells nothing about the release.
-    if (!findBlocks(page).some(({ signature, every }) => signature || every)) return "same";
-    const assets = listAssets(page);
-    if (address !== getAddress()) [known, address, suspects] = [assets, getAddress(), []];
-    const release = hasOtherBlocks(page) ? "other" : compareAssets(assets);
+    if (!fetched.some(isLive)) return SAME_RELEASE;
+    const isOutdated = root.hasAttribute(OUTDATED);
+    if (address !== getAddress() && !isOutdated) assets.accept(page);
+    address = getAddress();
+    const release = hasOtherBlocks(shown, fetched) ? "other" : assets.compare(page, isOutdated);
     if (release === "same") {
-      known = assets;
+      assets.accept(page);
       root.removeAttribute(OUTDATED);
-    } else if (release === "other") {
-      if (!root.hasAttribute(OUTDATED)) {
+      return SAME_RELEASE;
+    }
+    if (release === "other") {
+      if (!isOutdated) {
         root.setAttribute(OUTDATED, "");
         const event = new Event("tidegate:outdated", { cancelable: true });
         isReloadPrevented = !document.dispatchEvent(event);
       }
-      if (!isReloadPrevented) setTimeout(reload, RELOAD_DELAY_MS);
+      setTimeout(reload, RELOAD_DELAY_MS);
     }
-    return release;
+    return { release, withheld: translateBlocks(shown, fetched, canReload()) };
   };
 }

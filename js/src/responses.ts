@@ -9,6 +9,7 @@ export interface Fetched {
   doubtful?: boolean;
   /** How long the server worked on it, or NaN. */
   serverMs?: number;
+  isCached?: boolean;
 }
 
 /**
@@ -16,7 +17,7 @@ export interface Fetched {
  * `shown` are the document's blocks, and `expectsBlocks` tells whether a GET has sent any of them.
  */
 export function classifyResponse(
-  { status, url, page, serverMs }: PageResponse,
+  { status, url, page, serverMs, isCached }: PageResponse,
   address: string,
   shown: Block[],
   expectsBlocks: boolean,
@@ -35,5 +36,12 @@ export function classifyResponse(
     page: isDirect || sharesBlocks ? page : null,
     doubtful: expectsBlocks && lacksBlocks,
     serverMs,
+    isCached,
   };
+}
+
+/** Whether a search's URL has sent a whole page. Some views send only the rows for it. */
+export function isWholePage({ page }: Fetched, shown: Block[]): boolean {
+  const tags = (page ? findBlocks(page) : []).map(({ tag }) => tag);
+  return tags.length > 0 && (!!page?.doctype || shown.every(({ tag }) => tags.includes(tag)));
 }

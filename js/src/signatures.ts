@@ -1,7 +1,7 @@
 // The channels that a page may follow. Only a refresh renews their signatures, because the view
 // authorizes them.
 import type { Block } from "./blocks.js";
-import { getAddress } from "./swaps.js";
+import { getRefreshUrl } from "./searches.js";
 
 /** Maps channels to their signatures. */
 export function mapSignatures(blocks: Block[]): Map<string, string> {
@@ -30,7 +30,7 @@ export class Signatures {
   /** Omits a channel that only a POST or a partial had: nothing renews its signature. */
   listSigned(): [channel: string, signature: string][] {
     const own = mapSignatures(this.#listBlocks());
-    const newest = this.#latest?.address === getAddress() ? this.#latest.signatures : own;
+    const newest = this.#latest?.address === getRefreshUrl() ? this.#latest.signatures : own;
     return [...newest].filter(([channel]) => own.has(channel) && !this.deniedRoutes.has(channel));
   }
 
@@ -38,6 +38,13 @@ export class Signatures {
   describeChannels(): string {
     const channels = this.listSigned().map(([channel]) => channel);
     return `${channels.sort()}`;
+  }
+
+  /** Whether the page still shows a block whose route has denied access. */
+  hasDeniedBlock(): boolean {
+    return [...mapSignatures(this.#listBlocks()).keys()].some((route) =>
+      this.deniedRoutes.has(route),
+    );
   }
 
   renew(signatures: Map<string, string>, address: string, at: number): void {

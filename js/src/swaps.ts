@@ -3,6 +3,7 @@
 import { findComment, findLastTrees } from "./baseline.js";
 import { type Block, findBlocks, findWholeBlocks } from "./blocks.js";
 import { getKind, pairElements } from "./pairing.js";
+import { protectSwappedForms } from "./rejections.js";
 import { isTag, readText, readTrees, type Tree } from "./tree.js";
 
 /** A block, and where it was last seen. */
@@ -15,6 +16,10 @@ interface Seen {
 
 export function getAddress(): string {
   return location.href.split("#")[0] as string;
+}
+
+export function stripQuery(url: string): string {
+  return url.split("?")[0] as string;
 }
 
 /** Calls `onSwap` after each such change. Call the result after changing blocks yourself. */
@@ -55,7 +60,12 @@ export function watchSwaps(onSwap: () => void): () => void {
   reviveMarkers();
   remember();
   document.addEventListener("htmx:beforeHistorySave", backUpMarkers);
-  new MutationObserver(check).observe(document, {
+  new MutationObserver(() => {
+    check();
+    for (const { block } of seen) {
+      if (!block.nested) protectSwappedForms(block, findLastTrees(block) ?? []);
+    }
+  }).observe(document, {
     childList: true,
     characterData: true,
     subtree: true,

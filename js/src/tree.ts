@@ -150,8 +150,12 @@ function describeMarker({ value }: Tree): string {
   return value.split(" ", value.startsWith("tidegate ") ? 3 : 1).join(" ");
 }
 
+const IGNORING = ["data-tidegate-ignore", "data-turbo-permanent"];
+/** Selects the elements that refreshes leave alone. */
+export const IGNORED = `[${IGNORING.join("],[")}]`;
+
 export function isIgnored({ attributes, live }: Tree): boolean {
-  return ["data-tidegate-ignore", "data-turbo-permanent"].some(
+  return IGNORING.some(
     (name) => attributes.has(name) || (live && isElement(live) && live.hasAttribute(name)),
   );
 }

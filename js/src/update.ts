@@ -1,11 +1,30 @@
 // Updates the document's blocks from a new response.
-import { findLastTrees, getBaseline, isFromPage, setBaseline } from "./baseline.js";
-import { type Block, findBlocks, findWholeBlocks, getSpan, listContent } from "./blocks.js";
+import { findLastTrees, getBaseline, isFromPage, readSource, setBaseline } from "./baseline.js";
+import {
+  type Block,
+  findBlocks,
+  findWholeBlocks,
+  getSpan,
+  isInBlock,
+  listContent,
+} from "./blocks.js";
 import { Drafts } from "./forms.js";
 import { compareClues, getClues, getKey } from "./identity.js";
 import { type Changes, morph } from "./morph.js";
 import { pairElements } from "./pairing.js";
-import { contains, groupBy, listAncestors, readTrees, serialize, type Tree, walk } from "./tree.js";
+import { warnAboutForeignRows } from "./rows.js";
+import { removeUnsentRows } from "./searches.js";
+import {
+  contains,
+  groupBy,
+  listAncestors,
+  readLiveTrees,
+  readTrees,
+  serialize,
+  type Tree,
+  walk,
+} from "./tree.js";
+import { warnOnce } from "./warnings.js";
 
 /** The start markers of blocks from a POST or a partial that the last response did not have. */
 const absent = new WeakSet<Comment>();
@@ -18,23 +37,24 @@ export function listLiveBlocks(): Block[] {
 /**
  * Updates each block from its counterpart in `page`. A block of the page that has none is emptied,
  * and any other stays as it is. `emptied` tells whether one that had a signature was emptied.
- * With `forbidden`, it only empties those blocks.
+ * It leaves the blocks in `withheld` alone.
  */
 export function updateBlocks(
   page: Document,
-  forbidden?: Block[],
+  withheld: Block[] = [],
 ): Changes & { emptied: boolean; drafts: Drafts } {
   const changes: Changes = { added: [], retargeted: [], current: new Set() };
   let emptied = false;
-  const isChosen = (block: Block) =>
-    !forbidden || forbidden.some(({ start }) => start === block.start);
+  const isChosen = (block: Block) => !withheld.some(({ start }) => start === block.start);
   const blocks = findWholeBlocks(document).filter(isChosen);
-  const sources = findSources(blocks, forbidden ? [] : findWholeBlocks(page));
+  const sources = findSources(blocks, findWholeBlocks(page));
   const drafts = new Drafts(
     page,
     blocks.flatMap((block) => findLastTrees(block) ?? []),
     document.querySelectorAll("form"),
   );
+  /** The blocks that now show all of the response, with its trees. */
+  const updated = new Map<Block, Tree[]>();
   for (const block of blocks) {
     const { start } = block;
     // The update of an outer block covers those in it, unless they are in an ignored element.
@@ -43,6 +63,8 @@ export function updateBlocks(
     absent.delete(start);
     if (!olds) continue;
     if (!source && !isFromPage(block)) {
+      if (block.signature)
+        warnOnce("A block cannot update, because a GET of the address lacks it.", start.parentNode);
       absent.add(start);
       continue;
     }
@@ -60,14 +82,22 @@ export function updateBlocks(
     const shown = morph(getSpan(block), olds, news, changes, guard);
     // The server's copy does not describe a block in which changes wait.
     setBaseline(block, shown, drafts.staleBlocks.has(block) ? undefined : source);
+    if (!drafts.staleBlocks.has(block)) updated.set(block, shown);
   }
   drafts.finish(changes.current);
+  removeUnsentRows([...updated.keys()], (row) => changes.current.has(row) || drafts.isPinned(row));
+  if (!withheld.length && !drafts.staleBlocks.size) updated.forEach(warnAboutForeignRows);
+  for (const block of withheld) {
+    // Its baseline no longer describes the blocks in it.
+    const hasChanged = blocks.some(({ start }) => isInBlock(block, start));
+    if (hasChanged) setBaseline(block, readLiveTrees(listContent(block)));
+  }
   return { ...changes, emptied, drafts };
 }
 
 function findSources(blocks: Block[], fetched: Block[]): Map<Block, Block> {
   const sources = new Map<Block, Block>();
-  const getName = ({ tag, channel }: Block) => `${tag} ${channel}`;
+  const getName = (block: Block) => `${block.tag} ${block.channel} ${readSource(block)}`;
   const unused = groupBy(fetched, getName);
   const own = new Set(blocks.filter(isFromPage));
   const [before, after] = [[...own], fetched].map((all) => groupBy(all, ({ tag }) => tag));

@@ -1,7 +1,7 @@
 // Decides whether a page that has just loaded is still current, so that it needs no first refresh.
 // live/quiet.py describes the server's part. Any doubt causes the refresh.
 import { isFromPage, readServerMs, readStamp } from "./baseline.js";
-import { findBlocks } from "./blocks.js";
+import { findBlocks, isLive } from "./blocks.js";
 import { getAddress } from "./swaps.js";
 
 /** Covers rounding, and small differences between the clocks of servers. */
@@ -25,7 +25,7 @@ export function readVisit(): Visit | undefined {
   const [entry] = performance.getEntriesByType("navigation") as PerformanceNavigationTiming[];
   const address = getAddress();
   if (!entry || entry.type === "back_forward" || entry.name.split("#")[0] !== address) return;
-  const blocks = findBlocks(document).filter(({ signature, every }) => signature || every);
+  const blocks = findBlocks(document).filter(isLive);
   const stamp = Math.min(...blocks.map(readStamp));
   if (!Number.isFinite(stamp) || !blocks.every(isFromPage)) return;
   const durationMs = Math.max(entry.responseEnd - entry.requestStart, 0);

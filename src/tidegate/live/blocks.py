@@ -17,6 +17,11 @@ if TYPE_CHECKING:
 
 REFRESH_HEADER: Final = "Tidegate-Refresh"
 
+_ECHO_HEADER: Final = "Tidegate-Echo"
+"""Digits that a refresh finds in its blocks again, unless a cache has answered it."""
+
+_ECHO: Final = re.compile(r"[0-9a-f]{1,16}")
+
 ROUTES: Final = "tidegate.routes"
 """In a request's scope or environment: the paths of the routes that its Jinja blocks follow."""
 
@@ -98,7 +103,7 @@ def _pack_baseline(request: PageRequest, content: str, hashes: str) -> str:
 
     Scripts can change the block before ours runs, and a second render can differ from this one.
     After the copy and its padding come the request's start in milliseconds, `hashes`, the server's
-    time in microseconds, and what a POST has submitted. Each of these may be empty.
+    time in microseconds, what a POST has submitted, and a GET's echo. Each of these may be empty.
     """
     data = _BASELINE.sub("<!--tidegate-html-->", _BACKUP.sub("", content)).encode(errors="replace")
     packed = zlib.compress(data).hex().translate(_PUNCTUATION)
@@ -113,6 +118,9 @@ def _pack_baseline(request: PageRequest, content: str, hashes: str) -> str:
         "" if request.duration is None else f"{math.ceil(request.duration * 1e6):x}",
         encode_submission(request.path, request.fields, content),
     ]
+    if request.method == "GET":
+        echo = request.headers.get(_ECHO_HEADER, "")
+        details.append(echo if _ECHO.fullmatch(echo) else "")
     return f"tidegate-html {origin} {packed} {padding} {' '.join(details).translate(_PUNCTUATION)}"
 
 

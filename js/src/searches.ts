@@ -1,0 +1,143 @@
+// htmx can load a search or a filter into a block without putting it into the address. A refresh
+// of the address would undo that, so refreshes request the URL that htmx has loaded.
+import { isFromPage } from "./baseline.js";
+import { type Block, findBlocks, isInBlock, listContent } from "./blocks.js";
+import { getKey } from "./identity.js";
+import { isItem } from "./pairing.js";
+import { getAddress, stripQuery } from "./swaps.js";
+import { contains, IGNORED, readText, readTrees, walk } from "./tree.js";
+import { warnOnce } from "./warnings.js";
+
+/** The detail of a swap's events. htmx 4 has only `ctx`, and htmx 2 only the rest. */
+interface SwapDetail {
+  ctx?: {
+    sourceElement: Element;
+    target: Element;
+    request: { method: string };
+    response?: { raw?: Response };
+  };
+  target: Element;
+  xhr?: XMLHttpRequest;
+  requestConfig?: { elt?: Element; verb: string };
+}
+
+/** A swap whose target holds a block's content. */
+interface Swap {
+  target: Element;
+  /** The target's children before the swap. If they all stay, it has only added some. */
+  children: Element[];
+  /** Missing unless the request was a GET. */
+  url?: string;
+  /** Whether the address renders the block, and the target has most of its content. */
+  replacesList: boolean;
+}
+
+/** The URL that htmx has loaded, the address that the page had, and the id of the target. */
+let search: { url: string; address: string; id: string } | undefined;
+/** The rows that htmx has loaded since the last refresh. */
+let loadedRows: Element[] = [];
+
+/** Returns the URL that a refresh requests. */
+export function getRefreshUrl(): string {
+  return search?.address === getAddress() ? search.url : getAddress();
+}
+
+/** Makes refreshes request the address again. */
+export function abandonSearch(): void {
+  warnUndone(getRefreshUrl());
+  search = undefined;
+  loadedRows = [];
+}
+
+/**
+ * Call it after a refresh has updated `blocks`. Rows that htmx has loaded are the server's too, so
+ * they go if the server no longer sends them.
+ */
+export function removeUnsentRows(blocks: Block[], isKept: (row: Node) => boolean): void {
+  for (const row of loadedRows) {
+    const isUpdated = blocks.some((block) => isInBlock(block, row)) && !row.closest(IGNORED);
+    if (isUpdated && !isKept(row)) row.remove();
+  }
+  loadedRows = [];
+}
+
+function warnUndone(url: string): void {
+  warnOnce("A refresh undoes what htmx has loaded into a block. Add hx-push-url for", url);
+}
+
+/** Returns the share of a block's text that is in `target`, or 0 if that is unrelated or a row. */
+function measureShare(block: Block, target: Element): number {
+  if (contains(target, block.start)) return 1;
+  if (!isInBlock(block, target) || readTrees([target]).some(isItem)) return 0;
+  const measureText = (nodes: Node[]) => readTrees(nodes).map(readText).join("").length + 1;
+  return measureText([target]) / measureText(listContent(block));
+}
+
+function readSwap(detail: SwapDetail): Swap | undefined {
+  const { ctx, requestConfig } = detail;
+  const { target } = ctx ?? detail;
+  if (!(target instanceof Element)) return;
+  const trigger = ctx?.sourceElement ?? requestConfig?.elt ?? null;
+  const blocks = findBlocks(document).filter((block) => measureShare(block, target));
+  const filled = blocks.filter((block) => measureShare(block, target) >= 0.5);
+  // A small element that replaces itself is a "Load more" button, or a panel that loads lazily.
+  if (!(contains(target, trigger) ? filled : blocks).length) return;
+  const isGet = /get/i.test(`${ctx?.request.method ?? requestConfig?.verb}`);
+  const url = (ctx?.response?.raw?.url ?? detail.xhr?.responseURL) as string;
+  return {
+    target,
+    children: [...target.children],
+    url: isGet ? url.split("#")[0] : undefined,
+    replacesList: trigger !== target && filled.some(isFromPage),
+  };
+}
+
+/** Returns whether the swap concerns a search. */
+function noteSwap({ target, children, url, replacesList }: Swap): boolean {
+  if (children.length && children.every((child) => contains(document, child))) return false;
+  const address = getAddress();
+  const wasSearching = getRefreshUrl() !== address;
+  if (url && stripQuery(url) !== stripQuery(address)) {
+    if (!replacesList) return false;
+    warnUndone(url);
+    search = undefined;
+    return wasSearching;
+  }
+  if (url) {
+    // One URL cannot hold the searches of two lists.
+    if (wasSearching && url !== address && search?.id !== target.id) abandonSearch();
+    search = { url, address, id: target.id };
+  }
+  if (!wasSearching && getRefreshUrl() === address) return false;
+  const container = target.isConnected ? target : document.getElementById(target.id);
+  loadedRows = walk(readTrees(container?.children ?? []))
+    .filter((tree) => getKey(tree) && isItem(tree))
+    .map(({ source }) => source as Element);
+  return true;
+}
+
+/** Calls `onChange` after a swap that has started, changed or ended a search. */
+export function watchSearches(onChange: () => void): void {
+  const swaps = new WeakMap<object, Swap | undefined>();
+  const listen = (types: string[], listener: (detail: SwapDetail, request: object) => void) => {
+    for (const type of types) {
+      document.addEventListener(
+        type,
+        (event) => {
+          const { detail } = event as CustomEvent<SwapDetail>;
+          const request = detail?.ctx ?? detail?.xhr;
+          if (request) listener(detail, request);
+        },
+        true,
+      );
+    }
+  };
+  listen(["htmx:beforeSwap", "htmx:before:swap"], (detail, request) =>
+    swaps.set(request, readSwap(detail)),
+  );
+  listen(["htmx:afterSwap", "htmx:after:swap"], (_, request) => {
+    const swap = swaps.get(request);
+    swaps.delete(request);
+    if (swap && noteSwap(swap)) onChange();
+  });
+}
