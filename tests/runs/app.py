@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 from contextlib import asynccontextmanager
 
 from starlette.applications import Starlette
@@ -60,6 +61,7 @@ def create_app():
 
     @asynccontextmanager
     async def lifespan(_):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, release.put_nowait, None)
         async with gateway, runs:
             yield
 

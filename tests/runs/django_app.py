@@ -13,7 +13,7 @@ from django.http import JsonResponse
 from django.urls import path
 
 from tidegate import Gateway
-from tidegate.integrations import ai_sdk
+from tidegate.integrations import ag_ui, ai_sdk
 from tidegate.integrations.django import DeferredResponse, EventStreamResponse, StreamMiddleware
 from tidegate.runs import Runs
 
@@ -67,7 +67,24 @@ async def chat(request):
     return DeferredResponse(response, request)
 
 
+async def follow(request):
+    runs = await get_runs(request)
+    return DeferredResponse(await ai_sdk.follow(runs, request, "chat", user=1), request)
+
+
+async def agent(request, run_id):
+    runs = await get_runs(request)
+    if request.method == "POST":
+        body = {"threadId": "thread", "runId": run_id, "messages": []}
+        response = await ag_ui.stream(runs, request, body, answer(), user=1)
+    else:
+        response = await ag_ui.connect(runs, request, "thread", user=1)
+    return DeferredResponse(response, request)
+
+
 urlpatterns = [
+    path("follow", follow),
+    path("agent/<run_id>", agent),
     path("start/<key>", start_sync),
     path("chat", chat),
     path("saved", lambda _: JsonResponse(saved, safe=False)),

@@ -1,6 +1,7 @@
 """The real AI SDK, AG-UI and OpenAI clients against two node processes."""
 
 import json
+import signal
 import subprocess
 import sys
 
@@ -88,10 +89,8 @@ def test_other_users_and_stale_stops_have_no_effect(nodes, http):
 def test_sigterm_lets_an_active_answer_finish(broker, http):
     with serve(broker) as node, send(http, node, "deploy") as response:
         node.process.terminate()
-        wait_until(
-            lambda: http.post(f"{node}/chat/completions", json={"model": "fail"}).status_code == 503
-        )
-        http.post(f"{node}/release")
+        wait_until(lambda: "Shutting down" in node.output)
+        node.process.send_signal(signal.SIGUSR1)  # It no longer listens for /release.
         assert response.read().endswith(b'{"type":"finish"}\n\ndata: [DONE]\n\n')
         node.process.wait(30)
 

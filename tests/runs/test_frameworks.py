@@ -48,6 +48,17 @@ def test_django_views_serve_runs(setup, protocol, tmp_path):
         assert '"two"' in chat.text
         assert chat.text.endswith("[DONE]\n\n")
         assert http.get("/chat").status_code == 204
+        with http.stream("GET", "/follow") as chat, http.stream("GET", "/agent/-") as thread:
+            announcements = (line for line in chat.iter_lines() if "runId" in line)
+            ends = (line for line in thread.iter_lines() if "RUN_FINISHED" in line)
+            previous = json.loads(next(announcements).removeprefix("data:"))
+            http.post("/chat")
+            assert f'"previousRunId":"{previous["runId"]}"' in next(announcements)
+            for run_id in "first", "second":
+                http.post(f"/agent/{run_id}")
+                assert run_id in next(ends)
+            url.process.terminate()
+            assert [*announcements, *ends] == []
     assert "Traceback" not in url.output
 
 

@@ -128,6 +128,11 @@ class HostedGateway(Gateway):
         is_alive = self._loop is not None and self._loop.is_running()
         return self._running and is_alive and self._pid == os.getpid()
 
+    @property
+    def has_lifespan(self) -> bool:
+        """Whether an ASGI server's lifespan will stop it, and so wait for its runs."""
+        return self.start_elsewhere is None
+
     def metrics(self, *others: Readings) -> Metrics:
         """Create a Prometheus collector that also has the host's metrics."""
         return super().metrics(self.host_readings, *others)

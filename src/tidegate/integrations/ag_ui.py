@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import secrets
-from contextlib import suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from starlette.responses import Response
 
+from tidegate.errors import RunFailed
 from tidegate.integrations.common import (
     Chunks,
     RewrittenStream,
@@ -23,17 +24,19 @@ from tidegate.integrations.common import (
     to_chunk,
 )
 from tidegate.runs import RunProtocol
+from tidegate.runs.claims import StartRules
+from tidegate.runs.follow_stream import FollowProtocol
+from tidegate.runs.reader import INTERRUPTED, interruption
 from tidegate.runs.sources import close_source, to_async
 from tidegate.stream.responses import error_response
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 
-    from tidegate.errors import RunFailed
     from tidegate.integrations.common import AnyRequest, Chunk, Items, Save
     from tidegate.runs import Run, Runs, Source, User
 
-__all__ = ["PROTOCOL", "resume", "start", "stop", "stream"]
+__all__ = ["PROTOCOL", "connect", "resume", "start", "stop", "stream"]
 
 _TEXT_DELTAS: Final = ("TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_CHUNK")
 _REASONING_DELTAS: Final = ("REASONING_MESSAGE_CONTENT", "REASONING_MESSAGE_CHUNK")
@@ -53,7 +56,11 @@ class _InvalidBody(ValueError):
 def _encode_end(failure: RunFailed | None) -> bytes:
     if failure is None:
         return b""
-    return encode_chunk({"type": "RUN_ERROR", "message": failure.error, "code": failure.code})
+    return encode_chunk(_build_error(failure))
+
+
+def _build_error(failure: RunFailed) -> Chunk:
+    return {"type": "RUN_ERROR", "message": failure.error, "code": failure.code}
 
 
 PROTOCOL: Final = RunProtocol(_encode_end)
@@ -64,6 +71,9 @@ async def start(
 ) -> Run:
     """Start the run that `body` names. If it exists, return it and leave `source` unused.
 
+    A new run stops the thread's previous one, unless `user` is ``None``. A run whose process died
+    or shut down starts again, unless it resumes an interrupt or the thread has a newer run.
+
     Args:
         runs: where the run is stored.
         body: the ``RunAgentInput``, as a dict or pydantic model.
@@ -73,8 +83,9 @@ async def start(
 
     Raises:
         ValueError: `body` is not a ``RunAgentInput``.
+        RunFailed: ``already_answered``, if an expired run has resumed the same interrupt.
     """
-    return await _start(runs, body, source, user, on_end, request_id=None)
+    return await _start(runs, body, source, user, on_end, restart=True)
 
 
 @handle_unavailable
@@ -89,14 +100,12 @@ async def stream(
     **options: Any,
 ) -> Response:
     """`start` a run and stream it, or `resume` it if it exists. `options` go to `EventStream`."""
-    request_id = secrets.token_hex(8)
     try:
-        run = await _start(runs, body, source, user, on_end, request_id=request_id)
+        run = await _start(runs, body, source, user, on_end, restart=False)
     except _InvalidBody as error:
         return error_response(400, "invalid_body", str(error))
     response = run.stream(request, protocol=PROTOCOL, **options)
-    is_new = run.metadata == request_id
-    return response if is_new else RewrittenStream(response, _Replay(run).rewrite)
+    return response if run.created else RewrittenStream(response, _Replay(run).rewrite)
 
 
 @handle_unavailable
@@ -107,6 +116,23 @@ async def resume(
     if (run := await runs.get(_key(thread_id, run_id), user=user)) is None:
         return error_response(404, "unknown_run", "the run has not started, or has expired")
     return RewrittenStream(run.stream(request, protocol=PROTOCOL, **options), _Replay(run).rewrite)
+
+
+@handle_unavailable
+async def connect(
+    runs: Runs, request: AnyRequest, thread_id: str, *, user: User, **options: Any
+) -> Response:
+    """Serve ``connectAgent``: replay the thread's latest run, and then stream each later one.
+
+    The response ends when this node shuts down. It is a 403 if `user` is ``None``, because visitors
+    can share a thread id. `options` go to `EventStream`.
+    """
+    if user is None:
+        return error_response(403, "login_required", "only a user's thread can be followed; log in")
+    encoder = _ThreadEncoder()
+    protocol = FollowProtocol(encoder.encode, encode_closing=encoder.encode_closing)
+    key = _thread_key(thread_id)
+    return await runs.stream_following(request, key, user=user, protocol=protocol, **options)
 
 
 @handle_unavailable
@@ -124,29 +150,73 @@ def _key(thread_id: str, run_id: str) -> str:
     return json.dumps(["ag-ui", thread_id, run_id])
 
 
+def _thread_key(thread_id: str) -> str:
+    return json.dumps(["ag-ui", thread_id])
+
+
 async def _start(
-    runs: Runs,
-    body: Any,
-    source: Source,
-    user: User,
-    on_end: Save | None,
-    *,
-    request_id: str | None,
+    runs: Runs, body: Any, source: Source, user: User, on_end: Save | None, *, restart: bool
 ) -> Run:
     match to_chunk(body) if hasattr(body, "model_dump") or isinstance(body, dict) else body:
         case {"threadId": str(thread_id), "runId": str(run_id), "messages": list()} as given:
+            chunks = Chunks(partial(_convert, given), source)
+            async with AsyncExitStack() as unused:
+                unused.push_async_callback(close_source, to_async(chunks))
+                rules = await _build_rules(runs, given, user, restart=restart)
+                unused.pop_all()
             return await runs.start(
                 _key(thread_id, run_id),
-                Chunks(partial(_convert, given), source),
+                chunks,
                 user=user,
                 replace=False,
-                metadata=request_id,
                 merge=_merge,
                 request_ids=[run_id],
                 on_end=build_on_end(on_end, partial(_build_messages, given["messages"])),
+                rules=rules,
             )
     await close_source(to_async(source))
     raise _InvalidBody("send threadId and runId as strings, and messages as an array")
+
+
+async def _build_rules(runs: Runs, body: Chunk, user: User, *, restart: bool) -> StartRules:
+    interrupts = _list_values(body.get("resume"), "interruptId")
+    # Some models number their calls, so an interrupt's id can repeat after the next question.
+    questions = [
+        message for message in _list_dicts(body["messages"]) if message.get("role") == "user"
+    ]
+    question = _list_values(questions[-1:], "id")
+    approvals = [json.dumps(["interrupt", question, interrupt]) for interrupt in interrupts]
+    if user is None:
+        return StartRules(restart=restart and not interrupts)
+    thread = _thread_key(body["threadId"])
+    asked_by = None
+    if interrupts:
+        # LangGraph gives all interrupts of one node the same id.
+        latest = await runs.get(thread, user=user)
+        if latest is not None and set(interrupts) <= set(await _read_interrupts(latest)):
+            asked_by = latest.id
+    return StartRules(thread=thread, approvals=approvals, asked_by=asked_by, restart=restart)
+
+
+async def _read_interrupts(run: Run) -> list[str]:
+    """Return the ids of the interrupts with which a run has finished."""
+    if run.status != "finished":
+        return []
+    outcome = None
+    with suppress(RunFailed):
+        async for event in run.events():
+            outcome = event.data.get("outcome")
+    return _list_values(outcome.get("interrupts"), "id") if isinstance(outcome, dict) else []
+
+
+def _list_dicts(entries: object) -> list[Chunk]:
+    if not isinstance(entries, list):
+        return []
+    return [entry for entry in entries if isinstance(entry, dict)]
+
+
+def _list_values(entries: object, field: str) -> list[str]:
+    return [str(entry[field]) for entry in _list_dicts(entries) if field in entry]
 
 
 async def _convert(body: Chunk, source: AsyncIterator[Any]) -> Items:
@@ -310,3 +380,31 @@ class _Replay:
 
     def _snapshot(self, *more: Chunk) -> Chunk:
         return {"type": "MESSAGES_SNAPSHOT", "messages": [*self._thread.messages, *more]}
+
+
+class _ThreadEncoder:
+    """Encodes a thread's runs, one after the other, for one client."""
+
+    def __init__(self) -> None:
+        self._in_run = False  # The client has a RUN_STARTED without its end.
+
+    async def encode(self, later: AsyncGenerator[Run, None]) -> AsyncGenerator[bytes, None]:
+        async with aclosing(later):
+            async for run in later:
+                replay = _Replay(run)
+                try:
+                    async with aclosing(run.events()) as events:
+                        async for event in events:
+                            # A copy, because the replay modifies it.
+                            chunk = to_chunk(event.data)
+                            self._in_run = chunk["type"] != "RUN_FINISHED"
+                            yield b"".join(map(encode_chunk, replay.rewrite(chunk)))
+                except RunFailed as failure:
+                    if failure.code == INTERRUPTED:
+                        return
+                    if self._in_run:  # Clients reject an error after the end of a run.
+                        self._in_run = False
+                        yield b"".join(map(encode_chunk, replay.rewrite(_build_error(failure))))
+
+    def encode_closing(self) -> bytes:
+        return _encode_end(interruption()) if self._in_run else b""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
+from collections import Counter
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -26,17 +27,30 @@ from tidegate.integrations.common import (
 )
 from tidegate.integrations.ui_messages import build_message, split_message
 from tidegate.runs import RunProtocol
+from tidegate.runs.claims import StartRules
+from tidegate.runs.follow_stream import FollowProtocol
 from tidegate.runs.reader import INTERRUPTED
+from tidegate.stream.responses import error_response
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+    from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping
 
     from tidegate.integrations.common import AnyRequest, Chunk, Items, Save
     from tidegate.runs import Run, Runs, Source, User
 
-__all__ = ["PROTOCOL", "choose_protocol", "resume", "start", "stop", "stream"]
+__all__ = [
+    "PROTOCOL",
+    "choose_protocol",
+    "follow",
+    "resume",
+    "start",
+    "stop",
+    "stream",
+    "stream_queued",
+]
 
 _BODY_SECONDS: Final = 10.0
+_POLL_SECONDS: Final = 0.1
 _HEADERS: Final = {"x-vercel-ai-ui-message-stream": "v1"}
 # Without it, sendAutomaticallyWhen restarts a stopped answer that has a tool result or approval.
 # It is not sent after other answers, because clients before version 7 reject it.
@@ -74,6 +88,9 @@ async def start(
 ) -> Run:
     """Start an answer without a request, stopping the chat's previous one if it is still running.
 
+    If an earlier answer already carries out a tool approval in `body`, return that answer's run
+    and leave `source` unused.
+
     Args:
         runs: where the answer is stored.
         chat_id: the run's key.
@@ -84,20 +101,24 @@ async def start(
         message_id: the id of a new answer. Random by default.
         on_end: awaited once with the run's status and the whole ``UIMessage`` as a dict.
         request_ids: more ids that `stop` accepts as its ``message_id``.
+
+    Raises:
+        RunFailed: ``already_answered``, if that earlier run has expired.
     """
     earlier = _find_continued(body)
     message_id = earlier["id"] if earlier else message_id or secrets.token_hex(12)
     message: Chunk = {"id": message_id, "role": "assistant", "parts": []}
     # For `resume`. Clients do not receive it.
     meta = {"continues": earlier, "saves": on_end is not None}
-    question = [message["id"] for message in _list_messages(body)[-1:] if "id" in message]
+    approvals = _list_approvals(earlier)
     return await runs.start(
         chat_id,
         Chunks(partial(_convert, message_id, meta), source),
         user=user,
         metadata=message_id,
         merge=_merge,
-        request_ids=[message_id, *question, *request_ids],
+        request_ids=[message_id, *_list_question(body), *approvals, *request_ids],
+        rules=StartRules(approvals=approvals),
         on_end=build_on_end(on_end, lambda chunks: build_message(earlier or message, chunks)),
     )
 
@@ -136,7 +157,74 @@ async def stream(
         on_end=on_end,
         request_ids=[] if previous is None else [_name_successor(previous)],
     )
-    return run.stream(request, protocol=choose_protocol(body), **options)
+    return _respond(run, request, body, options)
+
+
+@handle_unavailable
+async def stream_queued(
+    runs: Runs,
+    request: AnyRequest,
+    chat_id: str,
+    *,
+    user: User,
+    body: Any,
+    previous: Run | None,
+    wait: float = 30.0,
+    **options: Any,
+) -> Response:
+    """Answer ``POST /api/chat`` with the run that a queued task will `start` for the same `body`.
+
+    `previous` is the chat's run from before the task was queued. The response is a 504 if the task
+    does not start within `wait` seconds. `options` go to `EventStream`.
+    """
+    approvals = _list_approvals(_find_continued(body))
+    request_ids = approvals or _list_question(body)
+    if not request_ids:
+        return error_response(400, "invalid_body", "send messages whose last one has an id")
+    # A regenerated answer has the same question as the previous one. An approval has one answer.
+    outdated_id = None if previous is None or approvals else previous.id
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + wait
+    while True:
+        # Not `Runs.follow`, which ends at a shutdown, although the server waits for this request.
+        run = await runs.get(chat_id, user=user)
+        if run is not None and run.id != outdated_id and any(map(run.has_request_id, request_ids)):
+            if previous is not None and run.id == previous.id:
+                return _respond(run, request, body, options)
+            return run.stream(request, protocol=choose_protocol(body), **options)
+        if loop.time() >= deadline:
+            return error_response(
+                504, "run_not_started", "the answer is still queued; resume later"
+            )
+        await asyncio.sleep(_POLL_SECONDS)
+
+
+def _respond(run: Run, request: AnyRequest, body: Any, options: dict[str, Any]) -> Response:
+    response = run.stream(request, protocol=choose_protocol(body), **options)
+    if run.status == "running":
+        return response
+    # Another tab has received this answer, and has executed its tool calls.
+    return RewrittenStream(response, _Replay(None, ended=True).rewrite)
+
+
+@handle_unavailable
+async def follow(
+    runs: Runs, request: AnyRequest, chat_id: str, *, user: User, **options: Any
+) -> Response:
+    """Announce the chat's current answer, and then each later one, to an ``EventSource``.
+
+    A message has the ``runId``, ``previousRunId`` and ``messageId`` of an answer. A ``ping`` event
+    is sent every 15 s. `options` go to `EventStream`.
+    """
+    protocol = FollowProtocol(_announce, ping=b"event: ping\ndata: {}\n\n")
+    return await runs.stream_following(request, chat_id, user=user, protocol=protocol, **options)
+
+
+async def _announce(later: AsyncGenerator[Run, None]) -> AsyncGenerator[bytes, None]:
+    async with aclosing(later):
+        async for run in later:
+            ids = {"runId": run.id, "previousRunId": run.previous_id, "messageId": run.metadata}
+            yield encode_chunk(ids)
 
 
 def choose_protocol(body: Any) -> RunProtocol:
@@ -215,6 +303,34 @@ def _list_messages(body: Any) -> list[Chunk]:
         if isinstance(posted, list)
         else []
     )
+
+
+def _list_question(body: Any) -> list[str]:
+    """Return the id of the last posted message, if there is one."""
+    return [message["id"] for message in _list_messages(body)[-1:] if "id" in message]
+
+
+def _list_approvals(message: Chunk | None) -> list[str]:
+    """Identify the approvals and denials that a continued message asks to carry out."""
+    if message is None:
+        return []
+    approvals: list[str] = []
+    is_new_step = False
+    # Some models number their calls, so an id can repeat in another message or a later step.
+    uses: Counter[str] = Counter()
+    for part in message["parts"]:
+        is_new_step |= part["type"] == "step-start"
+        if not isinstance(part.get("approval"), dict):
+            continue
+        approval_id = str(part["approval"].get("id"))
+        uses[approval_id] += 1
+        if part.get("state") != "approval-responded":
+            continue
+        if is_new_step:
+            approvals.clear()  # The agent has moved past those, without reporting a result.
+            is_new_step = False
+        approvals.append(json.dumps(["approval", message["id"], approval_id, uses[approval_id]]))
+    return approvals
 
 
 def _find_continued(body: Any) -> Chunk | None:

@@ -12,6 +12,7 @@ from starlette.responses import Response
 from tidegate._internal.serialization import to_builtins
 from tidegate.channel.event import encode_json
 from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused
+from tidegate.runs.claims import ALREADY_ANSWERED
 from tidegate.runs.reader import INTERRUPTED
 from tidegate.runs.sources import to_async
 from tidegate.sessions.run import event_of
@@ -194,7 +195,7 @@ class RewrittenStream(Response):
 def handle_unavailable(
     respond: Callable[P, Coroutine[Any, Any, Response]],
 ) -> Callable[P, Coroutine[Any, Any, Response]]:
-    """Convert temporary failures to 503 responses."""
+    """Convert temporary failures to 503 responses, and an expired repeat of an approval to 409."""
 
     @wraps(respond)
     async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Response:
@@ -202,6 +203,10 @@ def handle_unavailable(
             return await respond(*args, **kwargs)
         except RunRefused as error:
             return error_response(503, "run_refused", str(error), retry_after())
+        except RunFailed as failure:
+            if failure.code != ALREADY_ANSWERED:
+                raise
+            return error_response(409, failure.code, failure.error)
         except BrokerUnavailable:
             return error_response(
                 503, "broker_unavailable", "the broker is unavailable; retry later", retry_after()

@@ -17,6 +17,7 @@ from tidegate.integrations.common import (
     to_chunk,
 )
 from tidegate.runs import RunProtocol
+from tidegate.runs.claims import StartRules
 from tidegate.stream.responses import error_response
 
 if TYPE_CHECKING:
@@ -56,6 +57,8 @@ async def start(
 ) -> Run:
     """Start a completion without a request. A known key returns its run and leaves `source` unused.
 
+    If that run's process died or shut down before it ended, the completion starts again.
+
     Args:
         runs: where the completion is stored.
         source: yields text deltas as strings, or complete chunks.
@@ -64,6 +67,20 @@ async def start(
         key: the run's key. The completion's id by default.
         on_end: awaited once with the run's status and the ``ChatCompletion`` as a dict.
     """
+    rules = StartRules(restart=bool(key))
+    return await _start(runs, source, user=user, model=model, key=key, on_end=on_end, rules=rules)
+
+
+async def _start(
+    runs: Runs,
+    source: Source,
+    *,
+    user: User,
+    model: str,
+    key: str | None,
+    on_end: Save | None,
+    rules: StartRules,
+) -> Run:
     completion_id = f"chatcmpl-{secrets.token_hex(12)}"
     base = {
         "id": completion_id,
@@ -77,6 +94,7 @@ async def start(
         user=user,
         replace=False,
         merge=_merge,
+        rules=rules,
         on_end=build_on_end(on_end, partial(_build_completion, base)),
     )
 
@@ -98,7 +116,9 @@ async def stream(
     `key` defaults to the ``Idempotency-Key`` header. `options` go to `EventStream`.
     """
     key = key or request.headers.get("idempotency-key")
-    run = await start(runs, source, user=user, model=model, key=key, on_end=on_end)
+    run = await _start(
+        runs, source, user=user, model=model, key=key, on_end=on_end, rules=StartRules()
+    )
     return run.stream(request, protocol=PROTOCOL, **options)
 
 

@@ -8,21 +8,25 @@ that is not newer. Retries therefore store no duplicates, a run has exactly one 
 node can fence off the producer by writing the final record.
 
 If the run has an ``on_end``, a mark without a version follows once that call has returned. A
-discarded run has only a final record, which says so.
+discarded run has only a final record, which says so. A thread's stopped run always has the mark.
+
+A thread has a pointer too, which leads to the run of another key. Earlier releases ignore the
+fields that they do not know, and drop them when they swap a pointer.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
 from tidegate.config.namespace import HistoryPolicy, Namespace
 from tidegate.errors import BrokerUnavailable, RunFailed
+from tidegate.gateway.brokers.base import HISTORY_LIMIT
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.publishing import Publishable, encode_event, published
 
@@ -36,9 +40,25 @@ if TYPE_CHECKING:
 END: Final = 2**53 - 1
 HEARTBEAT: Final = "run_heartbeat"
 FINAL_TYPES: Final = frozenset({"run_finished", "run_stopped", "run_failed"})
+POINTER_HISTORY: Final = 16
+"""How many changes of a pointer a follower can fall behind without missing a run."""
 
 _PREFIX: Final = "$run"
 _ANY_NAMESPACE: Final = Namespaces()
+_VERIFIED_RECORDS: Final = 8
+_POLL_SECONDS: Final = 0.05
+
+
+class Remembered(NamedTuple):
+    """The hash of an approval or a key, and the run that had it."""
+
+    name: str
+    key_channel: str
+    run_id: str
+
+    def locate(self) -> str:
+        """Return the channel of the run's records."""
+        return f"{self.key_channel}:{self.run_id}"
 
 
 class Pointer(msgspec.Struct, frozen=True):
@@ -51,6 +71,10 @@ class Pointer(msgspec.Struct, frozen=True):
         early_stops: the request id and expiry, in Unix milliseconds, of each stop that found no
             run. One without a request id applies to any run.
         discarded: the id of the key's last discarded run, which tells its producer not to save.
+        previous_id: the id of the run that this one replaced.
+        overtaken: the request ids of the early stops that are older than this run.
+        remembered: what must not start a run again, oldest first. Each run passes it on.
+        key_channel: the pointer channel under which the run is stored, if that is another one.
     """
 
     id: str = ""
@@ -59,6 +83,14 @@ class Pointer(msgspec.Struct, frozen=True):
     request_ids: tuple[str, ...] = ()
     early_stops: tuple[tuple[str | None, int], ...] = ()
     discarded: str = ""
+    previous_id: str | None = None
+    overtaken: tuple[str, ...] = ()
+    remembered: tuple[Remembered, ...] = ()
+    key_channel: str = ""
+
+    def locate(self, channel: str) -> str:
+        """Return the channel of the run's records, given the pointer's own."""
+        return f"{self.key_channel or channel}:{self.id}"
 
 
 class RunState(msgspec.Struct, frozen=True):
@@ -68,12 +100,31 @@ class RunState(msgspec.Struct, frozen=True):
         version: of the newest record before the final one.
         code: the error code of a run that stopped or failed.
         saved: ``on_end`` has succeeded.
+        settled: the producer has written its mark, so its generator and ``on_end`` are done.
+        discarded: `Runs.discard` has deleted the events.
     """
 
     status: str
     version: int
     code: str | None = None
     saved: bool = False
+    settled: bool = False
+    discarded: bool = False
+
+
+class StoredRun(NamedTuple):
+    """A run that a pointer leads to. `channel` holds its records."""
+
+    channel: str
+    pointer: Pointer
+    state: RunState
+
+    @property
+    def may_still_write(self) -> bool:
+        """Whether the generator or ``on_end`` of a thread's run may still be active."""
+        if self.state.settled or self.state.code == "producer_lost":
+            return False
+        return self.pointer.saves or self.state.status in {"running", "stopped"}
 
 
 class RunLog:
@@ -87,7 +138,7 @@ class RunLog:
         gateway.namespaces.reserve(_PREFIX, options)
         self._policy = options.policy
         self._pointer_policy = HistoryPolicy(
-            size=1, ttl=timeout + retention, idempotency_ttl=retention
+            size=POINTER_HISTORY, ttl=timeout + retention, idempotency_ttl=retention
         )
 
     def encode(
@@ -126,10 +177,19 @@ class RunLog:
         """Record that ``on_end`` has returned, and whether it succeeded."""
         await self.append(self.encode(channel, None, HEARTBEAT, saved))
 
+    async def find(self, channel: str, pointer: Pointer, *, verify: bool) -> StoredRun | None:
+        """Return the run of a pointer from `channel`, if it is retained. See `read_state`."""
+        records = pointer.locate(channel)
+        if not pointer.id or not await self.may_exist(records):
+            return None
+        state = await self.read_state(records, verify=verify)
+        return None if state is None else StoredRun(records, pointer, state)
+
     async def read_state(self, channel: str, *, verify: bool = True) -> RunState | None:
         """Return a run's state, unless its records are gone or it was refused a producer.
 
-        With `verify`, a finished run is read in full, and has failed if a record is missing.
+        With `verify`, a finished run has failed if its first or last records are missing. Its
+        producer has checked all of them, and since then a broker can only have lost either end.
         """
         records: list[Publication] = []
         version = -1
@@ -139,23 +199,49 @@ class RunLog:
                     version = record.version
                     break
                 records.append(record)
-        saved = any(record.version is None and decode_data(record) for record in records)
+        marks = [decode_data(record) for record in records if record.version is None]
+        saved = any(marks)
         final = next((record for record in records if record.version == END), None)
         if final is None:
             return None if version < 0 else RunState("running", version, None, saved)
         outcome = decode_data(final)
-        status, code = final.type.removeprefix("run_"), outcome.get("code")
-        if code == "refused" and "last" not in outcome:
+        if _is_withdrawal(outcome):
             return None  # The caller was told to retry.
-        if status == "finished" and verify and not await self.is_complete(channel, outcome["last"]):
-            status, code = "failed", "history_lost"
-        return RunState(status, version, code, saved)
+        status = final.type.removeprefix("run_")
+        code = outcome.get("code")
+        if status == "finished" and verify:
+            first = min(version, _VERIFIED_RECORDS)
+            if version != outcome["last"] or not await self.is_complete(channel, first):
+                status = "failed"
+                code = "history_lost"
+        return RunState(status, version, code, saved, bool(marks), "discarded" in outcome)
+
+    async def was_withdrawn(self, channel: str) -> bool:
+        """Return whether a run is known to have been refused a producer."""
+        if not await self.may_exist(channel):
+            return False
+        page = await self.gateway.node.broker.history(channel, limit=1, newest_first=True)
+        return any(
+            record.version == END and _is_withdrawal(decode_data(record))
+            for record in page.publications
+        )
+
+    async def wait_until_settled(self, channel: str, seconds: float) -> None:
+        """Wait for a run's mark, for `seconds` at most. A dead producer never writes it."""
+        with suppress(BrokerUnavailable):
+            async with broker_timeout(seconds):
+                while True:
+                    state = await self.read_state(channel, verify=False)
+                    if state is None or state.settled:
+                        return
+                    await asyncio.sleep(_POLL_SECONDS)
 
     async def is_complete(self, channel: str, last: int) -> bool:
         """Return whether all records up to a version are stored."""
         count, after = 0, None
         while True:
-            page = await self.gateway.node.broker.history(channel, after=after)
+            limit = min(last + 1 - count, HISTORY_LIMIT)
+            page = await self.gateway.node.broker.history(channel, after=after, limit=limit)
             for record in page.publications:
                 if record.version != count:
                     return False
@@ -197,18 +283,17 @@ class RunLog:
     async def read_pointer(self, channel: str) -> tuple[Pointer, str]:
         """Return the pointer and its revision."""
         page = await self.gateway.node.broker.history(channel, limit=1, newest_first=True)
-        pointer = (
-            msgspec.convert(decode_data(page.publications[0]), Pointer)
-            if page.publications
-            else Pointer()
-        )
+        pointer = decode_pointer(page.publications[0]) if page.publications else Pointer()
         return pointer, f"{page.epoch}:{page.head.position}"
 
     async def swap_pointer(self, channel: str, revision: str, pointer: Pointer) -> bool:
         """Replace a revision of the pointer. Exactly one of several concurrent callers succeeds."""
         request = self.encode(channel, None, "run", pointer)
+        policy = self._pointer_policy
+        if not pointer.id:
+            policy = msgspec.structs.replace(policy, size=1)  # Deletes discarded runs' metadata.
         return await self.append(
-            msgspec.structs.replace(request, idempotency_key=revision, policy=self._pointer_policy)
+            msgspec.structs.replace(request, idempotency_key=revision, policy=policy)
         )
 
 
@@ -238,6 +323,15 @@ def final_event(failure: RunFailed | None) -> tuple[str, dict[str, Any]]:
 def decode_data(record: Publication) -> Any:
     """Decode a record's data."""
     return msgspec.json.decode(record.payload)["data"]
+
+
+def decode_pointer(record: Publication) -> Pointer:
+    """Decode a record of a pointer channel."""
+    return msgspec.convert(decode_data(record), Pointer)
+
+
+def _is_withdrawal(outcome: dict[str, Any]) -> bool:
+    return outcome.get("code") == "refused" and "last" not in outcome
 
 
 @asynccontextmanager

@@ -38,6 +38,9 @@ _LAST_CALL_SECONDS: Final = 1.0
 _GRACE_SECONDS: Final = 0.5
 """How long ``on_end``, and therefore every stream, waits for a cancelled generator."""
 
+_MIN_DELAY: Final = 0.05
+"""Merges three tokens at a model's usual 50 per second."""
+
 _MAX_DELAY: Final = 0.08
 _FULL_LOAD: Final = 5000
 """The items per second on a node at which the delay reaches its maximum."""
@@ -52,15 +55,17 @@ class MergeTimer:
 
     def __init__(self) -> None:
         self.items = 0
-        self._delay = self._measured_at = 0.0
+        self._delay = _MIN_DELAY
+        self._measured_at = 0.0
         self._due: list[Callable[[], None]] = []
 
     def schedule(self, flush: Callable[[], None]) -> None:
-        """Call `flush` after a delay that is proportional to the node's load."""
+        """Call `flush` after a delay that grows with the node's load."""
         if not self._due:
             loop = asyncio.get_running_loop()
             if (elapsed := loop.time() - self._measured_at) >= _MAX_DELAY:
-                self._delay = _MAX_DELAY * min(1, self.items / elapsed / _FULL_LOAD)
+                load = min(1, self.items / elapsed / _FULL_LOAD)
+                self._delay = max(_MIN_DELAY, _MAX_DELAY * load)
                 self.items, self._measured_at = 0, loop.time()
             loop.call_later(self._delay, self._fire)
         self._due.append(flush)
@@ -75,6 +80,9 @@ class Producer:
     """One run on this node, whose record 0 is already stored.
 
     The generator has its own task, so events that it yields during a write form the next batch.
+
+    In a thread, the source is read only after ``wait_for_turn`` has returned, and ``marks_stop``
+    makes a stopped run tell its successor when it is done.
 
     Attributes:
         task: the writer. It owns the generator's task, and finally calls ``on_end``.
@@ -96,7 +104,11 @@ class Producer:
         timer: MergeTimer,
         on_end: OnEnd | None,
         on_end_timeout: float,
+        wait_for_turn: Callable[[], Awaitable[None]] | None = None,
+        marks_stop: bool = False,
     ) -> None:
+        self._wait_for_turn = wait_for_turn
+        self._marks_stop = marks_stop
         self.status = "failed"
         self.unsaved = on_end is not None
         self._log = log
@@ -123,6 +135,11 @@ class Producer:
         self.requests: set[asyncio.Future[None]] = set()
         self.task = self._loop.create_task(self._run(source))
 
+    def discount(self, seconds: float, now: float) -> None:
+        """Do not blame the broker for time in which the event loop was blocked."""
+        if self._pending:  # Otherwise a heartbeat is overdue.
+            self._written_at = min(now, self._written_at + seconds)
+
     def tick(self, now: float, *, timeout: float, producer_timeout: float) -> None:
         """Enforce the deadlines, and write a heartbeat if the generator is silent."""
         silence = now - self._written_at
@@ -134,8 +151,6 @@ class Producer:
         elif now - self._started_at > timeout:
             self.end(RunFailed("timeout", f"the run exceeded its timeout of {timeout:g} s"))
         elif not (self._pending or self._ended) and silence > producer_timeout / 20:
-            # Time in which the event loop was blocked does not count against the broker.
-            self._written_at = now
             self._queue(self._log.encode(self._channel, self._version + 1, HEARTBEAT))
 
     def end(self, failure: RunFailed | None) -> None:
@@ -150,7 +165,9 @@ class Producer:
 
     def discard(self) -> None:
         """Stop the run, and do not call ``on_end`` unless that call has begun."""
-        self._on_end, self.unsaved = None, False
+        self._on_end = None
+        self.unsaved = False
+        self._marks_stop = False
         self.end(stop_failure())
 
     def abandon(self) -> None:
@@ -166,6 +183,8 @@ class Producer:
         self._ended = True
 
     def _queue(self, request: PublishRequest) -> None:
+        if not self._pending:
+            self._written_at = self._loop.time()  # The wait for the broker begins.
         self._version += 1
         self._pending.append(request)
         self._has_pending.set()
@@ -200,6 +219,10 @@ class Producer:
                     await asyncio.wait(self.requests, timeout=_GRACE_SECONDS)
             if self._on_end is not None:  # It may have been discarded meanwhile.
                 await self._save(self._on_end)
+                await self._mark()
+            elif self._marks_stop and self.status == "stopped":
+                await asyncio.wait([generator], timeout=_GRACE_SECONDS)
+                await self._mark()
             await asyncio.wait([generator], timeout=deadline.when() - self._loop.time())
 
     def _interrupt(self, generator: asyncio.Task[None]) -> None:
@@ -290,6 +313,8 @@ class Producer:
                 raise
             problem = "exceeded on_end_timeout" if deadline.expired() else "failed"
             _log.exception("on_end of %s %s", self._channel, problem)
+
+    async def _mark(self) -> None:
         try:
             async with broker_timeout(_LAST_CALL_SECONDS):
                 await self._log.mark_saved(self._channel, saved=not self.unsaved)
@@ -304,6 +329,8 @@ class Producer:
         failure: RunFailed | None = _internal_failure()
         try:
             try:
+                if not self._ended and self._wait_for_turn is not None:
+                    await self._wait_for_turn()
                 if not self._ended:
                     await self._queue_all(source)
             finally:

@@ -133,6 +133,10 @@ class Reader:
             self._readers.discard(self)
             self.subscription.abort()
 
+    def discount(self, seconds: float, now: float) -> None:
+        """Do not count time in which this node's event loop was blocked as silence."""
+        self._progress_at = min(now, self._progress_at + seconds)
+
     def needs_probe(self, now: float, producer_timeout: float) -> bool:
         """Return true once for each `producer_timeout` without a record."""
         silent = self._version == self._checked_version

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import logging
 import math
 import secrets
-from contextlib import AsyncExitStack, ExitStack, aclosing, suppress
+from contextlib import AsyncExitStack, ExitStack, aclosing, closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 from uuid import UUID
@@ -19,20 +20,25 @@ from tidegate.channel.options import checked_integer
 from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused, TidegateError
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.subscription.events import GatewayEvent
+from tidegate.runs.claims import Claim, StartRules
+from tidegate.runs.follow_stream import FollowSource
+from tidegate.runs.follower import Follower
 from tidegate.runs.log import (
-    HEARTBEAT,
     Pointer,
     RunLog,
+    RunState,
+    StoredRun,
     broker_timeout,
     hash_request_id,
     pointer_channel,
     stop_failure,
 )
 from tidegate.runs.producer import MergeTimer, Producer
-from tidegate.runs.reader import INTERRUPTED, Reader, interruption
-from tidegate.runs.sources import CLEANUP_SECONDS, close_source, to_async
+from tidegate.runs.reader import INTERRUPTED, Reader, interruption, producer_lost
+from tidegate.runs.shutdown import FLUSH_SECONDS, Shutdown
+from tidegate.runs.sources import close_source, to_async
 from tidegate.runs.streams import END_CURSOR, RunProtocol, RunSource, RunStream
-from tidegate.stream import Drain, EventStream
+from tidegate.stream import EventStream
 from tidegate.stream.dependencies import holds_dependencies
 from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.signals import chain_of_loop
@@ -43,6 +49,7 @@ if TYPE_CHECKING:
     from starlette.types import Scope
 
     from tidegate.gateway import Gateway
+    from tidegate.runs.follow_stream import FollowProtocol
     from tidegate.runs.producer import Merge, OnEnd
     from tidegate.runs.sources import Source
 
@@ -52,7 +59,9 @@ if TYPE_CHECKING:
 User = str | int | UUID | None
 """The owner of a run. All callers that pass ``None`` share one set of keys."""
 
-_FLUSH_SECONDS: Final = 1.0
+_log = logging.getLogger("tidegate.runs")
+
+_NO_RULES: Final = StartRules()
 _MAX_EARLY_STOPS: Final = 8
 _UNNAMED_STOP_SECONDS: Final = 10.0
 """How long a stop without a request id waits for its run. It could hit an unrelated one."""
@@ -74,7 +83,7 @@ class Runs:
         timeout: a run fails after this many seconds.
         retention: seconds that a run stays readable after it ends.
         producer_timeout: seconds without a heartbeat until readers fail the run.
-        shutdown_timeout: seconds that shutdown waits for this node's runs before failing them.
+        shutdown_timeout: seconds from the start of a shutdown until this node's runs fail.
         max_runs: the limit of active runs on this node.
         on_end_timeout: seconds after which an ``on_end`` call is cancelled.
         release_dependencies: release a FastAPI request's dependencies before streaming, so that it
@@ -120,7 +129,9 @@ class Runs:
         self._producers: dict[str, Producer] = {}
         self._readers: set[Reader] = set()
         self._host = gateway if isinstance(gateway, HostedGateway) else None
-        self._is_open = self._draining = False
+        self._is_open = False
+        self._is_entered = False
+        self._shutdown: Shutdown  # Replaced by each `_open`.
         self._next_tick: asyncio.TimerHandle | None = None  # Set while there is work to watch.
 
     async def __aenter__(self) -> Self:
@@ -130,18 +141,30 @@ class Runs:
                     "these Runs are already running; exit them before entering again"
                 )
             self._open()
+        self._is_entered = True
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._close()
+        try:
+            await self._close()
+        finally:
+            self._is_entered = False
 
     def _open(self) -> None:
-        self._is_open, self._draining = True, False
-        # Not the gateway's drain, which would close the streams before their runs finish.
-        self._streams = Drain(linger_seconds=self._shutdown_timeout)
+        self._is_open = True
+        self._shutdown = Shutdown(
+            self._producers,
+            self._readers,
+            timeout=self._shutdown_timeout,
+            on_end_timeout=self._on_end_timeout,
+            will_be_closed=self._will_be_closed,
+        )
         self._timer = MergeTimer()
         self._signals = chain_of_loop()
-        self._signals.add(self)
+        self._signals.add_background(self._shutdown)
+
+    def _will_be_closed(self) -> bool:
+        return self._is_entered or (self._host is not None and self._host.has_lifespan)
 
     async def _close(self) -> None:
         if not self._is_open:
@@ -150,7 +173,8 @@ class Runs:
             await self.drain()
         finally:
             self._is_open = False
-            self._signals.remove(self)
+            self._shutdown.close()
+            self._signals.remove_background(self._shutdown)
             if self._next_tick is not None:
                 self._next_tick.cancel()
                 self._next_tick = None
@@ -182,6 +206,7 @@ class Runs:
         on_end: OnEnd | None = None,
         merge: Merge | None = None,
         request_ids: Iterable[str] = (),
+        rules: StartRules = _NO_RULES,
     ) -> Run:
         """Start a run. Every node can find it once this returns.
 
@@ -198,12 +223,13 @@ class Runs:
                 not called unless this call starts a run.
             merge: ``merge(previous, item)`` returns a new item that replaces both, or ``None``.
                 It must not modify its arguments, and its result may be discarded. An item that
-                does not merge is sent at once. Others wait up to 0.1 s, depending on load.
+                does not merge is sent at once. Others wait up to 80 ms, depending on load.
             request_ids: ids that the client knows in advance, such as that of its question. `stop`
                 accepts any of them, also before this call.
+            rules: for the adapters in `tidegate.integrations`.
 
         Raises:
-            RunRefused: the node is shutting down or has reached ``max_runs``.
+            RunRefused: the node has been drained or has reached ``max_runs``.
             BrokerUnavailable: the broker is unreachable.
         """
         items = to_async(source)
@@ -211,6 +237,8 @@ class Runs:
         async with AsyncExitStack() as unused:
             unused.push_async_callback(close_source, items)
             channel = _locate(key, user)
+            if rules.restart:
+                await self._fail_if_abandoned(key, user)
             async with broker_timeout():
                 await self._prepare()
                 unused.enter_context(awake := ExitStack())
@@ -221,9 +249,21 @@ class Runs:
                     on_end is not None,
                     (*map(hash_request_id, ids),),
                 )
-                run, stopped = await self._claim(channel, pointer, replace=replace)
-                if run.id != pointer.id:
-                    return run
+                claim = Claim(
+                    self._log,
+                    channel,
+                    pointer,
+                    rules=rules,
+                    thread_channel=None if rules.thread is None else _locate(rules.thread, user),
+                    check_capacity=self._check_capacity,
+                    stop=self._stop_run,
+                )
+                if (existing := await claim.acquire(replace=replace)) is not None:
+                    return Run._from_stored(self, existing)
+                if claim.outdated:
+                    on_end = None
+                run = Run(self, channel, claim.pointer)
+                run.created = True
                 try:
                     # Shutdown or other runs may have started meanwhile.
                     self._check_capacity()
@@ -231,6 +271,11 @@ class Runs:
                     await self._log.end(run._channel, RunFailed("refused", str(error)))
                     raise
             unused.pop_all()
+        wait_for_turn = None
+        if claim.predecessor is not None:
+            # Two heartbeats, by which a producer on another node has noticed its stop.
+            seconds = self._producer_timeout / 5
+            wait_for_turn = partial(self._log.wait_until_settled, claim.predecessor, seconds)
         producer = Producer(
             self._log,
             run._channel,
@@ -240,14 +285,38 @@ class Runs:
             timer=self._timer,
             on_end=on_end,
             on_end_timeout=self._on_end_timeout,
+            wait_for_turn=wait_for_turn,
+            marks_stop=rules.thread is not None,
         )
+        self._shutdown.has_produced = True
         self._producers[run._channel] = producer
         producer.task.add_done_callback(lambda _: self._producers.pop(run._channel))
         producer.task.add_done_callback(lambda _: awake.close())
-        if stopped:
+        if claim.stopped:
             producer.end(stop_failure())
         self._watch()
         return run
+
+    async def _fail_if_abandoned(self, key: str, user: User) -> None:
+        """Wait for the next heartbeat of a key's run, and fail the run if none comes."""
+        run = await self.get(key, user=user)
+        if run is None or run.status != "running" or run._channel in self._producers:
+            return
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._producer_timeout
+        first = await self._read_state(run)
+        while await self._read_state(run) == first:
+            if first is None or first.status != "running":
+                return
+            if loop.time() >= deadline:
+                async with broker_timeout():
+                    await self._log.end(run._channel, producer_lost())
+                return
+            await asyncio.sleep(self._producer_timeout / 40)
+
+    async def _read_state(self, run: Run) -> RunState | None:
+        async with broker_timeout():
+            return await self._log.read_state(run._channel, verify=False)
 
     async def get(self, key: str, *, user: User) -> Run | None:
         """Return the user's latest run of a key, if it is retained. Raises `BrokerUnavailable`."""
@@ -258,6 +327,64 @@ class Runs:
                 return None
             pointer, _ = await self._log.read_pointer(channel)
             return await self._find(channel, pointer, verify=True)
+
+    async def follow(self, key: str, *, user: User) -> AsyncGenerator[Run, None]:
+        """Yield the key's current run, if it has one, and then each later run, from any node.
+
+        The iteration ends when this node begins to shut down. A consumer that falls far behind
+        skips runs, which `Run.previous_id` shows.
+
+        Raises:
+            BrokerUnavailable: the broker is unreachable; follow the key again.
+        """
+        channel = _locate(key, user)
+        with closing(await self._open_follower(channel)) as follower:
+            async with aclosing(self._iterate(follower)) as later:
+                async for run in later:
+                    yield run
+
+    async def stream_following(
+        self,
+        request: _HasScope,
+        key: str,
+        *,
+        user: User,
+        protocol: FollowProtocol,
+        **options: Any,
+    ) -> Response:
+        """Stream what an adapter's `protocol` makes of `follow`. `options` go to `EventStream`."""
+        if not isinstance(request, Request):
+            request = Request(request.scope)
+        async with broker_timeout():
+            await self._prepare()
+        source = FollowSource(
+            partial(self._open_follower, _locate(key, user), request.scope),
+            lambda follower: protocol.encode(self._iterate(follower)),
+            protocol,
+            self._log.gateway.node,
+            self._shutdown.streams,
+        )
+        # It stays open for as long as the page, so it always releases the dependencies.
+        return RunStream(source, request, **options)
+
+    async def _open_follower(self, channel: str, scope: Scope | None = None) -> Follower:
+        async with broker_timeout():
+            await self._prepare()
+        self._signals.guard()
+        follower = Follower(self._log, channel, self._shutdown.followers)
+        try:
+            await follower.join()
+        except BaseException:
+            follower.close()
+            raise
+        if scope is not None:
+            self._shutdown.followers.close_with_listener(follower, scope, is_local=False)
+        return follower
+
+    async def _iterate(self, follower: Follower) -> AsyncGenerator[Run, None]:
+        async with aclosing(follower.iterate()) as later:
+            async for stored in later:
+                yield Run._from_stored(self, stored)
 
     async def stop(self, key: str, *, user: User, request_id: str | None = None) -> bool:
         """Stop a key's run, even if it has not started yet. Return whether a running one ended.
@@ -316,54 +443,27 @@ class Runs:
             if (producer := self._producers.get(records)) is not None:
                 producer.discard()
                 # Its last events should be written before they are deleted.
-                await asyncio.wait([producer.task], timeout=_FLUSH_SECONDS)
+                await asyncio.wait([producer.task], timeout=FLUSH_SECONDS)
             for reader in [reader for reader in self._readers if reader.channel == records]:
                 reader.end(stop_failure())
                 reader()
             await self._log.discard(records)
 
     async def _find(self, channel: str, pointer: Pointer, *, verify: bool) -> Run | None:
-        run = Run(self, channel, pointer)
-        if not pointer.id or not await self._log.may_exist(run._channel):
-            return None
-        state = await self._log.read_state(run._channel, verify=verify)
-        if state is None:
-            return None
-        run.status, run.unsaved = state.status, pointer.saves and not state.saved
-        return run
+        stored = await self._log.find(channel, pointer, verify=verify)
+        return None if stored is None else Run._from_stored(self, stored)
 
-    async def _claim(self, channel: str, pointer: Pointer, *, replace: bool) -> tuple[Run, bool]:
-        """Return the key's run, and whether a stop was waiting for it."""
-        run = Run(self, channel, pointer)
-        while True:
-            latest, revision = await self._log.read_pointer(channel)
-            previous = await self._find(channel, latest, verify=not replace)
-            if previous is not None and not replace:
-                return previous, False
-            self._check_capacity()
-            now = self._log.gateway.node.now_ms()
-            stops = [(name, expiry) for name, expiry in latest.early_stops if expiry > now]
-            others = tuple(stop for stop in stops if stop[0] not in (None, *pointer.request_ids))
-            pointer = replace_fields(pointer, early_stops=others, discarded=latest.discarded)
-            if previous is not None and previous.status == "running":
-                await previous.stop()
-            # Write record 0 first, so that the pointer never leads to an empty channel.
-            await self._log.append(self._log.encode(run._channel, 0, HEARTBEAT))
-            try:
-                if await self._log.swap_pointer(channel, revision, pointer):
-                    return run, len(others) < len(stops)
-            except (asyncio.CancelledError, BrokerUnavailable):
-                # The swap may still happen, and a retry must not attach to a run with no producer.
-                self._log.gateway.node.start_task(partial(self._withdraw, run), "run withdrawal")
-                raise
-
-    async def _withdraw(self, run: Run) -> None:
-        with suppress(BrokerUnavailable):
-            async with broker_timeout():
-                await self._log.end(run._channel, RunFailed("refused", "the run did not start"))
+    async def _stop_run(self, channel: str) -> bool:
+        failure = stop_failure()
+        async with broker_timeout():
+            await self._log.gateway.node.wake()
+            stopped = await self._log.end(channel, failure)
+        if (producer := self._producers.get(channel)) is not None:
+            producer.end(failure)
+        return stopped
 
     def _check_capacity(self) -> None:
-        if self._draining or self._log.gateway.drain.draining:
+        if self._shutdown.refusing:
             raise RunRefused("the server is shutting down; retry later")
         if len(self._producers) >= self._max_runs:
             raise RunRefused(f"the server has reached max_runs ({self._max_runs}); retry later")
@@ -377,62 +477,47 @@ class Runs:
         """Check the deadlines periodically, until no producer or reader is left."""
         self._signals.guard()
         if self._next_tick is None:
-            self._next_tick = asyncio.get_running_loop().call_later(
-                self._producer_timeout / 20, self._tick, context=contextvars.Context()
-            )
+            loop = asyncio.get_running_loop()
+            due = loop.time() + self._producer_timeout / 20
+            self._next_tick = loop.call_at(due, self._tick, due, context=contextvars.Context())
 
-    def _tick(self) -> None:
+    def _tick(self, due: float) -> None:
         self._next_tick = None
         if self._producers or self._readers:
             self._watch()
         now = asyncio.get_running_loop().time()
+        blocked = max(0.0, now - due)
+        if blocked > self._producer_timeout:
+            _log.warning(
+                "the event loop was blocked for %.0f s, so readers on other nodes fail this node's "
+                "runs as producer_lost. Call synchronous code through asyncio.to_thread.",
+                blocked,
+            )
         for producer in self._producers.values():
+            producer.discount(blocked, now)
             producer.tick(now, timeout=self._timeout, producer_timeout=self._producer_timeout)
         for reader in self._readers:
+            reader.discount(blocked, now)
             if reader.needs_probe(now, self._producer_timeout):
                 self._log.gateway.node.start_task(reader.probe, "run probe")
 
-    # -- shutdown, as a `Drainable` --------------------------------------------------------
-
     def refuse(self) -> None:
         """Refuse new runs from now on."""
-        self._draining = True
+        if self._is_open:
+            self._shutdown.refusing = True
 
     async def drain(self) -> None:
-        """Wait up to ``shutdown_timeout`` for this node's runs, fail the rest and close streams."""
-        self.refuse()
-        if producers := list(self._producers.values()):
-            tasks = [producer.task for producer in producers]
-            try:
-                await asyncio.wait(tasks, timeout=self._shutdown_timeout)
-                self._fail_producers()
-                await asyncio.wait(tasks, timeout=CLEANUP_SECONDS + _FLUSH_SECONDS)
-            finally:
-                for producer in producers:
-                    producer.abandon()
-            saving = any(producer.unsaved for producer in producers)
-            extra = CLEANUP_SECONDS + self._on_end_timeout if saving else 0
-            await asyncio.wait(tasks, timeout=extra + _FLUSH_SECONDS)
-            for task in tasks:
-                task.cancel()
-            # Let the final records travel back from the broker to this node's readers.
-            for _ in range(20):
-                if self._readers:
-                    await asyncio.sleep(_FLUSH_SECONDS / 20)
-        await self._streams.drain()
-        for reader in list(self._readers):
-            reader.end(interruption())
+        """Refuse new runs, wait for this node's runs, fail the rest and close streams.
+
+        The wait ends ``shutdown_timeout`` after the signal or, without one, after the first call.
+        """
+        if self._is_open:
+            await self._shutdown.drain()
 
     def disconnect(self) -> None:
         """Fail this node's runs and abort its run streams immediately."""
-        self._fail_producers()
-        self._streams.disconnect()
-
-    def _fail_producers(self) -> None:
-        for producer in self._producers.values():
-            producer.end(
-                RunFailed("shutdown", "the server shut down during the run; start a new run")
-            )
+        if self._is_open:
+            self._shutdown.disconnect()
 
 
 def _locate(key: str, user: User) -> str:
@@ -443,10 +528,13 @@ def _locate(key: str, user: User) -> str:
 
 
 class Run:
-    """A handle to a run on any node, from `Runs.start` or `Runs.get`.
+    """A handle to a run on any node, from `Runs.start`, `Runs.get` or `Runs.follow`.
 
     Attributes:
         id: a random id that tells the runs of one key apart.
+        previous_id: the id of the key's run before this one, or ``None`` if none is known. A
+            follower that last saw another id may have missed runs.
+        created: this handle comes from the `Runs.start` call that started the run.
         metadata: as passed to `Runs.start`.
         status: ``running``, ``finished``, ``stopped`` or ``failed``, at the time of the lookup.
         unsaved: the run has an ``on_end`` that had not succeeded by then. A page that reloads must
@@ -455,11 +543,25 @@ class Run:
 
     def __init__(self, runs: Runs, channel: str, pointer: Pointer) -> None:
         self._runs = runs
-        self._channel = f"{channel}:{pointer.id}"
+        self._channel = pointer.locate(channel)
+        self._request_ids = pointer.request_ids
         self.id = pointer.id
+        self.previous_id = pointer.previous_id
+        self.created = False
         self.metadata = pointer.metadata
         self.status = "running"
         self.unsaved = pointer.saves
+
+    @classmethod
+    def _from_stored(cls, runs: Runs, stored: StoredRun) -> Self:
+        run = cls(runs, stored.channel.rpartition(":")[0], stored.pointer)
+        run.status = stored.state.status
+        run.unsaved = stored.pointer.saves and not stored.state.saved
+        return run
+
+    def has_request_id(self, request_id: str) -> bool:
+        """Return whether the run was started with this id in its ``request_ids``."""
+        return hash_request_id(request_id) in self._request_ids
 
     async def wait(self) -> str:
         """Wait until the run has ended and its ``on_end`` has returned. Update and return `status`.
@@ -491,13 +593,7 @@ class Run:
         Raises:
             BrokerUnavailable: the run may or may not have been stopped.
         """
-        failure = stop_failure()
-        async with broker_timeout():
-            await self._runs._log.gateway.node.wake()
-            stopped = await self._runs._log.end(self._channel, failure)
-        if (producer := self._runs._producers.get(self._channel)) is not None:
-            producer.end(failure)
-        return stopped
+        return await self._runs._stop_run(self._channel)
 
     def stream(
         self,
@@ -518,7 +614,7 @@ class Run:
         elif raw_cursor_of(request) == END_CURSOR:
             return Response(status_code=204)
         open_reader = partial(self._runs._open_reader, self)
-        source = RunSource(open_reader, protocol, self._runs._streams)
+        source = RunSource(open_reader, protocol, self._runs._shutdown.streams)
         if self._runs._release_dependencies:
             return RunStream(source, request, **options)
         producer = self._runs._producers.get(self._channel)

@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import threading
+from functools import partial
 from multiprocessing import parent_process
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakKeyDictionary, ref
@@ -19,7 +20,7 @@ from weakref import WeakKeyDictionary, ref
 from tidegate._internal.clock import monotonic
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Callable, Container
     from types import FrameType
 
 
@@ -44,18 +45,37 @@ class Drainable(Protocol):
         """Abort the remaining work immediately."""
 
 
+class Background(Protocol):
+    """Work that continues while the server stops. It delays only a signal that would kill it."""
+
+    @property
+    def survives_signal(self) -> bool:
+        """Whether a graceful shutdown of the server waits for this work."""
+
+    def notice_signal(self, age: float, forwarded: asyncio.Event) -> None:
+        """Note a signal from `age` seconds ago. `forwarded` is set once the server has it."""
+
+    async def finish(self) -> None:
+        """Wait for the work to end, because the process is about to exit."""
+
+    def disconnect(self) -> None:
+        """Abort the remaining work immediately."""
+
+
 class SignalChain:
     """Handles SIGTERM and SIGINT for one event loop, ahead of the previous handlers.
 
     The first signal runs all drains concurrently and is then forwarded. A second signal disconnects
     the remaining streams and is forwarded immediately. Handlers are installed only in the main
-    thread, and only while a drain is registered.
+    thread, and only while a drain or background work is registered.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         # Weak, so that the entry in _chains does not keep its loop alive.
         self._loop_ref = ref(loop)
         self._drains: dict[Drainable, None] = {}
+        self._background: dict[Background, None] = {}
+        self._forwarded = asyncio.Event()
         self._chained: dict[int, tuple[Any, Any]] = {}
         self._wakeups: _Wakeups | None = None
         self._task: asyncio.Task[None] | None = None
@@ -65,15 +85,35 @@ class SignalChain:
 
     def add(self, drain: Drainable) -> None:
         """Register a drain to run on a signal."""
-        if not self._drains and threading.current_thread() is threading.main_thread():
-            for number in _SIGNALS:
-                self._chain(number)
+        self._install()
         self._drains[drain] = None
 
+    def add_background(self, work: Background) -> None:
+        """Register background work. If the signal has already come, notify the work at once."""
+        self._install()
+        self._background[work] = None
+        if self._task is not None:
+            self._notify(work)
+
+    def _install(self) -> None:
+        if self._drains or self._background:
+            return
+        if threading.current_thread() is threading.main_thread():
+            for number in _SIGNALS:
+                self._chain(number)
+
     def remove(self, drain: Drainable) -> None:
-        """Unregister a drain. Removing the last one restores the previous handlers."""
+        """Unregister a drain. Removing the last member restores the previous handlers."""
         self._drains.pop(drain, None)
-        if self._drains or self._over:
+        self._uninstall()
+
+    def remove_background(self, work: Background) -> None:
+        """Unregister background work. See `remove`."""
+        self._background.pop(work, None)
+        self._uninstall()
+
+    def _uninstall(self) -> None:
+        if self._drains or self._background or self._over:
             return
         self._over = True
         if self._wakeups is not None:
@@ -133,6 +173,8 @@ class SignalChain:
             return
         if parent_process() is not None and now < self._signalled_at + _ECHO_SECONDS:
             return
+        if number == signal.SIGTERM and self._background and _is_gunicorn():
+            return  # After a HUP, it may repeat the signal every second until the worker exits.
         self._forced = True
         loop.call_soon_threadsafe(self._cut)
         self._forward(number, frame)
@@ -141,20 +183,53 @@ class SignalChain:
         # Refuse new streams before the first await.
         for drain in self._drains:
             drain.refuse()
+        for work in self._background:
+            self._notify(work)
         self._task = asyncio.get_running_loop().create_task(self._drain_then_forward(number, frame))
+
+    def _notify(self, work: Background) -> None:
+        assert self._signalled_at is not None  # noqa: S101 - set before `_begin`
+        work.notice_signal(monotonic() - self._signalled_at, self._forwarded)
 
     async def _drain_then_forward(self, number: int, frame: FrameType | None) -> None:
         _log.info("received signal %d; draining streams", number)
+        # The last step runs outside the task, so that a KeyboardInterrupt stops the loop.
+        last_step: Callable[[], None] | None = partial(self._forward, number, frame)
         try:
             await asyncio.gather(*(drain.drain() for drain in self._drains))
+            if self._background and not self._forced:
+                _, former = self._chained[number]
+                if _is_fatal(former) or not all(work.survives_signal for work in self._background):
+                    await self._finish_background()
+                else:
+                    last_step = None
+                    if (exit_request := self._try_forward(number, frame)) is not None:
+                        last_step = partial(_raise, exit_request)
+                        await self._finish_background()
         finally:
-            if not self._forced:
-                # Forward outside the task, so that a KeyboardInterrupt stops the loop.
-                asyncio.get_running_loop().call_soon(self._forward, number, frame)
+            self._forwarded.set()
+            if last_step is not None and not self._forced:
+                asyncio.get_running_loop().call_soon(last_step)
+
+    def _try_forward(self, number: int, frame: FrameType | None) -> BaseException | None:
+        """Forward the signal. Return the exception with which its handler tried to exit, if any.
+
+        Only calling a handler tells a server's, which sets a flag, from that of a Celery process.
+        """
+        try:
+            self._forward(number, frame)
+        except BaseException as exit_request:  # noqa: BLE001 - raised after the background work
+            return exit_request
+        return None
+
+    async def _finish_background(self) -> None:
+        await asyncio.gather(*(work.finish() for work in self._background))
 
     def _cut(self) -> None:
         for drain in list(self._drains):
             drain.disconnect()
+        for work in list(self._background):
+            work.disconnect()
 
     def _forward(self, number: int, frame: FrameType | None) -> None:
         _, former = self._chained[number]
@@ -231,6 +306,23 @@ def chain_of_loop() -> SignalChain:
     if chain is None:
         chain = _chains[loop] = SignalChain(loop)
     return chain
+
+
+def _is_fatal(handler: object) -> bool:
+    """Return whether `handler` ends the program in a way that cannot be postponed."""
+    if handler is signal.SIG_DFL:
+        return True
+    # asyncio.run's handler of SIGINT cancels the main task.
+    method = handler.func if isinstance(handler, partial) else None
+    return isinstance(getattr(method, "__self__", None), asyncio.Runner)
+
+
+def _is_gunicorn() -> bool:
+    return os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn/")
+
+
+def _raise(error: BaseException) -> None:
+    raise error
 
 
 def _is_loop_handler(handler: object, loop: asyncio.AbstractEventLoop) -> bool:

@@ -1,0 +1,161 @@
+"""Ends a node's runs, by one deadline that starts at the signal.
+
+A server receives the signal without delay, so that it stops listening and other processes get the
+new questions. Until then this node accepts them. The server next waits for its open responses, and
+finally leaves the lifespan, which calls `Shutdown.drain`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from tidegate.errors import RunFailed
+from tidegate.runs.reader import interruption
+from tidegate.runs.sources import CLEANUP_SECONDS
+from tidegate.stream import Drain
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tidegate.runs.producer import Producer
+    from tidegate.runs.reader import Reader
+
+
+FLUSH_SECONDS: Final = 1.0
+"""How long a run's last records may take to reach the broker, or to come back from it."""
+
+
+class Shutdown:
+    """The `Background` work of one `Runs`, from its opening to its closing.
+
+    Args:
+        producers: the node's active runs, by channel.
+        readers: its open readers.
+        timeout: ``shutdown_timeout``.
+        on_end_timeout: that of `Runs`.
+        will_be_closed: returns whether a lifespan or an ``async with`` block will call `drain`.
+
+    Attributes:
+        refusing: no run may start.
+        has_produced: a run has started on this node.
+        streams: the streams of runs. The gateway's drain would close them before their runs finish.
+        followers: closed as soon as the shutdown begins, because they may wait forever.
+    """
+
+    def __init__(
+        self,
+        producers: dict[str, Producer],
+        readers: set[Reader],
+        *,
+        timeout: float,
+        on_end_timeout: float,
+        will_be_closed: Callable[[], bool],
+    ) -> None:
+        self._producers = producers
+        self._readers = readers
+        self._timeout = timeout
+        self._on_end_timeout = on_end_timeout
+        self._will_be_closed = will_be_closed
+        self._loop = asyncio.get_running_loop()
+        self._deadline: float | None = None  # In loop time, once the shutdown has begun.
+        self._tasks: list[asyncio.Task[None]] = []  # Started by the signal.
+        self.refusing = False
+        self.has_produced = False
+        self.streams = Drain(linger_seconds=timeout)
+        self.followers = Drain(linger_seconds=0, alone=False)
+
+    @property
+    def survives_signal(self) -> bool:
+        """See `Background`. A handler that cancels the main task would interrupt `drain`."""
+        return self._will_be_closed() and not self.refusing
+
+    def notice_signal(self, age: float, forwarded: asyncio.Event) -> None:
+        """See `Background`."""
+        if self._deadline is None:
+            self._deadline = self._loop.time() - age + self._timeout
+        self.followers.refuse()
+        for work in self.followers.drain(), self._enforce_deadline(forwarded):
+            self._tasks.append(self._loop.create_task(work, context=contextvars.Context()))
+
+    async def _enforce_deadline(self, forwarded: asyncio.Event) -> None:
+        # The server waits for the streams before it leaves the lifespan, so `drain` comes too late.
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(self._deadline):
+                await forwarded.wait()
+                while True:
+                    await self._wait_until_idle()
+                    await asyncio.sleep(FLUSH_SECONDS)
+                    if not self._producers:
+                        self._interrupt_readers()  # Their runs are on other nodes.
+        self._fail_producers()
+        await forwarded.wait()  # The gateway's drain may outlast the deadline.
+        await self.drain()
+
+    async def finish(self) -> None:
+        """See `Background`."""
+        if not self._will_be_closed():
+            # This is a server without a lifespan, and it is still listening.
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self._deadline):
+                    await self._wait_until_idle()
+        await self.drain()
+
+    async def _wait_until_idle(self) -> None:
+        while self._producers:
+            await asyncio.wait([producer.task for producer in self._producers.values()])
+
+    async def drain(self) -> None:
+        """Refuse new runs, wait for the others until the deadline, fail the rest, close streams."""
+        self.refusing = True
+        if self._deadline is None:
+            self._deadline = self._loop.time() + self._timeout
+        await self.followers.drain()
+        if self._producers:
+            await self._end_producers(self._deadline)
+        # Let the final records travel back from the broker to this node's readers.
+        for _ in range(20):
+            if self._readers and self.has_produced:
+                await asyncio.sleep(FLUSH_SECONDS / 20)
+        await self.streams.drain()
+        self._interrupt_readers()
+
+    async def _end_producers(self, deadline: float) -> None:
+        producers = list(self._producers.values())
+        tasks = [producer.task for producer in producers]
+        try:
+            await asyncio.wait(tasks, timeout=max(0, deadline - self._loop.time()))
+            self._fail_producers()
+            await asyncio.wait(tasks, timeout=CLEANUP_SECONDS + FLUSH_SECONDS)
+        finally:
+            for producer in producers:
+                producer.abandon()
+        saving = any(producer.unsaved for producer in producers)
+        extra = CLEANUP_SECONDS + self._on_end_timeout if saving else 0
+        await asyncio.wait(tasks, timeout=extra + FLUSH_SECONDS)
+        for task in tasks:
+            task.cancel()
+
+    def disconnect(self) -> None:
+        """Fail the runs and abort all streams immediately."""
+        self._fail_producers()
+        self.followers.disconnect()
+        self.streams.disconnect()
+
+    def close(self) -> None:
+        """Cancel what the signal has started. Call it after `drain`."""
+        for task in self._tasks:
+            task.cancel()
+
+    def _fail_producers(self) -> None:
+        for producer in self._producers.values():
+            producer.end(
+                RunFailed("shutdown", "the server shut down during the run; start a new run")
+            )
+
+    def _interrupt_readers(self) -> None:
+        for reader in list(self._readers):
+            reader.end(interruption())
+            reader()

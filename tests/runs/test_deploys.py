@@ -1,0 +1,131 @@
+"""Signals: a server accepts runs while it listens, and a task finishes its run."""
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.support.servers import serve_command, wait_until
+
+pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
+
+UVICORN = "-m uvicorn tests.runs.deployed_app:app --port 0 --http"
+GUNICORN = (
+    "-m gunicorn tests.runs.deployed_app:app -b 127.0.0.1:0 -k tidegate.stream.GunicornWorker"
+)
+
+
+@pytest.fixture
+def release(tmp_path):
+    return tmp_path / "release"
+
+
+@pytest.fixture
+def serve(release):
+    with ExitStack() as stack:
+
+        def serve(command, **env):
+            env["RELEASE_FILE"] = str(release)
+            server = stack.enter_context(serve_command(sys.executable, *command.split(), env=env))
+            options = {"timeout": 40, "trust_env": False, "headers": {"Connection": "close"}}
+            return server, stack.enter_context(httpx.Client(base_url=server, **options))
+
+        yield serve
+        release.touch()
+
+
+@pytest.mark.parametrize("protocol", ["httptools", "tidegate.stream:DetachProtocol"])
+def test_idle_followers_close_while_answers_continue(serve, release, protocol):
+    server, http = serve(f"{UVICORN} {protocol}")
+    with (
+        http.stream("POST", "/agent") as answer,
+        http.stream("GET", "/follow") as announcements,
+        http.stream("GET", "/connect/idle") as idle,
+        http.stream("GET", "/connect/busy") as busy,
+    ):
+        lines = busy.iter_lines()
+        assert any("first" in line for line in lines)
+        server.process.terminate()
+        announcements.read()
+        assert b"data:" not in idle.read()
+        wait_until(lambda: "Shutting down" in server.output)
+        release.touch()
+        assert b"RUN_FINISHED" in answer.read()
+        assert "RUN_FINISHED" in [line for line in lines if line.startswith("data:")][-1]
+    server.process.wait(30)
+    assert "Traceback" not in server.output
+
+
+def test_the_deadline_starts_at_the_signal_and_the_gateways_drain_refuses_nothing(serve):
+    server, http = serve(f"{UVICORN} httptools", DRAIN_SECONDS="600", SHUTDOWN_TIMEOUT="1")
+    with http.stream("GET", "/news"), http.stream("GET", "/news"):
+        with http.stream("POST", "/chat/long") as answer:
+            server.process.terminate()
+            wait_until(lambda: http.get("/").json()["draining"])
+            assert "last" in http.post("/chat/before-the-deadline").text
+            assert b"the server shut down" in answer.read()
+        assert "last" in http.post("/chat/after-the-deadline").text
+    server.process.wait(30)
+    assert "saved failed" in server.output
+
+
+def test_the_deadline_ends_a_stream_that_the_server_waits_for(serve):
+    server, http = serve(f"{UVICORN} httptools", SHUTDOWN_TIMEOUT="0.5")
+    with http.stream("POST", "/chat/long") as answer:
+        server.process.terminate()
+        assert b"the server shut down" in answer.read()
+    server.process.wait(30)
+    assert "saved failed" in server.output
+
+
+def test_gunicorns_old_worker_takes_no_question_and_survives_repeated_signals(serve, release):
+    server, http = serve(f"{GUNICORN} --no-control-socket")
+    old = http.get("/").json()["pid"]
+    with http.stream("POST", "/chat/long") as answer:
+        server.process.send_signal(signal.SIGHUP)
+        wait_until(lambda: "Shutting down" in server.output)
+        os.kill(old, signal.SIGTERM)  # as gunicorn 23 does every second
+        assert all("last" in http.post(f"/chat/{number}").text for number in range(10))
+        release.touch()
+        assert b"last" in answer.read()
+
+
+@pytest.mark.long
+def test_gunicorn_does_not_abort_a_worker_that_finishes_its_runs(serve):
+    server, http = serve(f"{GUNICORN} --no-control-socket --timeout 8", SHUTDOWN_TIMEOUT="14")
+    with http.stream("POST", "/chat/long") as answer:
+        os.kill(http.get("/").json()["pid"], signal.SIGTERM)
+        assert b"the server shut down" in answer.read()
+    assert "WORKER TIMEOUT" not in server.output
+
+
+@pytest.mark.parametrize(
+    ("handler", "number", "status"),
+    [
+        ("default", signal.SIGTERM, -signal.SIGTERM),
+        ("default", signal.SIGINT, -signal.SIGINT),
+        ("exit", signal.SIGTERM, 7),
+    ],
+)
+def test_a_signal_that_would_kill_a_task_waits_for_its_run(release, handler, number, status):
+    with subprocess.Popen(
+        [sys.executable, "-m", "tests.runs.deployed_app", handler],
+        cwd=Path(__file__).parents[2],
+        env=os.environ | {"RELEASE_FILE": str(release)},
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as task:
+        try:
+            assert task.stdout.readline() == "started\n"
+            task.send_signal(number)
+            assert task.stdout.readline() == "signalled\n"
+            release.touch()
+            assert task.stdout.read() == "saved finished\n"
+            assert task.wait(30) == status
+        finally:
+            task.kill()
