@@ -1,9 +1,11 @@
-"""A chat whose answers survive a reload: pydantic-ai and useChat. See docs/guides/ai-sdk.md."""
+"""A chat that stays live across reloads and tabs: pydantic-ai and useChat.
+
+See docs/guides/ai-sdk.md.
+"""
 
 import asyncio
 import json
 import os
-import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -26,6 +28,9 @@ __all__ = ["app"]
 
 HERE = Path(__file__).parent
 DATABASE = os.environ.get("CHAT_DATABASE", HERE / "chat.db")
+SELECT_CHAT = "SELECT messages FROM chats WHERE user = ? AND id = ?"
+
+Message = dict[str, Any]
 
 
 async def improvise(
@@ -62,15 +67,64 @@ async def query(sql: str, *values: str) -> list[Any]:
         return list(await db.execute_fetchall(sql, values))
 
 
+@asynccontextmanager
+async def edit_chat(user: str, chat_id: str) -> AsyncIterator[list[Message]]:
+    """Yield the saved messages, and save the changes to that list in the same transaction."""
+    async with aiosqlite.connect(DATABASE, isolation_level=None) as db:
+        await db.execute("BEGIN IMMEDIATE")
+        rows = list(await db.execute_fetchall(SELECT_CHAT, (user, chat_id)))
+        messages = json.loads(rows[0][0]) if rows else []
+        yield messages
+        if messages:
+            sql = "REPLACE INTO chats (user, id, messages) VALUES (?, ?, ?)"
+            await db.execute(sql, (user, chat_id, json.dumps(messages)))
+        await db.execute("COMMIT")
+
+
+def find_message(messages: list[Message], message_id: str) -> int | None:
+    ids = [message["id"] for message in messages]
+    return ids.index(message_id) if message_id in ids else None
+
+
+def list_approvals(message: Message, state: str) -> set[str]:
+    return {part["approval"]["id"] for part in message["parts"] if part.get("state") == state}
+
+
+def record_request(saved: list[Message], posted: Message) -> None:
+    """Add a question to the saved messages, or check an approval against them."""
+    position = find_message(saved, posted["id"])
+    if posted["role"] == "user":
+        if position is not None:
+            del saved[position:]  # The user is retrying this question.
+        saved.append(posted)
+        return
+    # Tidegate recognizes a repeated approval only for a while. The saved message knows for good.
+    awaited = set() if position is None else list_approvals(saved[position], "approval-requested")
+    answered = list_approvals(posted, "approval-responded")
+    if not answered or not answered <= awaited:
+        raise HTTPException(409, "already_answered")
+
+
+def record_answer(saved: list[Message], posted: Message, answer: Message) -> None:
+    """Put an answer after its question. Another tab may have added a question since."""
+    position = find_message(saved, posted["id"])
+    if position is None:
+        return  # The chat was deleted.
+    if posted["role"] == "assistant":
+        saved[position] = answer  # It continues that message.
+    elif position + 1 == len(saved) or saved[position + 1]["role"] == "user":
+        saved.insert(position + 1, answer)
+    else:
+        saved[position + 1] = answer  # It replaces the attempt that the retry has stopped.
+
+
 gateway = Gateway(os.environ.get("BROKER_URL", "memory:"))
 runs = Runs(gateway, release_dependencies=True)  # An answer holds no connection of the login.
 
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    await query(
-        "CREATE TABLE IF NOT EXISTS chats (user, id, turn, messages, PRIMARY KEY (user, id))"
-    )
+    await query("CREATE TABLE IF NOT EXISTS chats (user, id, messages, PRIMARY KEY (user, id))")
     async with gateway, runs:
         yield
 
@@ -90,29 +144,38 @@ async def send(request: Request, user: User) -> Response:
         adapter = await VercelAIAdapter.from_request(request, agent=agent, sdk_version=7)
     except ValidationError:
         raise HTTPException(422, "the body is not a useChat request") from None
-    chat_id, messages = adapter.run_input.id, (await request.json())["messages"]
-    turn = secrets.token_hex(8)
-    await query("REPLACE INTO chats VALUES (?, ?, ?, ?)", user, chat_id, turn, json.dumps(messages))
+    body = await request.json()
+    if not body["messages"]:
+        raise HTTPException(422, "send at least one message")
+    chat_id = body["id"]
+    # Only the last message is saved, because this tab may lack what another tab has added.
+    posted = body["messages"][-1]
+    async with edit_chat(user, chat_id) as saved:
+        record_request(saved, posted)
 
-    async def save(_status: str, answer: dict[str, Any]) -> None:
-        # A continued answer replaces its earlier version. A replaced turn updates nothing.
-        chat = [one for one in messages if one["id"] != answer["id"]] + [answer]
-        sql = "UPDATE chats SET messages = ? WHERE user = ? AND id = ? AND turn = ?"
-        await query(sql, json.dumps(chat), user, chat_id, turn)
+    async def save(_status: str, answer: Message) -> None:
+        async with edit_chat(user, chat_id) as saved:
+            record_answer(saved, posted, answer)
 
     return await ai_sdk.stream(runs, request, chat_id, adapter.run_stream(), user=user, on_end=save)
 
 
 @app.get("/api/chat/{chat_id}")
 async def load(chat_id: str, user: User) -> Response:
-    rows = await query("SELECT messages FROM chats WHERE user = ? AND id = ?", user, chat_id)
+    rows = await query(SELECT_CHAT, user, chat_id)
     return Response(rows[0][0] if rows else "[]", media_type="application/json")
 
 
 @app.get("/api/chat/{chat_id}/stream")
-async def resume(request: Request, chat_id: str, user: User) -> Response:
-    # The answer may have finished since the page loaded the saved messages.
-    return await ai_sdk.resume(runs, request, chat_id, user=user, replay_finished=True)
+async def resume(
+    request: Request, chat_id: str, user: User, *, replay_finished: bool = True
+) -> Response:
+    return await ai_sdk.resume(runs, request, chat_id, user=user, replay_finished=replay_finished)
+
+
+@app.get("/api/chat/{chat_id}/follow")
+async def follow(request: Request, chat_id: str, user: User) -> Response:
+    return await ai_sdk.follow(runs, request, chat_id, user=user)
 
 
 @app.post("/api/chat/{chat_id}/stop")

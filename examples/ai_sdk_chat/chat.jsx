@@ -1,28 +1,44 @@
-import { useChat } from "@ai-sdk/react";
-import { lastAssistantMessageIsCompleteWithApprovalResponses } from "ai";
+import { Chat, useChat } from "@ai-sdk/react";
+import { DefaultChatTransport, lastAssistantMessageIsCompleteWithApprovalResponses } from "ai";
 import { createRoot } from "react-dom/client";
+import { fetchWithTimeout, follow, isTemporary } from "./follow.js";
 
-function Chat({ id, saved }) {
-  const chat = useChat({
-    id,
-    messages: saved,
-    resume: true,
-    throttle: 50,
-    sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithApprovalResponses,
-  });
+// The id is in the URL, so that a reload or a second tab returns to the same chat.
+const id = new URLSearchParams(location.search).get("chat") ?? crypto.randomUUID();
+history.replaceState(null, "", `?chat=${encodeURIComponent(id)}`);
+const url = `/api/chat/${encodeURIComponent(id)}`;
+
+const conversation = new Chat({
+  id,
+  messages: await (await fetch(url)).json(),
+  transport: new DefaultChatTransport({
+    fetch: fetchWithTimeout,
+    // `follow` loads a finished answer from the database.
+    prepareReconnectToStreamRequest: () => ({ api: `${url}/stream?replay_finished=false` }),
+  }),
+  sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithApprovalResponses,
+  onError(error) {
+    if (isTemporary(error)) setTimeout(refresh, 1000);
+  },
+});
+const refresh = follow(conversation, url);
+
+function Page() {
+  const chat = useChat({ chat: conversation, throttle: 50 });
   const busy = chat.status === "submitted" || chat.status === "streaming";
 
   // chat.stop() only closes the connection. The request cancels the model.
   async function stop() {
     const query = new URLSearchParams({ message_id: chat.messages.at(-1).id });
     chat.stop();
-    await fetch(`/api/chat/${encodeURIComponent(id)}/stop?${query}`, { method: "POST" });
+    await fetch(`${url}/stop?${query}`, { method: "POST" });
+    refresh();
   }
 
   return (
     <>
       <h1>Resumable chat</h1>
-      <p>Send “count”, then reload. Send “delete notes.txt” for a tool approval.</p>
+      <p>Send “count”, then reload or open a second tab. Send “delete notes.txt” for a tool approval.</p>
       {chat.messages.map((message) => (
         <p key={message.id} className={message.role}>
           {message.parts.map((part, index) => (
@@ -32,7 +48,7 @@ function Chat({ id, saved }) {
       ))}
       {chat.error && (
         <p role="alert">
-          {chat.error.message} <button onClick={() => chat.resumeStream()}>Reconnect</button>
+          {chat.error.message} <button onClick={() => chat.regenerate()}>Retry</button>
         </p>
       )}
       <form action={(form) => void chat.sendMessage({ text: form.get("text") })}>
@@ -63,8 +79,4 @@ function Part({ part, respond }) {
   );
 }
 
-// The id is in the URL, so that a reload returns to the same chat.
-const id = new URLSearchParams(location.search).get("chat") ?? crypto.randomUUID();
-history.replaceState(null, "", `?chat=${encodeURIComponent(id)}`);
-const saved = await (await fetch(`/api/chat/${encodeURIComponent(id)}`)).json();
-createRoot(document.querySelector("main")).render(<Chat id={id} saved={saved} />);
+createRoot(document.querySelector("main")).render(<Page />);
