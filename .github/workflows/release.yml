@@ -1,0 +1,69 @@
+name: Build a release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  packages:
+    name: Source distribution and npm package
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Check that the tag names the version
+        run: |
+          grep -qx "version = \"${GITHUB_REF_NAME#v}\"" pyproject.toml
+          grep -qx "  \"version\": \"${GITHUB_REF_NAME#v}\"," js/package.json
+      - run: make release
+      # Its wheel fits only this runner's system. The next job builds the portable ones.
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages
+          path: |
+            dist/*.tar.gz
+            dist/*.tgz
+
+  wheels:
+    name: Wheels on ${{ matrix.runner }}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 30
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Build the manylinux and musllinux wheels
+        run: pipx run 'cibuildwheel>=3,<4' --output-dir dist
+        env:
+          CIBW_BUILD: cp311-* # the stable ABI serves later versions too
+          CIBW_TEST_COMMAND: python -c "import tidegate.stream.engine._writes"
+          CIBW_TEST_EXTRAS: server
+      - uses: actions/upload-artifact@v4
+        with:
+          name: wheels-${{ matrix.runner }}
+          path: dist/*.whl
+
+  pure-wheel:
+    name: Wheel without the C extension
+    runs-on: macos-15 # setup.py compiles it only on Linux
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: pipx run build --wheel
+      - uses: actions/upload-artifact@v4
+        with:
+          name: wheel-pure
+          path: dist/*.whl
