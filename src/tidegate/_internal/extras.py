@@ -64,7 +64,7 @@ def require_modules(extra: str, *modules: str) -> None:
     """Raise `MissingExtra` unless the modules are installed. This does not import them."""
     if missing := [module for module in modules if not is_installed(module)]:
         # The Django app needs more than the part that it happens to import first.
-        raise MissingExtra(missing[0], "django" if "tidegate.django" in sys.modules else extra)
+        raise MissingExtra(missing[0], "live" if "tidegate.django" in sys.modules else extra)
 
 
 def require_posix(feature: str) -> None:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 
 _DRIVERS: Final = {"postgresql": "asyncpg", "mysql": "asyncmy", "sqlite": "aiosqlite"}
+_EXTRAS: Final = {"postgresql": "live-postgres", "mysql": "live-mysql", "sqlite": "live-sqlite"}
 _CHECKING_COMMANDS: Final = {"check", "runserver", "shell", "test", "tidegate"}
 
 
@@ -84,8 +85,7 @@ def _check_sqlite_driver(connection: Any) -> Iterator[Any]:
 
 def _check_serving(connection: Any) -> Iterator[Any]:
     if not all(map(find_spec, ["sqlalchemy", "starlette", _DRIVERS[connection.vendor]])):
-        extras = "django,mysql" if connection.vendor == "mysql" else "django"
-        hint = f"Run pip install 'tidegate[{extras}]'."
+        hint = f"Run pip install 'tidegate[{_EXTRAS[connection.vendor]}]'."
         yield checks.Error("A package that streams need is missing.", hint, id="tidegate.E003")
     elif ((given := read_settings()).broker or given.options) and not _is_unrelated_command():
         from tidegate.django.service import ProjectService  # noqa: PLC0415 - slow to import
