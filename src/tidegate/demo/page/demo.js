@@ -29,7 +29,7 @@ function showSetup({ database, nodes }) {
     const button = element("button", "danger", `kill -9 ${cluster ? node : "the server"}`);
     button.onclick = () =>
       act(`kill/${node}`, ({ reference, pid }) =>
-        `Committed ${reference}, then killed process ${pid}. A new process replaces it.`);
+        `Committed ${reference}, then killed process ${pid} and started a new one.`);
     $("#actions label").before(button);
   }
 }

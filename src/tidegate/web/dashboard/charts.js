@@ -27,8 +27,18 @@ const charts = [
     values: [p99, p50],
     detail: p99 === null ? "no live deliveries" : `ms p99 · ${formatNumber(p50)} ms median`,
   })),
-  createChart("Evictions", ["bad"], readRate("evictions")),
-  createChart("Resyncs", ["warn"], readRate("resyncs")),
+  createChart(
+    "Evictions",
+    ["bad"],
+    readRate("evictions"),
+    "Clients that read too slowly, and were disconnected.",
+  ),
+  createChart(
+    "Resyncs",
+    ["warn"],
+    readRate("resyncs"),
+    "Clients that missed events, and have to reload their data.",
+  ),
 ];
 
 /** Appends a sample to every plot. `null` leaves a gap. */
@@ -36,11 +46,12 @@ export function plotSample(sample) {
   for (const append of charts) append(sample);
 }
 
-function createChart(title, colors, read) {
+function createChart(title, colors, read, explanation) {
   const [figure, detail] = [element("strong"), element("span")];
   const frame = element("div", { role: "img", ariaLabel: `${title} over time` });
   const card = element("section", { id: title.toLowerCase(), className: "card chart" });
   card.append(element("h2", {}, title), element("p", {}, figure, detail), frame);
+  if (explanation) card.append(element("small", {}, explanation));
   byId("charts").append(card);
   let points = [];
 
