@@ -342,3 +342,15 @@ def test_memory_broker_reloads_and_refuses_a_second_process(tmp_path, monkeypatc
         with read_stream(f"{first}/live") as frames:
             httpx.post(f"{second}/hello")
             assert next_event(frames) == ("news", "hello", None)
+
+
+@on_sqlite
+@pytest.mark.parametrize("query", ["", "?tidegate_poll=1"], ids=["stream", "poll"])
+@pytest.mark.parametrize(("count", "has_cursor"), [(85, True), (200, False)])
+def test_response_headers_fit_nginxs_default_buffer(live, query, count, has_cursor):
+    app = FastAPI()
+    live.channels(app, "/live")(lambda: [f"room:{number}" for number in range(count)])
+    with serve(app) as url, httpx.stream("GET", f"{url}/live{query}", timeout=60) as response:
+        assert response.status_code == 200
+        assert ("last-event-id" in response.headers) == has_cursor
+        assert sum(len(name + value) + 4 for name, value in response.headers.raw) < 3000

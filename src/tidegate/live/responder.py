@@ -28,6 +28,7 @@ from tidegate.queries.polling import QueryPoll, split_cursor
 from tidegate.queries.sync import SyncRequest, read_sync_request
 from tidegate.stream import EventStream, refuse
 from tidegate.stream._uvicorn.send_buffers import SendBuffers
+from tidegate.stream.cursor import omit_long_cursor
 from tidegate.stream.event_stream import asks_for_poll, raw_cursor_of
 from tidegate.stream.frames import retry_bytes
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
@@ -186,7 +187,8 @@ class Responder:
         pace = self.meter.record(selection.request.channels, started, monotonic())
         retry = retry_bytes(round(1000 * pace.interval) if polled.complete else 0)
         body = retry + encode_audiences(pace.audiences.items()) + polled.frames
-        return body, {**POLL_HEADERS, **polled.headers, "last-event-id": polled.start}
+        start = omit_long_cursor({"last-event-id": polled.start})
+        return body, {**POLL_HEADERS, **polled.headers, **start}
 
     async def _admit(self, grant: Grant) -> None:
         gateway = self._gateway

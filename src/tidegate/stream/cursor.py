@@ -7,11 +7,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
 
 MAX_QUEUED_RANGE: Final = (16, 2048)
 """Inclusive bounds for ``?maxQueued``, the backlog limit in live frames."""
+
+_MAX_HEADER_CURSOR: Final = 2048
+"""nginx answers 502 if all response headers together exceed its default buffer of 4 kB."""
 
 _MAX_ID: Final = 2**53 - 1
 _EPOCH = re.compile(r"[A-Za-z0-9._~-]{1,128}", re.ASCII)
@@ -129,3 +132,10 @@ def _parse_id(text: str) -> int | None:
 def _escape(text: str) -> str:
     # Truncate before escaping too, which can grow a string tenfold.
     return ascii(text[:_SHOWN])[:_SHOWN]
+
+
+def omit_long_cursor(headers: Mapping[str, str]) -> Mapping[str, str]:
+    """Return response headers without a ``Last-Event-ID`` that a proxy might refuse."""
+    if len(headers.get("last-event-id", "")) <= _MAX_HEADER_CURSOR:
+        return headers
+    return {name: value for name, value in headers.items() if name != "last-event-id"}

@@ -18,7 +18,13 @@ from starlette.responses import Response
 from tidegate.channel import Channel
 from tidegate.sse.raw import Format, parse_format
 from tidegate.stream.asgi_writer import AsgiWriter
-from tidegate.stream.cursor import Cursor, given_cursor, parse_cursor, read_query_cursor
+from tidegate.stream.cursor import (
+    Cursor,
+    given_cursor,
+    omit_long_cursor,
+    parse_cursor,
+    read_query_cursor,
+)
 from tidegate.stream.descriptors import FdBudget
 from tidegate.stream.detach import detach_of
 from tidegate.stream.drain import Drain, drain_of
@@ -328,7 +334,7 @@ class EventStream(Response):
         """Add the response headers that depend on the subscription."""
         if not self.stream_id:
             self._name(opened.stream_id)
-        self.raw_headers += _encoded(opened.headers)
+        self.raw_headers += _encoded(omit_long_cursor(opened.headers))
         _log.debug("stream %s opened", self.stream_id)
 
     def _name(self, stream_id: str | None = None) -> None:
