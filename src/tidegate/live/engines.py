@@ -53,16 +53,30 @@ def describe_engine(engine: sa.Engine) -> sa.URL:
     for name, value in arguments.items():
         if name in _URL_PARTS and isinstance(value, str):
             url = url.set(**{_URL_PARTS[name]: value})  # type: ignore[arg-type]
-        elif name == "server_settings":
-            query |= value
-        elif name == "ssl" and isinstance(value, Mapping):  # MySQL
-            query |= {f"ssl_{key}": item for key, item in value.items()}
-        elif name == "ssl" and (value is True or isinstance(value, ssl.SSLContext)):
-            verifies = value is True or value.verify_mode != ssl.CERT_NONE
-            query["sslmode"] = "verify-full" if verifies else "require"
-            if verifies and url.drivername == "postgresql":
-                query["sslrootcert"] = "system"
-        elif name in _OPTIONS or name.startswith("ssl"):
-            query[name] = ",".join(map(str, value)) if isinstance(value, list | tuple) else value
+        else:
+            query |= _translate_argument(name, value, url.drivername)
     # Not update_query_dict, which fails in SQLAlchemy 2.0 if the URL was built with a plain dict.
     return url.set(query={**url.query, **{name: str(value) for name, value in query.items()}})
+
+
+def _translate_argument(name: str, value: Any, dialect: str) -> Mapping[str, Any]:
+    """Return the URL options for one of a driver's arguments; none if Tidegate ignores it."""
+    if name == "server_settings":  # asyncpg
+        return dict(value)
+    if name == "ssl" and isinstance(value, Mapping):  # MySQL
+        return {f"ssl_{key}": item for key, item in value.items()}
+    if name == "ssl" and (value is True or isinstance(value, ssl.SSLContext)):
+        return _describe_tls(value, dialect)
+    if name not in _OPTIONS and not name.startswith("ssl"):
+        return {}
+    if isinstance(value, list | tuple):  # several hosts or ports
+        return {name: ",".join(map(str, value))}
+    return {name: value}
+
+
+def _describe_tls(context: ssl.SSLContext | bool, dialect: str) -> dict[str, str]:
+    if isinstance(context, ssl.SSLContext) and context.verify_mode == ssl.CERT_NONE:
+        return {"sslmode": "require"}
+    if dialect == "postgresql":
+        return {"sslmode": "verify-full", "sslrootcert": "system"}
+    return {"sslmode": "verify-full"}

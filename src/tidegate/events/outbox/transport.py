@@ -30,7 +30,8 @@ from tidegate.events.outbox.log import TARGET, Log, LogWriter, claim_cleanup
 from tidegate.events.outbox.notifier import announce_write
 from tidegate.events.outbox.relay import legacy
 from tidegate.events.outbox.relay.durations import lease_seconds, retry_policy
-from tidegate.events.outbox.relay.log_reader import LogReader, RelayControl
+from tidegate.events.outbox.relay.log_reader import LogReader
+from tidegate.events.outbox.relay.log_relays import RelayControl
 from tidegate.events.outbox.sqlalchemy_writer import Writer
 from tidegate.events.outbox.writer import build_row
 from tidegate.events.sql.database import unit_of_work
