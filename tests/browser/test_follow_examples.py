@@ -1,5 +1,6 @@
 """The guide's examples of `follow` as printed, and the state of `useFollow`, in Chromium."""
 
+import re
 import subprocess
 
 import pytest
@@ -12,19 +13,18 @@ pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.slow, pytest.
 
 TIMEOUT_MS = 60_000
 RENDER = """
-import { StrictMode } from "react";
+import { StrictMode, useEffect, useTransition } from "react";
 import { createRoot } from "react-dom/client";
-createRoot(document.querySelector("main")).render(<StrictMode><Todos /></StrictMode>);
-"""
-# All pending actions end together, so an empty one shows when React drops the optimistic value.
-WATCH_ACTIONS = """
-import { useTransition } from "react";
+createRoot(document.querySelector("main")).render(<StrictMode><Todos /><Probe /></StrictMode>);
+
+// All pending actions end together, so an empty one shows when React drops the optimistic value.
 function Probe() {
   const [isPending, start] = useTransition();
-  Object.assign(window, { isPending, joinActions: () => start(async () => {}) });
-  window.wasPending ||= isPending;
+  useEffect(() => {
+    Object.assign(window, { isPending, joinActions: () => start(async () => {}) });
+    window.wasPending ||= isPending;
+  });
 }
-createRoot(document.createElement("div")).render(<Probe />);
 """
 # Returns whether React has shown the old value again.
 CLICK = """async () => {
@@ -81,7 +81,7 @@ async def render(page, url, source):
 
 
 async def count_flips(page, url, example, clicks):
-    await render(page, url, example + RENDER + WATCH_ACTIONS)
+    await render(page, url, example + RENDER)
     await expect(page.locator("input")).to_have_count(3, timeout=TIMEOUT_MS)
     return sum([await page.evaluate(CLICK) for _ in range(clicks)])
 
@@ -104,7 +104,7 @@ async def test_an_optimistic_checkbox_never_flips_back(page, tmp_path, server, c
 
 
 async def test_a_rejected_write_is_undone_and_reported(page, site):
-    await page.route("**/todos/1", lambda route: route.fulfill(status=403))
+    await page.route(re.compile(r"/todos/\d+$"), lambda route: route.fulfill(status=403))
     assert await count_flips(page, site, read_example("useOptimistic"), 1) == 1
     await expect(page.get_by_role("alert")).to_have_text("The change was not saved.")
 
