@@ -311,7 +311,7 @@ class BrokerUnavailable(GatewayError):
 
 
 class RunRefused(GatewayError):
-    """This node cannot start a run now, because it is shutting down or has too many."""
+    """This node cannot start a run now, because it has been drained or has too many."""
 
 
 class RunFailed(GatewayError):

@@ -88,6 +88,9 @@ def generate(chat_id, body):
             example.record_answer(saved, body["messages"][-1], answer)
 
     async def produce():
+        async with example.edit_chat(USER, chat_id) as saved:
+            if saved[-1]["id"] != body["messages"][-1]["id"]:
+                return  # Celery has repeated a task that had saved its answer.
         run_input = VercelAIAdapter.build_run_input(json.dumps(body).encode())
         source = VercelAIAdapter(example.agent, run_input, sdk_version=7).run_stream()
         async with Gateway(os.environ["TASK_BROKER"]) as gateway, Runs(gateway) as runs:

@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 import sys
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from starlette.applications import Starlette
@@ -38,6 +38,8 @@ async def handle(request):
         case ["chat", chat]:
             source = answer(is_long=chat == "long")
             return await ai_sdk.stream(runs, request, chat, source, user=1, on_end=save)
+        case ["start"]:
+            await runs.start("long", answer(is_long=True), user=1, on_end=save)
         case ["agent"]:
             body = {"threadId": "busy", "runId": "run", "messages": []}
             return await ag_ui.stream(runs, request, body, answer(is_long=True), user=1)
@@ -54,12 +56,20 @@ async def handle(request):
 async def lifespan(_):
     async with gateway, runs:
         yield
+        print("closing the pools", flush=True)
 
 
 app = Starlette(routes=[Route("/{path:path}", handle, methods=["GET", "POST"])], lifespan=lifespan)
 
 
+def cancel_all():
+    for task in asyncio.all_tasks():
+        task.cancel()
+
+
 async def produce():
+    if sys.argv[1] == "cancel":
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, cancel_all)
     async with gateway, runs:
         run = await runs.start("task", answer(is_long=True), user=1, on_end=save)
         print("started", flush=True)
@@ -73,4 +83,5 @@ if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores it.
     if sys.argv[1] == "exit":
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
-    asyncio.run(produce())
+    with suppress(asyncio.CancelledError):
+        asyncio.run(produce())

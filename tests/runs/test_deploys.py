@@ -83,6 +83,16 @@ def test_the_deadline_ends_a_stream_that_the_server_waits_for(serve):
     assert "saved failed" in server.output
 
 
+def test_the_lifespan_stays_open_for_a_run_without_a_stream(serve, release):
+    server, http = serve(f"{UVICORN} httptools")
+    http.post("/start")
+    server.process.terminate()
+    wait_until(lambda: "Waiting for background" in server.output or "pools" in server.output)
+    release.touch()
+    server.process.wait(30)
+    assert server.output.index("saved finished") < server.output.index("closing the pools")
+
+
 def test_gunicorns_old_worker_takes_no_question_and_survives_repeated_signals(serve, release):
     server, http = serve(f"{GUNICORN} --no-control-socket")
     old = http.get("/").json()["pid"]
@@ -110,6 +120,7 @@ def test_gunicorn_does_not_abort_a_worker_that_finishes_its_runs(serve):
         ("default", signal.SIGTERM, -signal.SIGTERM),
         ("default", signal.SIGINT, -signal.SIGINT),
         ("exit", signal.SIGTERM, 7),
+        ("cancel", signal.SIGTERM, 0),
     ],
 )
 def test_a_signal_that_would_kill_a_task_waits_for_its_run(release, handler, number, status):

@@ -125,3 +125,14 @@ async def test_a_blocked_event_loop_fails_no_run(broker, key, caplog):
     assert results == [(["before", "pending", "after"], None), (["a", "b"], None)]
     assert "the event loop was blocked" in caplog.text
     assert "the broker stored nothing" not in caplog.text
+
+
+@pytest.mark.long
+async def test_a_loop_that_blocks_while_the_reader_joins_interrupts_nothing(broker, key):
+    async def blocking():
+        yield "before"
+        time.sleep(12)  # noqa: ASYNC251 - longer than the timeout of a join
+        yield "after"
+
+    async with node(broker) as runs:
+        assert await read(await runs.start(key, blocking(), user=1)) == (["before", "after"], None)

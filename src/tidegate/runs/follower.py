@@ -62,20 +62,24 @@ class Follower:
 
     async def iterate(self) -> AsyncGenerator[StoredRun, None]:
         """Yield the current run and each later one, until closed. Call `join` first."""
+        pointers: list[Pointer] = []
         while not self.closed:
-            for pointer in await self._read_pointers():
-                if self.closed:
-                    return
-                if pointer.id == self._run_id:
-                    continue
+            if not pointers:
+                if self._head is not None:
+                    await self._wait_for_change()
+                pointers = await self._read_pointers()
+                continue
+            pointer = pointers.pop(0)
+            if pointer.id != self._run_id:
                 self._run_id = pointer.id
                 async with broker_timeout():
                     run = await self._log.find(self._channel, pointer, verify=True)
                 if run is not None and not run.state.discarded:
                     yield run
-            await self._wait_for_change()
 
     async def _read_pointers(self) -> list[Pointer]:
+        if self.closed:
+            return []
         broker = self._log.gateway.node.broker
         limit = 1 if self._head is None else POINTER_HISTORY
         async with broker_timeout():

@@ -15,6 +15,7 @@ from tidegate.runs.log import END, HEARTBEAT, broker_timeout, decode_data
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from tidegate.gateway.subscription.subscription import Subscription
     from tidegate.runs.log import RunLog
 
 
@@ -22,6 +23,7 @@ INTERRUPTED: Final = "interrupted"
 
 _CURSOR: Final = re.compile(r"([0-9]{1,16})_(.+)")
 _PROBE_SECONDS: Final = 3.0
+_BLOCKED_SECONDS: Final = 1.0
 
 
 def interruption() -> RunFailed:
@@ -69,15 +71,20 @@ class Reader:
         parts = _CURSOR.fullmatch(cursor or "")
         self._version = self._checked_version = int(parts[1]) if parts else -1
         self._progress_at = asyncio.get_running_loop().time()
-        self.subscription = log.gateway.node.subscribe(
-            StreamRequest(
-                channels=(channel,), cursor=parts[2] if parts else None, from_beginning=True
-            )
+        self._request = StreamRequest(
+            channels=(channel,), cursor=parts[2] if parts else None, from_beginning=True
         )
-        self.subscription.on_ready = self
+        self._has_joined = False
+        self._may_join_again = False  # A blocked loop may have made the join time out.
+        self.subscription = self._subscribe()
         readers.add(self)
         if cursor and not parts:
             self.end(RunFailed("invalid_cursor", "the cursor is invalid; reconnect without one"))
+
+    def _subscribe(self) -> Subscription:
+        subscription = self._log.gateway.node.subscribe(self._request)
+        subscription.on_ready = self
+        return subscription
 
     def __call__(self) -> None:
         """Wake the consumer."""
@@ -97,6 +104,7 @@ class Reader:
                 if frame is not None and frame.type == STATE_RESYNC_REQUIRED:
                     self.end(history_lost())
                 continue
+            self._has_joined = True
             record = frame.publication
             if record.version is None:
                 self._saves = False
@@ -110,7 +118,13 @@ class Reader:
                 self.end(history_lost())
             else:
                 self._take_final(decode_data(record))
-        if self.subscription.ended:
+        if self.ended or not self.subscription.ended:
+            return None
+        if self._may_join_again and not self._has_joined:
+            self._may_join_again = False
+            self.subscription.abort()
+            self.subscription = self._subscribe()
+        else:
             self.end(interruption())
         return None
 
@@ -136,6 +150,8 @@ class Reader:
     def discount(self, seconds: float, now: float) -> None:
         """Do not count time in which this node's event loop was blocked as silence."""
         self._progress_at = min(now, self._progress_at + seconds)
+        if seconds >= _BLOCKED_SECONDS:
+            self._may_join_again = True
 
     def needs_probe(self, now: float, producer_timeout: float) -> bool:
         """Return true once for each `producer_timeout` without a record."""

@@ -152,15 +152,16 @@ class Runs:
 
     def _open(self) -> None:
         self._is_open = True
+        self._signals = chain_of_loop()
         self._shutdown = Shutdown(
             self._producers,
             self._readers,
             timeout=self._shutdown_timeout,
             on_end_timeout=self._on_end_timeout,
             will_be_closed=self._will_be_closed,
+            keep_server_waiting=self._signals.keep_server_waiting,
         )
         self._timer = MergeTimer()
-        self._signals = chain_of_loop()
         self._signals.add_background(self._shutdown)
 
     def _will_be_closed(self) -> bool:
@@ -288,7 +289,7 @@ class Runs:
             wait_for_turn=wait_for_turn,
             marks_stop=rules.thread is not None,
         )
-        self._shutdown.has_produced = True
+        self._shutdown.notice_producer(producer)
         self._producers[run._channel] = producer
         producer.task.add_done_callback(lambda _: self._producers.pop(run._channel))
         producer.task.add_done_callback(lambda _: awake.close())

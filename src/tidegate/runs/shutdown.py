@@ -2,7 +2,7 @@
 
 A server receives the signal without delay, so that it stops listening and other processes get the
 new questions. Until then this node accepts them. The server next waits for its open responses, and
-finally leaves the lifespan, which calls `Shutdown.drain`.
+uvicorn also for the runs. It finally leaves the lifespan, which calls `Shutdown.drain`.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ class Shutdown:
         timeout: ``shutdown_timeout``.
         on_end_timeout: that of `Runs`.
         will_be_closed: returns whether a lifespan or an ``async with`` block will call `drain`.
+        keep_server_waiting: see `SignalChain.keep_server_waiting`.
 
     Attributes:
         refusing: no run may start.
-        has_produced: a run has started on this node.
         streams: the streams of runs. The gateway's drain would close them before their runs finish.
         followers: closed as soon as the shutdown begins, because they may wait forever.
     """
@@ -53,7 +53,9 @@ class Shutdown:
         timeout: float,
         on_end_timeout: float,
         will_be_closed: Callable[[], bool],
+        keep_server_waiting: Callable[[asyncio.Task[None]], None],
     ) -> None:
+        self._keep_server_waiting = keep_server_waiting
         self._producers = producers
         self._readers = readers
         self._timeout = timeout
@@ -63,7 +65,7 @@ class Shutdown:
         self._deadline: float | None = None  # In loop time, once the shutdown has begun.
         self._tasks: list[asyncio.Task[None]] = []  # Started by the signal.
         self.refusing = False
-        self.has_produced = False
+        self._has_produced = False
         self.streams = Drain(linger_seconds=timeout)
         self.followers = Drain(linger_seconds=0, alone=False)
 
@@ -72,10 +74,18 @@ class Shutdown:
         """See `Background`. A handler that cancels the main task would interrupt `drain`."""
         return self._will_be_closed() and not self.refusing
 
+    def notice_producer(self, producer: Producer) -> None:
+        """Note that a run has started on this node."""
+        self._has_produced = True
+        if self._deadline is not None:
+            self._keep_server_waiting(producer.task)
+
     def notice_signal(self, age: float, forwarded: asyncio.Event) -> None:
         """See `Background`."""
         if self._deadline is None:
             self._deadline = self._loop.time() - age + self._timeout
+        for producer in self._producers.values():
+            self._keep_server_waiting(producer.task)
         self.followers.refuse()
         for work in self.followers.drain(), self._enforce_deadline(forwarded):
             self._tasks.append(self._loop.create_task(work, context=contextvars.Context()))
@@ -117,7 +127,7 @@ class Shutdown:
             await self._end_producers(self._deadline)
         # Let the final records travel back from the broker to this node's readers.
         for _ in range(20):
-            if self._readers and self.has_produced:
+            if self._readers and self._has_produced:
                 await asyncio.sleep(FLUSH_SECONDS / 20)
         await self.streams.drain()
         self._interrupt_readers()

@@ -119,7 +119,6 @@ class _RunFeed:
 
     def __init__(self, reader: Reader, protocol: RunProtocol | None) -> None:
         self._reader = reader
-        self._subscription = reader.subscription
         self._raw = protocol is None
         self._encode_end = _encode_raw_end if protocol is None else protocol.encode_end
         self._unsent: list[bytes] = []
@@ -139,11 +138,11 @@ class _RunFeed:
 
     @property
     def evicted(self) -> bool:
-        return self._subscription.evicted
+        return self._reader.subscription.evicted
 
     @property
     def waiting_bytes(self) -> int:
-        return self._subscription.waiting_bytes + sum(map(len, self._unsent))
+        return self._reader.subscription.waiting_bytes + sum(map(len, self._unsent))
 
     def _take(self) -> list[bytes]:
         frames, self._unsent = self._unsent, []
@@ -154,7 +153,7 @@ class _RunFeed:
             frame = append_id(event.raw, reader.cursor.encode()) if self._raw else event.raw
             frames.append(frame)
             size += len(frame)
-        self._subscription.counts.deliveries.events += len(frames)
+        self._reader.subscription.counts.deliveries.events += len(frames)
         if reader.ended:
             self._end_taken = True
             if last := self._encode_end(reader.failure):
@@ -187,20 +186,20 @@ class _RunFeed:
         return [last] if last else []
 
     def arm(self) -> bool:
-        return not self._unsent and self._subscription.arm()
+        return not self._unsent and self._reader.subscription.arm()
 
     def disarm(self) -> None:
-        self._subscription.disarm()
+        self._reader.subscription.disarm()
 
     def evict(self, reason: EvictionReason) -> None:
-        self._subscription.evict(reason)
+        self._reader.subscription.evict(reason)
 
     def abort(self) -> None:
         self._unsent, self._end_taken = [], True
         self._reader.end(interruption())
 
     def statistics(self) -> object:
-        return self._subscription.statistics()
+        return self._reader.subscription.statistics()
 
     def share_key(self) -> None:
         return None

@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakKeyDictionary, ref
 
 from tidegate._internal.clock import monotonic
+from tidegate.stream._uvicorn.shutdown import postpone_lifespan_shutdown
+from tidegate.stream.listeners import may_be_listening
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container
@@ -125,6 +127,12 @@ class SignalChain:
         loop = self._loop_ref()
         if loop is not None and _chains.get(loop) is self:
             del _chains[loop]
+
+    def keep_server_waiting(self, task: asyncio.Task[None]) -> None:
+        """Ask the server not to leave its lifespan before `task` is done. Only uvicorn can."""
+        if signal.SIGTERM in self._chained:
+            _, former = self._chained[signal.SIGTERM]
+            postpone_lifespan_shutdown(former, task)
 
     async def settled(self) -> None:
         """Wait for any signal-triggered drain to finish."""
@@ -309,9 +317,12 @@ def chain_of_loop() -> SignalChain:
 
 
 def _is_fatal(handler: object) -> bool:
-    """Return whether `handler` ends the program in a way that cannot be postponed."""
+    """Return whether `handler` may end the program in a way that cannot be postponed."""
     if handler is signal.SIG_DFL:
         return True
+    if _is_loop_handler(handler, asyncio.get_running_loop()):
+        # The loop hides what it will call. Outside a server, that often cancels every task.
+        return not may_be_listening()
     # asyncio.run's handler of SIGINT cancels the main task.
     method = handler.func if isinstance(handler, partial) else None
     return isinstance(getattr(method, "__self__", None), asyncio.Runner)
