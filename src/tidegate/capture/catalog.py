@@ -152,10 +152,11 @@ class Facts:
 
     def can_read(self, columns: Iterable[Column]) -> bool:
         """Return whether a query for these columns would succeed."""
-        names = (name for column in columns for name in column.inputs)
-        if self.ignores_case:
-            return all(name.lower() in self.readable for name in names)
-        return all(name in self.readable for name in names)
+        for column in columns:
+            for name in column.inputs:
+                if (name.lower() if self.ignores_case else name) not in self.readable:
+                    return False
+        return True
 
 
 _MISSING: Final = Facts()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, NamedTuple
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from uuid import UUID
 
 from tidegate.capture import models
 from tidegate.capture.database import is_out_of_range
@@ -22,6 +24,9 @@ if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
 
     _Values = dict[str, Any]
+
+
+_EXACT_TYPES: Final = frozenset({int, str, bytes, UUID, NoneType})
 
 
 class Event(NamedTuple):
@@ -162,8 +167,8 @@ class Changes:
         """Build a watch's events. If that fails, report it, and build them without fields."""
         with self.database.fail_open(watch.table):
             return list(self._build_events(watch, affected, skips, with_fields=True))
-        # `fail_open` has swallowed an exception, which mypy does not expect of it.
-        return self._build_events(watch, affected, skips, with_fields=False)  # type: ignore[unreachable]
+        # `fail_open` has swallowed an exception.
+        return self._build_events(watch, affected, skips, with_fields=False)
 
     def _find_affected(self, watch: Watch, links: dict[Link, dict[Key, bool]]) -> list[_Affected]:
         """Lead each link's rows back to the watched rows."""
@@ -239,11 +244,15 @@ class Changes:
         """Decode both versions of each row, and assign them to their channels."""
         changes = models.ChangeSet(watch.events, summarize=self.summarizes)
         affected, surplus = self._set_surplus_aside(watch, affected)
-        self._load_paths(watch, [row.old for row in affected if row.old], OLD)
-        self._load_paths(watch, [row.new for row in affected if row.new], NEW)
+        if watch.has_paths:
+            self._load_paths(watch, [row.old for row in affected if row.old], OLD)
+            self._load_paths(watch, [row.new for row in affected if row.new], NEW)
         for index, (old_row, new_row, is_written) in enumerate(affected):
-            old = self._read_values(watch, sources, old_row, OLD, location) if old_row else None
             new = self._read_values(watch, sources, new_row, NEW, location) if new_row else None
+            if not watch.has_paths and old_row and new_row and _are_same(old_row, new_row):
+                old = new  # the usual update, which changes no sent column and no channel
+            else:
+                old = self._read_values(watch, sources, old_row, OLD, location) if old_row else None
             if not (values := new or old):  # neither version is a row of this model
                 continue
             key = tuple(values[name] for name in watch.events.keys)
@@ -350,6 +359,12 @@ class Changes:
                     continue
                 stored = table.pick((source.column,))(row or ())
                 values[name] = self._decode(source, stored[0]) if stored else _Unreadable("")
+
+
+def _are_same(old: Row, new: Row) -> bool:
+    """Compare only types whose equal values also have equal text, unlike ``1.0`` and ``1.00``."""
+    types = [*map(type, old)]
+    return _EXACT_TYPES.issuperset(types) and types == [*map(type, new)] and old == new
 
 
 def _select_routing_sources(watch: Watch) -> dict[str, Source]:

@@ -147,16 +147,13 @@ class Database(ABC):
         if not (self.is_migrating and cause is Cause.PERMISSION):
             report_miss(table.name, cause, table.reported)
 
-    @contextmanager
-    def fail_open(self, table: Table) -> Iterator[None]:
+    def fail_open(self, table: Table) -> _FailOpen:
         """Report an exception of our own code as a miss, and let the write continue."""
-        try:
-            yield
-        except self.errors:
-            self.catalog.clear()
-            raise
-        except Exception:  # noqa: BLE001 - also those of the application's types and expressions
-            self.report(table, Cause.ERROR)
+        return _FailOpen(self, table)
+
+    def note_write_lock(self) -> None:
+        """Record that the transaction has begun with SQLite's write lock."""
+        self._has_write_lock = True
 
     def take_write_lock(self) -> None:
         """On SQLite, become the only writer. A transaction that has read cannot wait for that."""
@@ -283,6 +280,26 @@ class Database(ABC):
         facts = self.get_facts(table)
         types = [facts.readable.get(column.name) for column in columns]
         return _match_arrays(names, types, keys, has_index=facts.has_index.get(columns[0].name))
+
+
+class _FailOpen:
+    """A class, because each write enters it several times, and a generator costs more."""
+
+    def __init__(self, database: Database, table: Table) -> None:
+        self._database = database
+        self._table = table
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        if isinstance(error, self._database.errors):
+            self._database.catalog.clear()
+            return False
+        self._database.report(self._table, Cause.ERROR)  # also for the application's types
+        return True
 
 
 def freeze(rows: list[Row]) -> list[Row]:

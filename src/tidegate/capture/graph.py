@@ -171,6 +171,11 @@ class Watch:
         return sources if self.discriminator is None else [*sources, self.discriminator]
 
     @cached_property
+    def has_paths(self) -> bool:
+        """Whether a foreign key leads to any of its values."""
+        return any(source.hops for source in (*self.sources.values(), *self.channel_sources))
+
+    @cached_property
     def tables(self) -> set[Table]:
         """All that its events are read from."""
         sources = *self.sources.values(), *self.channel_sources
@@ -225,7 +230,10 @@ class Cascade(NamedTuple):
 
 def is_assigned(columns: Iterable[Column], assigned: Set[str]) -> bool:
     """Return whether setting the columns of these names can change any of ``columns``."""
-    return any(not column.inputs.isdisjoint(assigned) for column in columns)
+    for column in columns:  # noqa: SIM110 - faster, and every write calls this several times
+        if not column.inputs.isdisjoint(assigned):
+            return True
+    return False
 
 
 def add_watch(watch: Watch, parts: Iterable[tuple[Role, tuple[Hop, ...]]]) -> None:

@@ -163,11 +163,20 @@ class Lookup:
         if write.is_many and keys and is_exact and (lock is Lock.NONE or _is_sorted(keys)):
             order = ", ".join(str(index + 1) for index in range(len(self._table.key)))
             return self._read_keys(keys, f" ORDER BY {order}{suffix}")
+        if self._database.vendor == "sqlite" and keys and is_exact and len(keys) == 1:
+            return self._read_sqlite_key(keys[0])
         if write.is_repeatable():
             return freeze(write.select(self.format_values(write.qualifier), suffix))
         if keys is None:
             return None
         return self._read_keys(keys)  # the rest of the condition may exclude some of them
+
+    def _read_sqlite_key(self, key: Key) -> list[Row]:
+        """Read one row, which is cheaper than compiling the statement's condition again."""
+        database, table = self._database, self._table
+        name = database.quote(table.name)
+        terms = [f"{database.format_column(column, name)} = %s" for column in table.key]
+        return database.select(table, self._columns, " AND ".join(terms), key)
 
     def _lock_by_value(self, key: Key) -> list[Row]:
         """Lock a row weakly if the update keeps its unique values, or else strongly."""

@@ -7,13 +7,14 @@ from typing import Final
 from django import conf
 from django.apps import AppConfig
 from django.core import checks
-from django.core.signals import request_finished, request_started
+from django.core.signals import request_finished, request_started, setting_changed
 from django.db.models.signals import pre_migrate
 
 from tidegate.capture.django.graph import list_declarations
 from tidegate.django.checks import check_project
 from tidegate.django.databases import prepare_databases
 from tidegate.django.preloading import import_before_sqlite_writes, import_writer
+from tidegate.django.publishing import forget_checks
 from tidegate.django.requests import finish_request, start_request
 from tidegate.django.schema import keep_tables_current
 from tidegate.django.unwatched import start_refresh
@@ -36,6 +37,7 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
             declaration.find_fields()  # raises if a channel's path is invalid
         checks.register(check_project, "tidegate")
         pre_migrate.connect(keep_tables_current, sender=self)
+        setting_changed.connect(forget_checks)
         import_before_sqlite_writes()
         request_started.connect(_prepare_server)
         request_started.connect(note_request_start)

@@ -107,8 +107,10 @@ def _merge_inherited_tables(model: Any) -> None:
     def save_table(self: Any, *args: Any, **options: Any) -> Any:
         save = own.__get__(self) if own else getattr(super(model, self), internals.SAVE_TABLE)
         concrete = self._meta.concrete_model
+        if not concrete._meta.parents:
+            return save(*args, **options)
         given = dict(zip(("raw", "cls", "insert", "update", "using"), args, strict=False)) | options
-        if given.get("raw") or not concrete._meta.parents:
+        if given.get("raw"):
             return save(*args, **options)
         state = vars(self._state)
         batch = state.setdefault(_BATCH, Batch(connections[given["using"]], summarizes=False))

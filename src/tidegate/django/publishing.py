@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -60,24 +61,28 @@ def publish(
 
 def store_captured(database: DjangoDatabase, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
     """Insert the events of watched models, unless a migration precedes the outbox."""
-    alias = database.connection.alias
+    connection = database.connection
     if database.is_migrating:
-        is_set_up = apps.is_installed("tidegate.django") and alias in list_aliases()
+        is_set_up = apps.is_installed("tidegate.django") and connection.alias in list_aliases()
         if not (is_set_up and database.catalog.has_outbox(database, None)):
             return
-    write_frames(alias, events)
-
-
-def join_transaction(alias: str) -> AbstractContextManager[Any]:
-    """Return a context for the current transaction, without a savepoint, or for a new one."""
-    context: AbstractContextManager[Any] = transaction.atomic(alias)
-    return nullcontext() if connections[alias].in_atomic_block else context
+    _check_database(connection.alias)
+    _insert(connection, events)
 
 
 def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
     """Insert encoded events. Raises the last two errors of `publish`."""
-    if not events:
-        return
+    _check_database(alias)
+    _insert(connections[alias], events)
+
+
+def forget_checks(**_: object) -> None:
+    """Receive ``setting_changed``, which a test sends."""
+    _check_database.cache_clear()
+
+
+@lru_cache(maxsize=64)  # only a success, which would cost each write a tenth of its time
+def _check_database(alias: str) -> None:
     if not apps.is_installed("tidegate.django"):
         raise ImproperlyConfigured('Add "tidegate.django" to INSTALLED_APPS, and run migrate.')
     if alias not in list_aliases():
@@ -85,10 +90,14 @@ def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
             f"No relay reads the database {alias!r}, so its events would be lost. "
             'Add it to TIDEGATE["DATABASES"], and let your routers migrate "tidegate" there.'
         )
+
+
+def _insert(connection: Any, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
+    """Insert in the current transaction, without a savepoint, or else in a new one."""
     from tidegate.django.outbox import get_outbox  # noqa: PLC0415
 
-    connection = connections[alias]
-    with hide_statements(connection), join_transaction(alias):
+    joined = nullcontext() if connection.in_atomic_block else transaction.atomic(connection.alias)
+    with hide_statements(connection), joined:
         get_outbox(connection).write(connection, [frame for _, frame in events])
         if is_capturing():
             Recording(events).schedule(connection)

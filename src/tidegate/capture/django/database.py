@@ -45,6 +45,10 @@ class DjangoDatabase(Database):
         """Run a statement on a cursor of the driver."""
         connection = self.connection
         connection.validate_no_broken_transaction()
+        if self.vendor == "sqlite" and connection.connection is not None:
+            # Django's wrapper costs more than such a statement, and selects no tenant here.
+            with connection.wrap_database_errors:
+                return _fetch_and_close(connection.create_cursor(), sql, parameters)
         with closing(connection.cursor()) as wrapper, connection.wrap_database_errors:
             wrapper.cursor.execute(sql, list(parameters))
             return list(wrapper.cursor.fetchall()) if wrapper.cursor.description else []
@@ -65,11 +69,20 @@ class DjangoDatabase(Database):
         return self.connection.isolation_level not in {"read committed", "read uncommitted"}
 
 
+def _fetch_and_close(cursor: Any, sql: str, parameters: Sequence[Any]) -> list[Row]:
+    try:
+        # With None, Django does not search the text for placeholders.
+        cursor.execute(sql, list(parameters) if "%" in sql else None)
+        return list(cursor.fetchall())
+    finally:
+        cursor.close()
+
+
 def get_catalog(connection: Any) -> Catalog:
     """Return the catalog that the threads' connections of one alias share."""
     settings = connection.settings_dict
     return _get_catalog(
-        connection.alias, *(str(settings[name]) for name in ("NAME", "USER", "HOST"))
+        connection.alias, str(settings["NAME"]), str(settings["USER"]), str(settings["HOST"])
     )
 
 

@@ -257,14 +257,21 @@ class _Compiler:
             return execute()
         write, batch = described
         transaction = enclose_statement(self.connection)
-        if attempt is not None and needs_own_transaction(self.connection):
+        is_own = needs_own_transaction(self.connection)
+        if attempt is not None and is_own:
             transaction = attempt.hold_errors(transaction)
+        if not has_others:  # the usual case
+            with transaction:
+                if is_own and getattr(self.connection, "transaction_mode", None) == "IMMEDIATE":
+                    batch.database.note_write_lock()
+                with self._publish_afterwards(write, batch):
+                    return execute()
         with ExitStack() as stack:
             stack.enter_context(transaction)
             stack.enter_context(self._publish_afterwards(write, batch))
             if shares:
                 stack.enter_context(batch.share())
-            elif has_others:
+            else:
                 stack.enter_context(call_before_related_updates(self.query, stack.close))
             return execute()
 

@@ -136,7 +136,9 @@ def enclose_statement(connection: Any) -> AbstractContextManager[None]:
         return nullcontext()
     if _has_begun(connection):
         return _join_transaction(connection)
-    return hide_transaction(connection, _open_transaction(connection))
+    if connection.vendor == "postgresql":
+        return hide_transaction(connection, _open_postgres_transaction(connection))
+    return hide_transaction(connection, transaction.atomic(connection.alias))
 
 
 def _has_begun(connection: Any) -> bool:
@@ -160,11 +162,11 @@ def _join_transaction(connection: Any) -> Iterator[None]:
 
 
 @contextmanager
-def _open_transaction(connection: Any) -> Iterator[None]:
+def _open_postgres_transaction(connection: Any) -> Iterator[None]:
     """Open a transaction at the isolation level that the statement alone would have."""
     # PostgreSQL's drivers apply OPTIONS["isolation_level"] only to transactions that they begin.
     driver = connection.connection
-    level = driver.isolation_level if connection.vendor == "postgresql" else None
+    level = driver.isolation_level
     if level is not None:
         driver.isolation_level = None
     try:

@@ -172,8 +172,10 @@ class DjangoWrite(Write):
     def _where(self) -> Any:
         """The condition without joins. An update's compiler has rewritten its own by now."""
         where = self._query.where
+        if self.verb != "delete":
+            return where
         has_groups = where.contains_aggregate or where.contains_over_clause
-        if self.verb != "delete" or (self._compiler.single_alias and not has_groups):
+        if self._compiler.single_alias and not has_groups:
             return where
         inner, outer = self._query.chain(Query), DeleteQuery(self._query.model)
         inner.clear_select_clause()

@@ -13,7 +13,7 @@ import zlib
 from base64 import b64encode
 from contextlib import closing
 from datetime import UTC, datetime
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidegate.backends.sql.names import qualify_table
@@ -229,12 +229,19 @@ def _list_value_inserts(
     rows: list[dict[str, Any]],
 ) -> Iterator[_Statement]:
     """Yield statements with a list of values for each row. ``time_columns`` get the time."""
-    names = ", ".join(columns + time_columns)
-    expressions = ["%s"] * len(columns) + [_NOW[dialect]] * len(time_columns)
-    row_sql = f"({', '.join(expressions)})"
+    names, row_sql = _format_columns(dialect, columns, time_columns)
     for batch in split_rows(rows, _SQLITE_ROWS if dialect == "sqlite" else len(rows)):
         values = [row[name] for row in batch for name in columns]
         yield f"INSERT INTO {table} ({names}) VALUES {', '.join([row_sql] * len(batch))}", values
+
+
+@cache
+def _format_columns(
+    dialect: str, columns: tuple[str, ...], time_columns: tuple[str, ...]
+) -> tuple[str, str]:
+    """Return the list of names, and that of one row's values."""
+    expressions = ["%s"] * len(columns) + [_NOW[dialect]] * len(time_columns)
+    return ", ".join(columns + time_columns), f"({', '.join(expressions)})"
 
 
 def _list_postgres_inserts(table: str, rows: list[dict[str, Any]]) -> Iterator[_Statement]:
