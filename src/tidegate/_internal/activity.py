@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 SLEEP_AFTER = 10.0
 """Seconds from the last use until the process sleeps."""
 
+_POLL_FACTOR: Final = 7.5
+"""After a poll, it waits this many times as long. Another poll is likely, and sleeping and waking
+once cost about as many statements as staying awake for that time."""
+
 MAX_SLEEP: Final = 3600.0
 """Then it wakes anyway, to relay the rows that came without a notification and to clean up."""
 
@@ -80,6 +84,7 @@ class Activity:
         self._task: asyncio.Task[None] | None = None
         self._used = asyncio.Event()  # set by any use since the task started
         self._attempted = asyncio.Event()  # set and replaced after each attempt to wake
+        self._polled_until = 0.0  # it stays awake until then; set by `note_poll`
         self.problem: str | None = None
         self.touch()
         if not self.relays:
@@ -91,6 +96,10 @@ class Activity:
         """Note a use. A sleeping process starts to wake."""
         self._sleep_at = monotonic() + SLEEP_AFTER
         self._used.set()
+
+    def note_poll(self) -> None:
+        """Stay awake for the next poll, which comes late if the tab is hidden or workers many."""
+        self._polled_until = monotonic() + _POLL_FACTOR * SLEEP_AFTER
 
     async def wake(self) -> None:
         """Note a use, and wait until the process is awake.
@@ -120,7 +129,7 @@ class Activity:
         if self.is_used():
             self.touch()
         running = self._task is not None and not self._task.done()
-        if self.relays and not running and monotonic() >= self._sleep_at:
+        if self.relays and not running and monotonic() >= max(self._sleep_at, self._polled_until):
             self._used.clear()
             self._task = self._start_task(self._sleep_until_used, "sleep")
 

@@ -126,6 +126,7 @@ async def poll_channels(
         StreamDenied: no channel has a configured namespace.
         TimeoutError: there was no progress by the deadline.
     """
+    node.activity.note_poll()
     denied = dict.fromkeys(node.namespaces.unknown(request.channels), "unknown_namespace")
     allowed = [name for name in request.channels if name not in denied]
     if not allowed:
