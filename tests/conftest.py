@@ -2,9 +2,12 @@
 
 import gc
 import os
+import shutil
 import signal
 import sys
+import tempfile
 from collections import Counter
+from pathlib import Path
 
 import certifi
 import pytest
@@ -101,6 +104,7 @@ def mariadb():
 
     with mariadb_server() as server:
         yield server
+    _delete_history_files(server.port)
 
 
 @pytest.fixture(scope="session")
@@ -110,6 +114,13 @@ def mysql():
 
     with mysql_server() as server:
         yield server
+    _delete_history_files(server.port)
+
+
+def _delete_history_files(port):
+    """Delete what the default broker has stored for the databases of a MySQL server."""
+    for folder in Path(tempfile.gettempdir()).glob(f"tidegate-{os.geteuid()}/*-{port}-*"):
+        shutil.rmtree(folder)
 
 
 @pytest.fixture

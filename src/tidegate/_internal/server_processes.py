@@ -1,4 +1,4 @@
-"""Detect that the ASGI server runs this application in several worker processes."""
+"""Detects that a server runs this application, and in several worker processes."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import traceback
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from logging import Logger
 
 
@@ -20,6 +21,11 @@ _SETTINGS: Final = {
     "hypercorn.asyncio.run": ("config", "workers"),
 }
 _FLAG: Final = re.compile(r" --workers[ =]([0-9]+)")
+
+
+def is_from_server(environ: Mapping[str, object]) -> bool:
+    """Tell a WSGI server's request from one that a task or a test client has built."""
+    return "SERVER_SOFTWARE" in environ or "uwsgi.version" in environ
 
 
 def warn_if_several_workers(logger: Logger, subject: str, fix: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Final
 
 from django import conf
@@ -29,6 +30,7 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
     name = "tidegate.django"
     label = "tidegate"
     serves_requests = False  # set by the first one; it stays false in commands and workers
+    server_pid = 0  # of the process that has had a request from a server, and not a test client
 
     def ready(self) -> None:
         """Run before a test runner switches to the test databases."""
@@ -40,6 +42,7 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
         setting_changed.connect(forget_checks)
         import_before_sqlite_writes()
         request_started.connect(_prepare_server)
+        request_started.connect(_note_server)
         request_started.connect(note_request_start)
         request_started.connect(start_refresh)
         request_started.connect(start_request)
@@ -49,6 +52,12 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
                 options = engine.setdefault("OPTIONS", {})
                 # First, so that a project's own tag of this name wins.
                 options["builtins"] = list(dict.fromkeys([_TAGS, *options.get("builtins", ())]))
+
+
+def _note_server(sender: object, **_: object) -> None:
+    handlers = getattr(sender, "__mro__", ())  # Django REST Framework's client has a subclass
+    if all(handler.__module__ != "django.test.client" for handler in handlers):
+        TidegateConfig.server_pid = os.getpid()
 
 
 def _prepare_server(**_: object) -> None:

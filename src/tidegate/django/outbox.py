@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from django import conf
+from django.apps import apps
 from django.db import connections
 
 # First, because threads wait for each other at this module; see ``preloading.py``.
@@ -84,11 +86,20 @@ def _create_writer(connection: Any) -> DbapiWriter:
         config,
         label=f"the database {connection.alias!r}",
         command=f"tidegate outbox flush --django {conf.settings.SETTINGS_MODULE or 'SETTINGS'}",
+        start_relay=_start_relay,
     )
     writer = DbapiWriter(dialect, notify=config.notify == "on", backlog_check=check)
     if (log := find_log(connection)) is not None:
         writer.log = LogWriter(log, config.completed_ttl)
     return writer
+
+
+def _start_relay() -> bool:
+    if apps.get_app_config("tidegate").server_pid != os.getpid():
+        return False
+    from tidegate.django.runtime import start_relay  # noqa: PLC0415 - imports the gateway
+
+    return start_relay()
 
 
 def _find_schema(connection: Any, event_type: str) -> str:

@@ -12,7 +12,12 @@ from django.db import connections
 
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.service import ProjectService
-from tidegate.live.operations import check_broker_is_shared, submit_in_test, submit_to_runtime
+from tidegate.live.operations import (
+    check_broker_is_shared,
+    start_for_backlog,
+    submit_in_test,
+    submit_to_runtime,
+)
 from tidegate.live.runtime import Runtime
 
 if TYPE_CHECKING:
@@ -57,6 +62,11 @@ def get_runtime(
         if loop is None and for_clients:
             service.interim_runtime = None
         return _process.runtime
+
+
+def start_relay() -> bool:
+    """Start the relay for overdue rows; see `start_for_backlog`."""
+    return start_for_backlog(get_service(), lambda: get_runtime(None, for_clients=False))
 
 
 def _submit(operation: Operation[Any]) -> Future[Any]:

@@ -1,4 +1,4 @@
-"""The default broker of an application on SQLite: a shared history file beside its database."""
+"""A default broker that is a shared history file. On SQLite, it lies beside the database."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import logging
 import sqlite3
 import zlib
+from abc import abstractmethod
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from tidegate._internal.clock import monotonic
@@ -22,6 +23,7 @@ from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.node.losses import LossMonitor
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
     from pathlib import Path
 
     from tidegate.gateway.brokers.base import Broker, BrokerSink
@@ -30,9 +32,9 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.live")
 # A fingerprint starts with the low 32 bits of its row's id.
-_SELECT_ROW: Final = """
+SELECT_OUTBOX_ROW: Final = """
 SELECT id, channels, frame FROM tidegate_outbox
-WHERE id = (SELECT max(id) - (max(id) - ?) % 4294967296 FROM tidegate_outbox)"""
+WHERE id = (SELECT max(id) - (max(id) - :short_id) % 4294967296 FROM tidegate_outbox)"""
 _COUNT_REVOCATIONS: Final = "SELECT count(*) FROM revocations WHERE until > ?"
 
 
@@ -41,13 +43,13 @@ class _Unusable(Exception):
 
 
 class HistoryFileGateway(HostedGateway):
-    """Uses the history file of ``database``, or the memory broker if that file is unusable."""
+    """Uses the history file that ``create`` returns, or the memory broker if it is unusable."""
 
     def __init__(self, database: Path, **options: Any) -> None:
         self._fallback_reason = ""  # logged at each start, so not by scripts that only write
         broker: Broker
         try:
-            broker = _HistoryFile(database)
+            broker = SqliteHistoryFile(database)
         except ConfigError as error:
             broker, self._fallback_reason = MemoryBroker(), str(error)
         super().__init__(broker, **options)
@@ -68,15 +70,15 @@ class HistoryFileGateway(HostedGateway):
         return await super().__aenter__()
 
 
-class _HistoryFile(SharedSqliteBroker):
-    def __init__(self, database: Path) -> None:
-        self._database = database
+class HistoryFile(SharedSqliteBroker):
+    """The history of an application's database."""
+
+    def __init__(self, path: str | Path) -> None:
         # No fsync competes with the application's. What a power failure loses is sent again.
-        super().__init__(Log.beside(str(database)).history, synchronous="normal")
+        super().__init__(path, synchronous="normal")
 
     async def start(self, sink: BrokerSink) -> None:
-        if not await asyncio.to_thread(self._database.parent.exists):  # it may be mounted later
-            raise BrokerUnavailable(f"Cannot use the database {self._database}: no such folder")
+        """See `SharedSqliteBroker.start`."""
         self._opened = False
         try:
             await super().start(sink)
@@ -86,17 +88,35 @@ class _HistoryFile(SharedSqliteBroker):
                 raise
             raise _Unusable(str(error)) from error
 
+    async def _check_contents(self) -> None:
+        checkpoints = await self.read_all_checkpoints()
+        self._opened = True
+        await self._compare_with_database(checkpoints)
+
+    @abstractmethod
+    async def _compare_with_database(self, checkpoints: dict[str, str]) -> None:
+        """Delete the history of another database, before the gateway loads its revocations."""
+
+
+class SqliteHistoryFile(HistoryFile):
+    """The file beside a SQLite database."""
+
+    def __init__(self, database: Path) -> None:
+        self._database = database
+        super().__init__(Log.beside(str(database)).history)
+
+    async def start(self, sink: BrokerSink) -> None:
+        """See `SharedSqliteBroker.start`."""
+        if not await asyncio.to_thread(self._database.parent.exists):  # it may be mounted later
+            raise BrokerUnavailable(f"Cannot use the database {self._database}: no such folder")
+        await super().start(sink)
+
     def _create_threads(self) -> None:
         super()._create_threads()
         self._write_context.database = self._database
 
-    async def _check_contents(self) -> None:
-        """Delete the history of another database, before the gateway loads its revocations.
-
-        This also finds a restore that has lost a relay's rows. `LogReader` checks the logged ones.
-        """
-        checkpoints = await self.read_all_checkpoints()
-        self._opened = True
+    async def _compare_with_database(self, checkpoints: dict[str, str]) -> None:
+        """Also find a restore that has lost a relay's rows. `LogReader` checks the logged ones."""
         for source in [name for name in checkpoints if name.startswith(f"{LOG_SOURCE}-")]:
             del checkpoints[source]  # that of a Django project's other database
         if not any(checkpoints):
@@ -111,21 +131,12 @@ class _HistoryFile(SharedSqliteBroker):
             if change == "was restored":
                 store.clear(revocations=False)
                 return 0
-            ((count,),) = store.connection.execute(_COUNT_REVOCATIONS, (now,))
-            store.clear(revocations=True)  # in a new database, the same ids belong to other users
-            return int(count)
+            return clear_for_new_database(store, now)
 
         lifted = await self._write_shared(clear)
         level = logging.INFO if change == "is new" else logging.WARNING
         _LOG.log(level, "The database %s %s, so its history starts again.", self._database, change)
-        if lifted:
-            _LOG.warning(
-                "The database %s is new, or a backup from before its first event. Its ids may "
-                "belong to other users, so %d revocations were lifted. If you have restored a "
-                "backup, revoke those users and tokens again.",
-                self._database,
-                lifted,
-            )
+        report_lifted_revocations(self._database, lifted)
 
     def _find_change(self, checkpoints: dict[str, str]) -> Literal["is new", "was restored"] | None:
         """Compare the database with checkpoints that were read earlier."""
@@ -136,14 +147,38 @@ class _HistoryFile(SharedSqliteBroker):
                 known = (batches.keys() & checkpoints.keys()) - {LOG_SOURCE}
                 if not (known or _has_same_log(file, checkpoints)):
                     return "is new"
+
+                def find_rows(short_id: int) -> Any:
+                    return file.execute(SELECT_OUTBOX_ROW, {"short_id": short_id})
+
                 lost = any(
-                    _has_lost_rows(file, batches[source], checkpoints[source]) for source in known
+                    has_lost_rows(find_rows, batches[source], checkpoints[source])
+                    for source in known
                 )
                 return "was restored" if lost else None
         except sqlite3.Error as error:
             if _is_temporary(error):
                 raise
             return None  # the outbox reports it, and the next start checks again
+
+
+def clear_for_new_database(store: SharedStore, now: float) -> int:
+    """Empty a history, and return the number of revocations that were still in force."""
+    ((count,),) = store.connection.execute(_COUNT_REVOCATIONS, (now,))
+    store.clear(revocations=True)  # in a new database, the same ids belong to other users
+    return int(count)
+
+
+def report_lifted_revocations(database: object, count: int) -> None:
+    """Log the result of `clear_for_new_database`, unless it is zero."""
+    if count:
+        _LOG.warning(
+            "The database %s is new, or a backup from before its first event. Its ids may "
+            "belong to other users, so %d revocations were lifted. If you have restored a "
+            "backup, revoke those users and tokens again.",
+            database,
+            count,
+        )
 
 
 def _has_same_log(database: sqlite3.Connection, checkpoints: dict[str, str]) -> bool:
@@ -154,8 +189,13 @@ def _has_same_log(database: sqlite3.Connection, checkpoints: dict[str, str]) -> 
     return (position.database_id,) in ids
 
 
-def _has_lost_rows(database: sqlite3.Connection, last_batch: int, checkpoint: str) -> bool:
-    """Return whether a checkpoint covers events that are neither recorded nor in the outbox."""
+def has_lost_rows(
+    find_rows: Callable[[int], Iterable[Any]], last_batch: int, checkpoint: str
+) -> bool:
+    """Return whether a checkpoint covers events that are neither recorded nor in the outbox.
+
+    ``find_rows`` runs `SELECT_OUTBOX_ROW`.
+    """
     sent = CheckpointValue.parse(Checkpoint("", checkpoint).completed or "0")
     if sent.batch <= last_batch:
         return False
@@ -165,7 +205,7 @@ def _has_lost_rows(database: sqlite3.Connection, last_batch: int, checkpoint: st
     # Their ids prove nothing, because a restored database assigns them again.
     missing = sent._replace(carried=b"").listed()
     for short_id in {int.from_bytes(entry[:4]) for entry in missing}:
-        for row, channels, frame in database.execute(_SELECT_ROW, (short_id,)):
+        for row, channels, frame in find_rows(short_id):
             checksum = zlib.crc32(frame)
             missing -= {
                 Sent(row, "", checksum, size, channel).fingerprint()

@@ -1,12 +1,14 @@
-"""Starts the service for a gateway operation in a process that has not served a client yet."""
+"""Starts the service before any client has come: for a gateway operation, or for a backlog."""
 
 from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from tidegate.errors import ConfigError
+from tidegate.errors import ConfigError, TidegateError
+from tidegate.live.mysql_history import MySqlHistoryFile
 from tidegate.live.polling import find_thread_problem
 
 if TYPE_CHECKING:
@@ -23,10 +25,18 @@ _T = TypeVar("_T")
 _RELAY_SECONDS: Final = 1.0
 """On SQLite, the relay cannot start while the caller's own transaction holds the write lock."""
 
+_FLUSH_SECONDS: Final = 1800.0
+
 
 def check_broker_is_shared(gateway: HostedGateway) -> None:
     """Raise `ConfigError` if a process that serves no requests would take the server's place."""
-    if not gateway.node.broker.capabilities.shared:
+    broker = gateway.node.broker
+    if isinstance(broker, MySqlHistoryFile) and not broker.is_in_use():
+        raise ConfigError(
+            "This process cannot reach the clients, because no server is using the history file "
+            f"{broker.path}. Make this call in a request, or configure a broker such as Redis."
+        )
+    if not broker.capabilities.shared:
         raise ConfigError(
             "This process cannot reach the clients, because the broker belongs to one process. "
             "Make this call in a request, or configure a shared broker such as Redis."
@@ -43,6 +53,16 @@ def submit_to_runtime(
     return runtime.submit(_start_and_run(runtime.service, operation))
 
 
+def start_for_backlog(service: LiveService, get_runtime: Callable[[], Runtime[Any]]) -> bool:
+    """Start a server process's relay without waiting. Return false if it runs, or may not run."""
+    gateway = service.gateway
+    if gateway.is_running or not gateway.node.broker.capabilities.shared or find_thread_problem():
+        return False
+    runtime = get_runtime()
+    runtime.submit(_relay_backlog(runtime.service))
+    return True
+
+
 def submit_in_test(gateway: HostedGateway, operation: Operation[_T]) -> Future[_T]:
     """Run an operation without a relay, and leave no connection to a test's database."""
 
@@ -52,6 +72,24 @@ def submit_in_test(gateway: HostedGateway, operation: Operation[_T]) -> Future[_
 
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, run())
+
+
+async def _relay_backlog(service: LiveService) -> None:
+    try:
+        await service.start()
+    except Exception:  # noqa: BLE001 - the service has logged it, and the next check tries again
+        return
+    node = service.gateway.node
+    # The start may have fallen back to the memory broker.
+    if node.broker.capabilities.shared and not isinstance(node.broker, MySqlHistoryFile):
+        return
+    # The clients may use another host's history, which this relay would keep on standby.
+    if node.broker.capabilities.shared and node.standby is None:
+        with node.keep_awake(), suppress(TimeoutError, TidegateError):  # the relay logs faults
+            await asyncio.wait_for(service.flush_outboxes(), _FLUSH_SECONDS)
+    has_clients = service.interim_runtime is None or node.activity.is_used()
+    if not has_clients:
+        await service.stop()
 
 
 async def _start_and_run(service: LiveService, operation: Operation[_T]) -> _T:

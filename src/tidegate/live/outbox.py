@@ -20,7 +20,7 @@ from tidegate.events.sql.tables import Tables
 from tidegate.live.engines import describe_engine
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from sqlalchemy.orm import Session
 
@@ -64,6 +64,8 @@ class Outbox:
         self._log = None if log is None or self._in_memory else LogWriter(log, config.completed_ttl)
         self._known: WeakKeyDictionary[sa.Pool, bool] = WeakKeyDictionary()
         self._warned = False
+        self.start_relay: Callable[[], bool] = lambda: False
+        """See `BacklogCheck`."""
         self.use_schema(None)
 
     def use_schema(self, schema: str | None) -> None:
@@ -77,6 +79,7 @@ class Outbox:
             self._config,
             label=str(database),
             command=_FLUSH_COMMAND,
+            start_relay=lambda: self.start_relay(),  # noqa: PLW0108 - it is replaced later
         )
         notify = self._config.notify == "on"
         self._writer = Writer(

@@ -1,4 +1,4 @@
-"""Lets a writer report an outbox that no relay empties.
+"""Lets a writer notice an outbox that no relay empties, and start a relay or report it.
 
 The check runs after the commit, on the driver's connection, so the application's ORM sees neither
 its statements nor its errors. It reads the start of two indexes, and gives up if it has to wait.
@@ -20,19 +20,19 @@ from tidegate.backends.sql.names import qualify_table
 from tidegate.events.outbox.log import IS_LOGGED, find_progress
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from tidegate.config.events import OutboxTransportConfig
 
 
 _LOG: Final = logging.getLogger("tidegate.live")
-_OVERDUE_MINUTES: Final = 90
+_OVERDUE_SECONDS: Final = 90 * 60
 """Longer than a sleeping relay or an hourly cron job leaves a row."""
 
 _CUTOFF: Final = {
-    "postgresql": f"now() - interval '{_OVERDUE_MINUTES} minutes'",
-    "mysql": f"UTC_TIMESTAMP() - INTERVAL {_OVERDUE_MINUTES} MINUTE",
-    "sqlite": f"datetime('now', '-{_OVERDUE_MINUTES} minutes')",
+    "postgresql": "now() - interval '{} seconds'",
+    "mysql": "UTC_TIMESTAMP() - INTERVAL {} SECOND",
+    "sqlite": "datetime('now', '-{} seconds')",
 }
 # The comments are the timeouts of MariaDB and of MySQL.
 _FIND_OVERDUE: Final = """/*M! SET STATEMENT max_statement_time = 0.25 FOR */
@@ -42,7 +42,7 @@ OR (SELECT due_at FROM {table} WHERE due_at IS NOT NULL AND status <> 'dead'
     ORDER BY due_at LIMIT 1) < {cutoff}"""
 _FIND_OVERDUE_IN_LOG: Final = f"""
 SELECT 1 WHERE (SELECT created_at FROM tidegate_outbox_history WHERE id > ? AND {IS_LOGGED}
-    ORDER BY id LIMIT 1) < {_CUTOFF["sqlite"]}"""
+    ORDER BY id LIMIT 1) < {{cutoff}}"""
 
 
 class BacklogCheck:
@@ -54,14 +54,26 @@ class BacklogCheck:
         config: the outbox's settings.
         label: names the database in the log.
         command: empties this outbox.
+        start_relay: returns whether it has started one, which only a server process may.
     """
 
     def __init__(
-        self, dialect: str, name: str, config: OutboxTransportConfig, *, label: str, command: str
+        self,
+        dialect: str,
+        name: str,
+        config: OutboxTransportConfig,
+        *,
+        label: str,
+        command: str,
+        start_relay: Callable[[], bool],
     ) -> None:
         self._dialect = dialect
         self._name = name
         self._interval = config.cleanup_interval
+        # A short retention makes a row overdue sooner, but only for starting a relay.
+        retention = math.ceil(max(config.completed_ttl, config.cleanup_interval))
+        self._start_after = min(retention, _OVERDUE_SECONDS)
+        self._start_relay = start_relay
         self._label = label
         self._command = command
         self._due_at = math.inf if name == ":memory:" else -math.inf  # monotonic
@@ -92,24 +104,31 @@ class BacklogCheck:
                 return
             self._due_at = now + self._interval
         try:
-            overdue = self._has_overdue_row(schema, connection)
+            overdue = self._has_older_row(schema, connection, self._start_after)
+            if overdue and self._start_relay():
+                _LOG.info("Starting a relay, because events wait in the outbox of %s.", self._label)
+                return
+            if overdue and self._start_after < _OVERDUE_SECONDS:
+                overdue = self._has_older_row(schema, connection, _OVERDUE_SECONDS)
         except Exception as error:  # noqa: BLE001 - the write has succeeded
             _LOG.debug("Cannot check the outbox in %s: %r", self._label, error)
             return
         if overdue:
             _LOG.warning(
                 "Events have waited in the outbox of %s for over %d minutes, and the table grows "
-                "with every write. A relay may start only when somebody opens a live page. Run "
-                "`%s` hourly, for example from cron; it needs tidegate[cli].",
-                *(self._label, _OVERDUE_MINUTES, self._command),
+                "with every write. A server process with a shared broker starts a relay when it "
+                "writes. If none does, run `%s` hourly, for example from cron; it needs "
+                "tidegate[cli].",
+                *(self._label, _OVERDUE_SECONDS // 60, self._command),
             )
 
-    def _has_overdue_row(self, schema: str, connection: Any) -> bool:
+    def _has_older_row(self, schema: str, connection: Any, seconds: int) -> bool:
         dialect = self._dialect
         table = qualify_table(dialect, schema, "tidegate_outbox")
-        query = _FIND_OVERDUE.format(table=table, cutoff=_CUTOFF[dialect])
+        cutoff = _CUTOFF[dialect].format(seconds)
+        query = _FIND_OVERDUE.format(table=table, cutoff=cutoff)
         if dialect == "sqlite":
-            return self._check_sqlite(connection, query)
+            return self._check_sqlite(connection, query, _FIND_OVERDUE_IN_LOG.format(cutoff=cutoff))
         begins = dialect == "postgresql" and connection.autocommit
         with closing(connection.cursor()) as cursor:
             try:
@@ -125,8 +144,8 @@ class BacklogCheck:
                 else:
                     connection.rollback()
 
-    def _check_sqlite(self, connection: Any, query: str) -> bool:
-        """Run the query, and also look into the log."""
+    def _check_sqlite(self, connection: Any, query: str, log_query: str) -> bool:
+        """Look into the outbox, and then at the log's unread rows."""
         with closing(connection.cursor()) as cursor:
             if hasattr(cursor, "row_factory"):
                 cursor.row_factory = None
@@ -141,7 +160,7 @@ class BacklogCheck:
                 if execute(query):
                     return True
                 read = find_progress(execute, self._name).read
-                return read is not None and bool(execute(_FIND_OVERDUE_IN_LOG, [read]))
+                return read is not None and bool(execute(log_query, [read]))
             finally:
                 execute(f"PRAGMA busy_timeout = {int(timeout)}")
                 connection.rollback()  # with autocommit=False, a read begins a transaction

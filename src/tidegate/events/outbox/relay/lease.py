@@ -19,6 +19,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
 
 from tidegate._internal.activity import MAX_SLEEP
 from tidegate._internal.clock import monotonic
@@ -358,6 +359,8 @@ class Lease:
         self, connection: AsyncConnection, table: sa.Table, keys: frozenset[int]
     ) -> None:
         insert = self._database.insert_new(table)
+        if self._database.dialect == "mysql":  # the driver would log each row that IGNORE skips
+            insert = mysql.insert(table).on_duplicate_key_update({table.c[0].name: table.c[0]})
         if missing := keys.difference(await connection.scalars(sa.select(table))):
             await connection.execute(insert.values([{table.c[0].name: n} for n in sorted(missing)]))
 
