@@ -5,11 +5,12 @@ import datetime as dt
 import functools
 import sys
 from collections.abc import Sequence
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Annotated, Any, NamedTuple, Protocol, TypedDict
 
 import attrs
 import msgspec
+import numpy as np
 import pydantic
 import pytest
 import sqlalchemy as sa
@@ -91,6 +92,19 @@ class Columns(NamedTuple):
     secret: str
 
 
+class MaskedData(BaseModel):
+    secret: SecretStr
+    data: Any
+
+
+@dataclasses.dataclass
+class Initialized:
+    secret: str
+
+    def __post_init__(self):
+        self.secret = STARS
+
+
 class Salted(Public):
     salt: bytes = b"private\xff"
 
@@ -155,6 +169,8 @@ SNAKE = {"first_name": "Ann", "api_key": STARS, "best_friend": {"first_name": "B
         (list[Public], Columns(**ROW), [1, "Ann", None]),
         (list[SecretStr], {"key": "private"}, FAILED),
         (Masked, {"secret": "private"}, FAILED),
+        (Initialized, MappingProxyType(ROW), {"secret": STARS}),
+        (MaskedData, ROW | {"data": np.array([1])}, {"secret": STARS, "data": [1]}),
     ],
 )
 def test_an_annotation_keeps_keys_and_hides_values(site, caplog, annotation, value, expected):
@@ -193,6 +209,17 @@ def test_an_instances_own_mask_is_never_skipped(site, caplog):
     assert site.evaluate(Masked, lambda: Hiding(**ROW)) == FAILED
     assert "returns a Hiding" in caplog.text
     assert site.evaluate(Public, lambda: Overriding(**ROW)) == {"id": 1}
+
+
+def test_a_default_in_place_of_a_named_value_is_logged(site, caplog):
+    class Nickname(BaseModel):
+        model_config = ConfigDict(alias_generator=to_camel)
+        nick_name: str | None = None
+
+    assert site.evaluate(Nickname, lambda: {"nickName": "Ann"}) == {"nickName": "Ann"}
+    assert not caplog.messages
+    assert site.evaluate(Nickname, lambda: {"nick_name": "Ann"}) == {"nick_name": None}
+    assert "default of Nickname.nick_name" in caplog.text
 
 
 class Interface(Protocol):
@@ -284,6 +311,12 @@ def test_a_failure_names_the_field_without_its_value(site, caplog, secret, value
 def test_an_unusable_response_model_is_refused(model):
     with pytest.raises(ConfigError, match=r"response_model=list\[PublicMember\]"):
         Live.query("news", response_model=model)
+
+
+@pytest.mark.parametrize(("value", "advice"), [(None, "add | None"), ([ROW], "list[Public]")])
+def test_a_result_of_another_type_gets_advice(site, caplog, value, advice):
+    assert respond(site, Public, lambda: value) == FAILED
+    assert advice in caplog.text
 
 
 def test_a_response_model_needs_pydantic(monkeypatch):

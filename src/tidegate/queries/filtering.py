@@ -243,6 +243,8 @@ class _Walker:
         _check_own_hooks(value, model)
         schema = _require_schema(build_model_shape(model))
         validated = self._validate_model(value, model, schema)
+        for name in _list_missed_aliases(value, validated, model):
+            self._warnings.warn_of_default(model, name)
         excluded = set()
         for name, field in getattr(validated, "__dict__", {}).items():
             if type(field) in SCALARS or name not in model.fields:
@@ -261,9 +263,8 @@ class _Walker:
                 with suppress(ResultError):
                     return schema.validate(value)
             return value
-        is_object = not is_instance and not isinstance(value, Mapping)
-        if is_object and not hooks.is_pydantic_model(model.cls):  # only a model reads attributes
-            value = _read_as_dict(value, model)
+        if not is_instance and not hooks.is_pydantic_model(model.cls):  # which alone reads objects
+            value = dict(value) if isinstance(value, Mapping) else _read_as_dict(value, model)
         return schema.validate(value, accepts_names=True)
 
 
@@ -320,6 +321,21 @@ def _check_own_hooks(value: object, model: Model) -> None:
         )
 
 
+def _list_missed_aliases(value: Any, validated: object, model: Model) -> list[str]:
+    """Return the fields that got their default, because the value has their name but no alias."""
+    given = getattr(validated, "__pydantic_fields_set__", None)
+    if given is None or not model.aliases or model.cls in type(value).__mro__:
+        return []
+    names = [
+        name
+        for name in hooks.list_field_names(model.cls)
+        if name not in given and name in model.aliases.values()
+    ]
+    if isinstance(value, Mapping):
+        return [name for name in names if name in value]
+    return [name for name in names if rows.has_attribute(value, name)]
+
+
 def _read_as_dict(value: object, model: Model) -> dict[str, object]:
     fields = dict(rows.read_loaded(value, [*model.declared, *model.aliases, *model.source_keys]))
     for name, field in fields.items():
@@ -374,6 +390,14 @@ class _Warnings:
             "returns a dict where its annotation names a collection. The dict has a field of "
             f"{model.cls.__name__}, so its other keys are left out. If it is an envelope, "
             "describe it in response_model",
+        )
+
+    def warn_of_default(self, model: Model, name: str) -> None:
+        self._warn(
+            (model, name),
+            f"sends the default of {model.cls.__name__}.{name}, as a route would, because its "
+            "result lacks the field's alias. To read the field by its name, set "
+            "populate_by_name=True in the model's config",
         )
 
     def warn_of_omission(self, row: object, name: str, reason: str) -> None:

@@ -43,7 +43,9 @@ def build_response_model(annotation: Any, *, by_alias: bool) -> ResponseModel:
     try:
         adapter = TypeAdapter(annotation)
     except Exception as error:
+        reason = str(error).partition("\n")[0].partition(". ")[0].rstrip(".")
         raise ConfigError(
-            f"pydantic cannot use {annotation!r:.80} as the query's response_model. {advice}"
+            f"pydantic cannot use {annotation!r:.80} as the query's response_model: {reason}. "
+            f"{advice}"
         ) from error
     return ResponseModel(annotation, adapter, by_alias)

@@ -17,6 +17,9 @@ from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Union
 from uuid import UUID
 
+import msgspec
+
+from tidegate._internal.serialization import dump_json
 from tidegate.queries import hooks, rows
 from tidegate.queries.annotations import read_shape
 from tidegate.queries.errors import ResultError, describe_exception
@@ -71,17 +74,7 @@ class Schema:
 
     def dump(self, validated: object, exclude: set[str]) -> Any:
         """Return the lists, dicts and scalars that the route would send by default."""
-        return self._run(
-            lambda: self._adapter.dump_python(
-                validated,
-                mode="json",
-                by_alias=not self.is_ninja,
-                exclude=exclude or None,
-                warnings=False,  # they quote values
-                **self._options,
-            ),
-            validated,
-        )
+        return self._run(lambda: self._dump(validated, exclude), validated)
 
     def encode(self, validated: object, *, by_alias: bool) -> bytes:
         """Return the JSON that the route would send."""
@@ -108,6 +101,19 @@ class Schema:
         if tries_names:
             options["by_name"] = True
         return self._adapter.validate_python(value, **options)
+
+    def _dump(self, validated: object, exclude: set[str]) -> object:
+        options = {
+            "mode": "json",
+            "by_alias": not self.is_ninja,
+            "exclude": exclude or None,
+            "warnings": False,  # they quote values
+            **self._options,
+        }
+        try:
+            return self._adapter.dump_python(validated, **options)
+        except ValueError:  # pydantic rejects numpy values in untyped fields
+            return self._adapter.dump_python(validated, fallback=_convert_unknown, **options)
 
     def _encode(self, validated: object, *, by_alias: bool) -> bytes:
         options = {"by_alias": by_alias, "warnings": False, **self._options}
@@ -202,8 +208,23 @@ def encode_response(response_model: ResponseModel, result: object) -> bytes:
     annotation = response_model.annotation
     is_ninja_instance = hooks.is_ninja_schema(annotation) and annotation in type(result).__mro__
     if not is_ninja_instance:  # Ninja does not run its resolvers on their own output
-        result = schema.validate(_read_iterators(result))
+        result = _read_iterators(result)
+        try:
+            result = schema.validate(result)
+        except ResultError as error:
+            raise ResultError(f"{error}{_advise_on_type(annotation, result)}") from None
     return schema.encode(result, by_alias=response_model.by_alias)
+
+
+def _advise_on_type(annotation: Any, result: object) -> str:
+    """Return a sentence for the two usual mismatches of a whole result, or nothing."""
+    if result is None:
+        return ". The result is None. To allow that, add | None to response_model"
+    is_list = isinstance(result, list) or rows.is_queryset(type(result))
+    is_model = isinstance(annotation, type) and hooks.is_pydantic_model(annotation)
+    if is_list and is_model and not hooks.is_root_model(annotation):
+        return f". The result is a list, so pass response_model=list[{annotation.__name__}]"
+    return ""
 
 
 @lru_cache(maxsize=1024)
@@ -227,6 +248,13 @@ def build_schema(shape: Shape) -> Schema | None:
         return None
     names = " | ".join(getattr(cls, "__name__", "None") for cls in types)
     return Schema(adapter, shape, f"{names} in its return annotation")
+
+
+def _convert_unknown(value: object) -> object:
+    """Convert a value that pydantic has left unfiltered, unless it may have fields."""
+    if type(value).__module__.partition(".")[0] != "numpy" and not isinstance(value, msgspec.Raw):
+        raise TypeError("pydantic cannot encode this type")
+    return msgspec.json.decode(dump_json(value))
 
 
 def _list_parts(value: object) -> Iterable[tuple[object, object]]:

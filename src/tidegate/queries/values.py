@@ -340,7 +340,7 @@ def _find_dropped(value: Any, shape: Shape) -> dict[Any, Any]:
         parts = [(key, part, selection.find_shape(key)) for key, part in fields.items()]
     else:
         return {}
-    dropped = {}
+    dropped: dict[Any, Any] = {}
     for key, part, part_shape in parts:
         if part_shape is None:
             dropped[key] = True
