@@ -9,9 +9,6 @@ pytestmark = twins.pytestmark
 
 SETUPS = [
     Setup("django", "postgresql", "gunicorn", "limit", sessions="db", atomic=True, push=True),
-    pytest.param(
-        Setup("flask", "sqlite", "uwsgi", "signal", push=True), marks=pytest.mark.backends
-    ),
     *(
         pytest.param(setup, marks=pytest.mark.long)
         for setup in (
@@ -19,6 +16,7 @@ SETUPS = [
             Setup("django", "postgresql", "uwsgi", "signal", push=True),
             Setup("django", "wal", "uwsgi", "limit", sessions="db", atomic=True, push=True),
             Setup("flask", "sqlite", "gunicorn", "limit", push=True),
+            Setup("flask", "sqlite", "uwsgi", "signal", push=True),
             Setup("flask", "postgresql", "gunicorn", "signal", push=True),
             Setup("flask", "postgresql", "uwsgi", "limit", push=True),
         )

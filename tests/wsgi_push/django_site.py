@@ -37,6 +37,7 @@ settings.configure(
 def read_content(get_response):
     def middleware(request):
         response = get_response(request)
+        response.set_cookie("seen", "yes")
         if "content" in request.GET:
             response.content += b": appended\n\n"
             response["Content-Length"] = len(response.content)

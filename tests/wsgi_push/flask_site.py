@@ -31,6 +31,7 @@ def channels():
 
 @app.after_request
 def read_content(response):
+    response.set_cookie("seen", "yes")
     if "content" in request.args:
         response.set_data(response.get_data() + b": appended\n\n")
     return response

@@ -9,6 +9,7 @@ import pytest
 import sqlalchemy as sa
 from flask import Flask
 
+from tests.support.redis_servers import redis_server
 from tests.support.servers import read_to_end, read_until, wait_until
 from tests.wsgi_push.running import read_delays, run_site
 from tidegate import Live
@@ -37,16 +38,26 @@ def test_reconnects_are_spread_by_their_cost(tmp_path):
         assert_spread([read_delays(ending)[-1] for ending in endings])
 
 
-def test_max_age_keeps_the_usual_delay_and_outlasts_the_workers_timeout(tmp_path):
-    with run_site(tmp_path, "flask", "sync", "--timeout", "5", max_age=7) as site:
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("server", "timeout"), [("sync", "--timeout=5"), ("uwsgi", "--harakiri=5")]
+)
+def test_a_stream_outlasts_the_workers_timeout(tmp_path, server, timeout):
+    with run_site(tmp_path, "flask", server, timeout, max_age=10) as site:
         pid = site.do("pid")
+        sock, _ = site.follow()
+        assert read_delays(read_to_end(sock))  # the frame of `max_age`
+        assert site.do("pid") == pid
+
+
+def test_max_age_keeps_the_usual_delay(tmp_path):
+    with run_site(tmp_path, "flask", "sync", max_age=2) as site:
         site.follow("/live?cost=1.2")
         sock, opening = site.follow()
         assert read_delays(opening)[0] > 3
-        ending = read_to_end(sock)
+        ending = opening + read_to_end(sock)
         assert ending.endswith(b"0\r\n\r\n")
         assert read_delays(ending)[-1] <= 1.2
-        assert site.do("pid") == pid
 
 
 def test_a_forked_child_does_not_keep_streams_open(tmp_path):
@@ -83,6 +94,33 @@ def test_streams_leave_the_low_descriptors_to_select(tmp_path):
             assert site.do("select") < 100
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def test_a_frozen_broker_holds_the_worker_only_once(tmp_path):
+    with redis_server() as redis, run_site(tmp_path, "flask", "sync", broker=redis.url) as site:
+        sock, _ = site.follow()
+        redis.freeze()
+        try:
+            socks = [site.connect(f"/live?room=room:new-{number}") for number in range(20)]
+            refusals = []
+            for refused in socks:
+                refusals.append(read_until(refused, b'"_meta"', 30))
+                refused.close()
+            assert all(b"broker_unavailable" in refusal for refusal in refusals)
+            assert sum(b"did not respond" in refusal for refusal in refusals) <= 1
+        finally:
+            redis.thaw()
+        site.wait_for_start()
+        site.commit("recovered")
+        read_until(sock, b"recovered", 60)
+        assert len(site.list_fallbacks()) <= 1
+
+
+def test_flask_run_streams(tmp_path):
+    with run_site(tmp_path, "flask", "flask") as site:
+        sock, _ = site.follow()
+        site.commit("in development")
+        read_until(sock, b"in development")
 
 
 def test_without_the_option_a_request_polls(tmp_path):

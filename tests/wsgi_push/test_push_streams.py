@@ -18,9 +18,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.server, pytest.ma
 SITES = [
     "django-sync",
     "flask-gthread",
-    "flask-flask",
+    pytest.param("flask-flask", marks=pytest.mark.long),
     pytest.param("django-uwsgi", marks=pytest.mark.backends),
-    pytest.param("flask-uwsgi-threads", marks=pytest.mark.backends),
+    pytest.param("flask-uwsgi-threads", marks=pytest.mark.long),
     pytest.param("flask-uwsgi-router", marks=pytest.mark.long),
     pytest.param("django-gthread", marks=pytest.mark.long),
     pytest.param("flask-sync", marks=pytest.mark.long),
@@ -51,12 +51,13 @@ def test_streams_hold_no_worker_and_resume(site):
     read_until(site.connect("/live", f"Last-Event-ID: {cursor}"), b'"first"')
 
 
-def test_a_stream_has_the_login_of_a_poll(site):
+def test_a_stream_has_the_login_and_the_cookies_of_a_poll(site):
     poll = site.http.get("/live?user=eve&tidegate_poll=1")
     assert '"poll":true' in poll.text
     with site.http.stream("GET", "/live?user=eve") as stream:
         assert "content-length" not in stream.headers
         assert stream.headers["tidegate-login"] == poll.headers["tidegate-login"]
+        assert stream.cookies["seen"] == "yes"
 
 
 def test_each_kind_of_view_and_client_streams(site):

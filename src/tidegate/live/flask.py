@@ -128,7 +128,7 @@ def add_routes(
             standby_advice=_STANDBY_ADVICE,
             authorized_at=flask.request.environ.get(STARTED),
         )
-        return flask.current_app.response_class(body, status, headers)
+        return flask.current_app.response_class(body, status=status, headers=headers)
 
     mark_view(poll, "poll")
     for script in _serve_client, _serve_blocks, _serve_patch:

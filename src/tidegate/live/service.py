@@ -208,6 +208,11 @@ class LiveService:
         """The gateway's runs. They start on first use, and `stop` waits for them."""
         return self._create_runs({})
 
+    @property
+    def is_started(self) -> bool:
+        """Whether `start` would return at once. Thread-safe."""
+        return self._find_task() is not None and self._started.done()
+
     async def start(self) -> None:
         """Start the gateway and the relay in this event loop, unless they are running.
 

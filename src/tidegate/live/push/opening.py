@@ -68,8 +68,7 @@ class Opening:
         self._service = runtime.service
         self._schedule = schedule
         self._started = request.started
-        self.is_cold = not self._service.gateway.is_running
-        """Whether this request has to start the service."""
+        self.is_cold = not self._service.is_started  # the request has to wait for the start
         self._answer: Future[Answer | None] = Future()
         self._is_handed_over = False
         # The loop's state, which `_respond` and its callbacks change.
