@@ -52,7 +52,7 @@ class ProjectService(LiveService):
             **given.options,
         }
         broker, connection = broker or given.broker, connections[urls[first]]
-        if not broker and connection.vendor == "sqlite" and is_test_database(connection):
+        if not broker and connection.vendor != "postgresql" and is_test_database(connection):
             broker = "memory:"  # the test runner would not delete a history file
         super().__init__(first, broker=broker, max_age=given.max_age, **options)
         self._secondary = {url: alias for url, alias in urls.items() if url != first}
@@ -87,8 +87,9 @@ class ProjectService(LiveService):
             await asyncio.wait([supervisor])
         await super().stop()
 
-    async def _flush_outboxes(self) -> None:
-        await super()._flush_outboxes()
+    async def flush_outboxes(self) -> None:
+        """See `LiveService.flush_outboxes`."""
+        await super().flush_outboxes()
         for url in self._secondary:
             async with self._create_bus(outbox := self._create_outbox(url)):
                 await outbox.flush_backlog()

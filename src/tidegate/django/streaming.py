@@ -40,8 +40,8 @@ _TIMEOUT: Final = 120.0
 """Longer than a start, a heartbeat interval and the write timeout."""
 
 _STANDBY_ADVICE: Final = (
-    "Without a shared broker, one process serves live updates. Run `manage.py tidegate` and "
-    'proxy this path to it, or set TIDEGATE["BROKER"].'
+    "Without a broker such as Redis, one host serves live updates, or one process if its history "
+    'is in memory. Set TIDEGATE["BROKER"], or run `manage.py tidegate` and proxy this path to it.'
 )
 
 _tasks: Final[set[asyncio.Task[None]]] = set()

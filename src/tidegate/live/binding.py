@@ -8,6 +8,7 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from tidegate._internal.extras import require_modules
+from tidegate._internal.server_processes import is_from_server
 from tidegate.backends.sql.database import Database
 from tidegate.backends.sql.sqlite_application import MEMORY, use_engines_driver
 from tidegate.backends.sql.sqlite_library import forget_library
@@ -71,6 +72,7 @@ class Binding:
         self._has_service_options = url is not None or not chosen <= OUTBOX_SETTINGS | WSGI_SETTINGS
         log = choose_log(self._url, broker=options.get("broker"), routes=options.get("routes"))
         self.outbox = Outbox(engine, self._url, read_outbox_config(options), log)
+        self.outbox.start_relay = self._start_relay
         self.use_schema(schema)
         protect_database(engine)
 
@@ -128,6 +130,17 @@ class Binding:
         if not ((flask := sys.modules.get("flask")) and flask.has_request_context()):
             operations.check_broker_is_shared(self.service.gateway)
         return operations.submit_to_runtime(lambda: self.get_runtime(for_clients=False), operation)
+
+    def _start_relay(self) -> bool:
+        """Start the relay for overdue rows if this is a server. Under ASGI, its lifespan does."""
+        flask = sys.modules.get("flask")
+        if not (flask and flask.has_request_context() and is_from_server(flask.request.environ)):
+            return False
+        from tidegate.live import operations  # noqa: PLC0415 - imports the gateway
+
+        return operations.start_for_backlog(
+            self.service, lambda: self.get_runtime(for_clients=False)
+        )
 
     def _check_database(self, connection: sa.Connection) -> None:
         for declaration in self._watches:

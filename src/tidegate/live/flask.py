@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 
 _STANDBY_ADVICE: Final = (
-    "Without a shared broker, one process serves live updates. Run one worker process with "
-    'threads, or pass a broker to Live, as in broker="redis://HOST".'
+    "Without a broker such as Redis, one host serves live updates, or one process if its history "
+    'is in memory. Pass a broker to Live, as in broker="redis://HOST".'
 )
 
 

@@ -45,11 +45,11 @@ class _Unusable(Exception):
 class HistoryFileGateway(HostedGateway):
     """Uses the history file that ``create`` returns, or the memory broker if it is unusable."""
 
-    def __init__(self, database: Path, **options: Any) -> None:
+    def __init__(self, create: Callable[[], HistoryFile], **options: Any) -> None:
         self._fallback_reason = ""  # logged at each start, so not by scripts that only write
         broker: Broker
         try:
-            broker = SqliteHistoryFile(database)
+            broker = create()
         except ConfigError as error:
             broker, self._fallback_reason = MemoryBroker(), str(error)
         super().__init__(broker, **options)

@@ -64,8 +64,8 @@ class Live:
 
     Args:
         engine: the application's engine, sync or async, or Flask-SQLAlchemy's ``db``.
-        broker: a broker URL or instance. By default the database itself on PostgreSQL, and a file
-            beside it on SQLite. Otherwise it is memory, which allows one serving process.
+        broker: a broker URL or instance. By default the database itself on PostgreSQL. On SQLite
+            and MySQL it is a file, which the processes of one host share.
         metadata: receives Tidegate's tables. By default that of the first watched model.
         schema: the PostgreSQL schema of those tables. By default that of the metadata.
         url: the URL for Tidegate's own connections. By default it is derived from the engine's URL

@@ -10,7 +10,6 @@ import logging
 import sys
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
@@ -33,7 +32,7 @@ from tidegate.events.transports.live import LiveTransport
 from tidegate.gateway import Gateway, Grant
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.limits import StreamLimits
-from tidegate.live.default_broker import choose_broker, choose_log
+from tidegate.live.default_broker import choose_log, create_default_gateway
 from tidegate.live.grants import IDLE_CHANNEL, IDLE_NAMESPACE
 from tidegate.live.logs import enable_loggers
 from tidegate.live.outbox import MIGRATION_ADVICE
@@ -93,7 +92,7 @@ class LiveService:
     Args:
         url: the database URL, with any driver or none.
         broker: by default the database itself on PostgreSQL, a file beside it on SQLite, and
-            otherwise ``memory:``.
+            a file in the temporary folder on MySQL.
         schema: the PostgreSQL schema of Tidegate's tables.
         max_age: seconds until a stream reconnects.
         max_connections: per database server; at least 3. By default 4, one more for each further
@@ -143,10 +142,11 @@ class LiveService:
             "authorize": None if "access" in options else _deny,
         }
         options = defaults | options
-        chosen = broker or choose_broker(url, schema)
-        self.gateway = _create_gateway(
-            chosen, start_host=self.start, host_readings=misses.read_metrics, **options
-        )
+        options |= {"start_host": self.start, "host_readings": misses.read_metrics}
+        if broker:
+            self.gateway = HostedGateway(broker, **options)
+        else:
+            self.gateway = create_default_gateway(url, schema, **options)
         self.gateway.namespaces.reserve(IDLE_NAMESPACE, Namespace())
         scopes = Scopes(close_sessions, close_async_sessions, None)
         self.results = Results(self.gateway.node, _read_query_limits(queries or {}), scopes)
@@ -270,11 +270,12 @@ class LiveService:
             if self.gateway.node.standby is not None:
                 return  # a running server process has the outbox, and wakes every hour
             async with self.gateway.subscribe(IDLE_CHANNEL):  # keeps this process awake
-                await self._flush_outboxes()
+                await self.flush_outboxes()
                 if (broker := self._find_postgres_broker()) is not None:
                     await broker.sweep()
 
-    async def _flush_outboxes(self) -> None:
+    async def flush_outboxes(self) -> None:
+        """While running: wait until the rows that are due are relayed, and delete expired ones."""
         await self._outbox.flush_backlog()
 
     @asynccontextmanager
@@ -433,14 +434,6 @@ def _read_query_limits(options: object) -> QueryLimits:
         raise ConfigError(
             f"The option queries is invalid: {error}. Use a dict with any of {names}."
         ) from None
-
-
-def _create_gateway(broker: str | Broker | Path, **options: Any) -> HostedGateway:
-    if not isinstance(broker, Path):
-        return HostedGateway(broker, **options)
-    from tidegate.live.history_file import HistoryFileGateway  # noqa: PLC0415 - needs sqlite3
-
-    return HistoryFileGateway(broker, **options)
 
 
 async def _deny(*_: object) -> None:
