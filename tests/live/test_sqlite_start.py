@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 import sqlalchemy as sa
+from freezegun import freeze_time
 
 from tests.live.helpers import on_sqlite
 from tidegate import Live
@@ -50,6 +51,12 @@ async def test_a_history_keeps_old_rows_that_came_after_its_creation(start, say,
     say("old")
     execute(database, AGE_ROWS)
     assert await list_history(await start()) == ["old"]
+
+
+async def test_a_clock_that_a_test_has_moved_makes_no_row_old(start, say):
+    say("recent")
+    with freeze_time("2100-01-01", tick=True, real_asyncio=True):
+        assert await list_history(await start()) == ["recent"]
 
 
 async def test_the_application_starts_during_a_catch_up(database, database_url, monkeypatch):

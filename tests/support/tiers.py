@@ -35,6 +35,7 @@ SLOW = {
     "live/test_query_timing.py",
     "live/test_routes.py",
     "live/test_sleep.py",
+    "live/test_sqlite_start.py",
     "multinode",
     "recovery",
     "runs/test_clients.py",

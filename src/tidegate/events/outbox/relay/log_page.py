@@ -142,9 +142,13 @@ _SELECT_PAGE: Final = (
 SELECT_LAST_OLD: Final = f"""
 SELECT id, event_id FROM (SELECT 1) LEFT JOIN (
     SELECT id, event_id FROM tidegate_outbox_history
-    WHERE id > :start AND CASE WHEN {IS_LOGGED} THEN created_at ELSE completed_at END < :cutoff
+    WHERE id > :start AND CASE WHEN {IS_LOGGED} THEN created_at ELSE completed_at END
+        < strftime('%Y-%m-%d %H:%M:%f', 'now', :age)
     ORDER BY id DESC LIMIT 1)"""
-"""The last row before a time, or nulls. It scans backwards, and so reads only recent rows."""
+"""The last row of some age, or nulls. It scans backwards, and so reads only recent rows.
+
+It uses the clock that has dated the rows, because a test may have frozen Python's.
+"""
 
 SELECT_NEWER: Final = sa.text(f"""
 SELECT id FROM tidegate_outbox WHERE id BETWEEN :first AND :last AND created_at > (

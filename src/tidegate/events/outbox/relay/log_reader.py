@@ -30,7 +30,7 @@ import enum
 import logging
 import math
 import sqlite3
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -191,7 +191,7 @@ class LogReader(Sleeper):
 
         After a failure or a timeout, streams wait for their events as in any outage.
         """
-        started = _format_time(0)
+        started = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S.%f}"
         now = monotonic()
         deadline = now + _CATCH_UP_SECONDS
         stalled_at = now + _STALL_SECONDS  # it moves whenever a step makes progress
@@ -368,22 +368,19 @@ class LogReader(Sleeper):
         has_relayed_here = page.stored_batch is not None
         if page.database_id is None or not page.rows or has_relayed_here:
             return False
-        if page.rows[0].created_at >= _format_time(_OLD_ROW_SECONDS):
-            return False
         age = await self._store.measure_age()
         if age == math.inf:
             return False
-        cutoff = _format_time(max(age, _OLD_ROW_SECONDS))
-        row, event_id = await self._watcher.read(
-            SELECT_LAST_OLD, {"start": page.start, "cutoff": cutoff}
-        )
+        seconds = max(age, _OLD_ROW_SECONDS)
+        values = {"start": page.start, "age": f"-{seconds:.3f} seconds"}
+        row, event_id = await self._watcher.read(SELECT_LAST_OLD, values)
         if row is None:
             return False
         # Not only a new position: should a client have a cursor after all, it has to resync.
         value = Position.at(page.database_id, row, event_id).encode()
         self._overtakers = Overtakers()
         if await self._store.restart_history(self._source, expected, value):
-            _LOG.info("The new history of %s skips events before %s UTC.", self._database, cutoff)
+            _LOG.info("The new history of %s skips its old events.", self._database)
         return True
 
     async def _check(self, page: Page, position: Position | None, expected: Checkpoint) -> bool:
@@ -516,11 +513,6 @@ class LogReader(Sleeper):
             "The event %s cannot be delivered to %s, so the channel's clients resync: %s",
             *(event_id, channel, error),
         )
-
-
-def _format_time(seconds_ago: float) -> str:
-    """Return a time that can be compared with those of the rows."""
-    return f"{datetime.now(UTC) - timedelta(seconds=seconds_ago):%Y-%m-%d %H:%M:%S.%f}"
 
 
 def _is_outage(error: BaseException | None) -> bool:
