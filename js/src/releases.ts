@@ -60,18 +60,24 @@ function translateBlocks(shown: Block[], fetched: Block[], withholdsAll: boolean
     moved.find((block) => block.channel === next.channel && readSource(block) === readSource(next));
   const twins = new Map(fetched.map((next) => [next, findTwin(next)]));
 
+  const listAllowed = (block: Block) => fetched.filter(({ channel }) => channel === block.channel);
+  const findSame = (block: Block) =>
+    listAllowed(block).find((next) => hasVersion([twins.get(next) ?? next], block));
+  const missing = shown.filter((block) => !findSame(block));
+
   const withheld = shown.filter((block) => {
-    const allowed = fetched.filter(({ channel }) => channel === block.channel);
-    const same = allowed.find(
-      (next) => twins.get(next)?.tag === block.tag && readSource(next) === readSource(block),
-    );
+    const same = findSame(block);
     if (same) {
       unchangedIn.set(block.start, readHashes(same)[2]);
       return withholdsAll;
     }
-    // A template that has had this very block cannot have an edited version of it.
-    const template = unchangedIn.get(block.start);
-    return allowed.some((next) => !twins.get(next) && readHashes(next)[2] !== template);
+    // An edited version is new, and not another block's. Its template has not had this very block.
+    return listAllowed(block).some(
+      (next) =>
+        !twins.get(next) &&
+        (next.tag === block.tag || !hasTag(missing, next)) &&
+        readHashes(next)[2] !== unchangedIn.get(block.start),
+    );
   });
 
   for (const [next, twin] of twins) {

@@ -26,6 +26,8 @@ interface Swap {
   target: Element;
   /** The target's children before the swap. If they all stay, it has only added some. */
   children: Element[];
+  /** The page's address before the swap. */
+  address: string;
   /** Missing unless the request was a GET. */
   url?: string;
   /** Whether the address renders the block, and the target has most of its content. */
@@ -87,15 +89,19 @@ function readSwap(detail: SwapDetail): Swap | undefined {
   return {
     target,
     children: [...target.children],
+    address: getAddress(),
     url: isGet ? url.split("#")[0] : undefined,
     replacesList: trigger !== target && filled.some(isFromPage),
   };
 }
 
 /** Returns whether the swap concerns a search. */
-function noteSwap({ target, children, url, replacesList }: Swap): boolean {
+function noteSwap({ target, children, address, url, replacesList }: Swap): boolean {
   if (children.length && children.every((child) => contains(document, child))) return false;
-  const address = getAddress();
+  if (address !== getAddress()) {
+    search = undefined; // the new address holds the state
+    return false;
+  }
   const wasSearching = getRefreshUrl() !== address;
   if (url && stripQuery(url) !== stripQuery(address)) {
     if (!replacesList) return false;

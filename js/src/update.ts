@@ -97,7 +97,9 @@ export function updateBlocks(
 
 function findSources(blocks: Block[], fetched: Block[]): Map<Block, Block> {
   const sources = new Map<Block, Block>();
-  const getName = (block: Block) => `${block.tag} ${block.channel} ${readSource(block)}`;
+  // Templates without a name share their tags. A block without a channel may lack the hash.
+  const getName = (block: Block) =>
+    `${block.tag} ${block.channel && block.channel + readSource(block)}`;
   const unused = groupBy(fetched, getName);
   const own = new Set(blocks.filter(isFromPage));
   const [before, after] = [[...own], fetched].map((all) => groupBy(all, ({ tag }) => tag));

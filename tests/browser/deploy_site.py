@@ -1,7 +1,8 @@
 """A site whose tests replace a page's template while it runs. Usage: FRAMEWORK PORT
 
 POST /set/NAME updates that page's settings and publishes an event. ``templates`` lists the releases
-that answer at random, ``redirect`` refuses the page and its stream, and the rest is its context.
+that answer at random, ``redirect`` refuses the page and its stream, ``widgets`` are templates that
+are rendered on their own into ``rendered``, and the rest is its context.
 """
 
 import itertools
@@ -17,7 +18,7 @@ serials, chance = itertools.count(), random.Random(1)
 def choose_page(name):
     """Return the template's source, its context, and the response's headers."""
     page, nonce = pages[name], secrets.token_hex(8)
-    context = page | {"name": name, "serial": next(serials), "csp_nonce": nonce}
+    context = {"widgets": []} | page | {"name": name, "serial": next(serials), "csp_nonce": nonce}
     headers = {}
     if "policy" in page:
         headers["Content-Security-Policy"] = page["policy"].replace("NONCE", f"'nonce-{nonce}'")
@@ -54,6 +55,8 @@ def serve_flask(port):
         source, context, headers = choose_page(name)
         if target := context.get("redirect"):
             return flask.redirect(target)
+        widgets = [flask.render_template_string(text, **context) for text in context["widgets"]]
+        context["rendered"] = "".join(widgets)
         html = flask.render_template_string(source, **context, form=flask.request.form.to_dict())
         return html, context.get("status", 200), headers
 
@@ -92,8 +95,13 @@ def serve_django(port):
         source, context, headers = choose_page(name)
         if target := context.get("redirect"):
             return redirect(target)
-        template = engines["django"].from_string(source.replace("{% live %}", "{% live name %}"))
-        html = template.render(context | {"form": request.POST.dict()}, request)
+
+        def render(text):
+            template = engines["django"].from_string(text.replace("{% live %}", "{% live name %}"))
+            return template.render(context | {"form": request.POST.dict()}, request)
+
+        context["rendered"] = "".join(map(render, context["widgets"]))
+        html = render(source)
         return HttpResponse(html, status=context.get("status", 200), headers=headers)
 
     globals()["urlpatterns"] = [

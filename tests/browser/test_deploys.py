@@ -1,4 +1,4 @@
-"""An open page never shows another release's HTML, keeps drafts, and says whether it is live."""
+"""An open page notices a deploy, keeps drafts and unchanged blocks, and says whether it is live."""
 
 import asyncio
 import sys
@@ -20,6 +20,7 @@ in_each_framework = pytest.mark.parametrize("server", ["django", "flask"], indir
 LIST = "<main>{% live %}<p>list {{ number }}</p>{% endlive %}</main>"
 COUNTER = "<header>{% live %}<b>count {{ number }}</b>{% endlive %}</header>"
 NEW_LIST = LIST.replace("<p>", "<p>new ")
+PREVENT_RELOAD = "document.addEventListener('tidegate:outdated', (event) => event.preventDefault())"
 RECORD = """
 sessionStorage.loads = Number(sessionStorage.loads ?? 0) + 1;
 events = [];
@@ -135,10 +136,7 @@ async def test_a_page_in_use_is_only_marked_until_its_release_returns(tab, reaso
           Object.assign(video, { muted: true, srcObject: new MediaStream() }).play();
         }""")
     else:
-        prevent = (
-            "document.addEventListener('tidegate:outdated', (event) => event.preventDefault())"
-        )
-        await tab.page.evaluate(prevent)
+        await tab.page.evaluate(PREVENT_RELOAD)
     await tab.has("status", "live")
     (loads, _), shown = await tab.read_history(), f"list {tab.number}"
     await tab.change(build(COUNTER + NEW_LIST))
@@ -174,7 +172,8 @@ async def test_a_draft_outlasts_two_deploys(tab, change):
         for _ in range(2):  # the second request follows the handling of the first response
             await tab.page.wait_for_event("response", lambda response: "/pages/" in response.url)
     await tab.has("outdated")
-    await tab.shows("list 1")
+    await tab.shows("list 3" if change == "assets" else "list 1")
+    assert await tab.page.inner_text("header") == "count 3"
     assert await tab.page.input_value("textarea") == "half a thought"
 
 
@@ -185,7 +184,7 @@ async def test_a_block_that_has_moved_is_emptied_when_access_ends(tab):
     await tab.page.fill("#draft", "half a thought")
     await tab.change(build(COUNTER + private))
     await tab.has("outdated")
-    await tab.shows("list 1")
+    await tab.shows("list 2")
     await tab.change(allowed=False)
     await tab.shows("")
 
@@ -222,6 +221,105 @@ async def test_two_releases_answer_at_random(tab, is_typing, changes):
     assert loads in ({1} if is_typing else {2, 3})
     assert await tab.page.input_value("#draft") == "half a thought" * is_typing
     assert await tab.page.evaluate("sessionStorage.mixed") is None
+
+
+@pytest.mark.parametrize(
+    "reason", ["cleared field", pytest.param("listener", marks=pytest.mark.long)]
+)
+async def test_a_page_that_cannot_reload_keeps_updating(tab, reason):
+    await tab.open(build(LIST, link("1.css")))
+    if reason == "listener":
+        await tab.page.evaluate(PREVENT_RELOAD)
+    else:
+        await tab.page.fill("#draft", "hello")
+        await tab.page.fill("#draft", "")
+    for _ in range(2):
+        await tab.change(build(LIST, link("2.css")))
+        await tab.shows(f"list {tab.number}")
+    await tab.has("outdated")
+    await tab.has("status", "live")
+    assert await tab.read_history() == [1, ["outdated"]]
+
+
+@in_each_framework
+@pytest.mark.long
+async def test_a_moved_block_keeps_updating_until_a_deploy_edits_it(tab):
+    await tab.open(build(LIST))
+    await tab.page.fill("#draft", "half a thought")
+    for _ in range(2):
+        await tab.change(build(COUNTER + LIST))
+        await tab.shows(f"list {tab.number}")
+        await tab.has("outdated")
+    await tab.change(build(COUNTER + NEW_LIST))
+    await tab.has("status", "stopped")
+    await tab.shows("list 3")
+
+
+@pytest.mark.long
+async def test_a_block_updates_inside_a_changed_block(tab):
+    old = build(f"{{% live %}}<h1>old</h1>{LIST}{{% endlive %}}")
+    await tab.open(old)
+    await tab.page.fill("#draft", "half a thought")
+    await tab.change(old.replace("old", "new"))
+    await tab.shows("list 2")
+    assert await tab.page.inner_text("h1") == "old"
+    tab.number = 0  # the value that the outer block has last seen
+    await tab.change(old)
+    await tab.shows("list 1")
+    await tab.has("status", "live")
+
+
+@in_each_framework
+async def test_templates_without_a_name_are_no_deploy(tab):
+    await tab.open(build("{{ rendered|safe }}"), widgets=[COUNTER, LIST])
+    await tab.change()
+    await tab.shows("list 2")
+    await tab.change(widgets=[LIST])
+    await tab.shows("list 3")
+    assert await tab.page.inner_text("header") == ""
+    assert await tab.read_history() == [1, []]
+
+
+@pytest.mark.long
+async def test_a_version_that_differs_between_workers_reloads_at_most_once(tab):
+    first, second = (build(LIST, link(f"a.css?v={worker}")) for worker in "12")
+    await tab.open(first)
+    async with tab.page.expect_navigation():
+        await tab.change(second)
+    await tab.has("status", "live")
+    for template in first, second, first:
+        await tab.change(template)
+        await tab.shows(f"list {tab.number}")
+    assert await tab.read_history() == [2, []]
+
+
+@pytest.mark.parametrize("moment", ["load", "click"])
+@pytest.mark.long
+async def test_a_theme_is_no_deploy_without_resource_timings(tab, moment):
+    swap = "document.querySelector('link').href = '/assets/dark.css'"
+    if moment == "load":
+        flood = "".join(f'<script src="/assets/{number}.js"></script>' for number in range(250))
+        await tab.page.route("**/assets/*.js", lambda route: route.fulfill(body=""))
+        await tab.open(build(LIST, flood + link("light.css") + f"<script>{swap}</script>"))
+        await tab.change()
+    else:
+        await tab.open(build(LIST, link("light.css")))
+        await tab.page.evaluate(f"performance.setResourceTimingBufferSize(0); {swap}")
+        await tab.change(build(LIST, link("dark.css")))
+    await tab.shows("list 2")
+    assert await tab.read_history() == [1, []]
+
+
+@pytest.mark.parametrize("server", ["flask"], indirect=True)
+@pytest.mark.long
+async def test_a_page_is_not_live_while_one_of_its_routes_denies_access(tab):
+    await tab.page.route("**/live/private?*", lambda route: route.fulfill(status=403))
+    await tab.change(build(LIST + '{% live url="/live/private" %}<p></p>{% endlive %}'))
+    await tab.page.goto(f"{tab.server}/pages/{tab.name}")
+    await tab.has("status", "stopped")
+    await tab.change()
+    await tab.shows("list 2")
+    await tab.has("status", "stopped")
 
 
 FORMS = """<main>{% live %}<p>list {{ number }}</p>{% endlive %}</main>{% live %}
