@@ -8,7 +8,7 @@ import { Refresher } from "./refresher.js";
 import { watchRejections } from "./rejections.js";
 import { watchReleases } from "./releases.js";
 import { classifyResponse, type Fetched, isWholePage } from "./responses.js";
-import { abandonSearch, getRefreshUrl, watchSearches } from "./searches.js";
+import { abandonClick, abandonSearch, getRefreshUrl, watchSearches } from "./searches.js";
 import { getAddress, watchSwaps } from "./swaps.js";
 import { readTrees, walk } from "./tree.js";
 import { listLiveBlocks, updateBlocks } from "./update.js";
@@ -21,6 +21,7 @@ declare const window: {
 };
 
 async function fetchPage(options: FetchOptions): Promise<Fetched> {
+  if (options.isSideEffect) abandonClick();
   const address = getRefreshUrl();
   const response = await requestPage(address, options);
   await loadBaselines();

@@ -51,12 +51,15 @@ function isReplaced({ name, children }: Tree): boolean {
 /** Finds the forms that a partial without the tag has replaced. `trees` are the block's baseline. */
 export function protectSwappedForms(block: Block, trees: Tree[]): void {
   const replaced = walk(trees).filter(isReplaced);
+  // After a second rejection, the values can be those of the first.
+  const held = replaced.filter(({ live }) => mayBeRejected(live as HTMLFormElement));
   if (replaced.length) attach(trees, getSpan(block));
   for (const tree of replaced) {
     if (isReplaced(tree)) continue; // by something other than a version of this form
     const form = tree.live as HTMLFormElement;
     const sent = describeValues(tree.source as HTMLFormElement, readDefault);
-    if (describeValues(form, readDefault) === sent && !form.querySelector(ERRORS)) continue;
+    const isUnchanged = describeValues(form, readDefault) === sent && !form.querySelector(ERRORS);
+    if (isUnchanged && !held.includes(tree)) continue;
     postedForms.set(form, "swap");
     onHold();
   }

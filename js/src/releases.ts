@@ -6,6 +6,7 @@ import { isFromPage, readHashes, readSource, writeHashes } from "./baseline.js";
 import { type Block, findBlocks, isLive } from "./blocks.js";
 import { isEdited } from "./edits.js";
 import { getAddress } from "./swaps.js";
+import { groupBy } from "./tree.js";
 
 const OUTDATED = "data-tidegate-outdated";
 /** In sessionStorage: when this tab last reloaded itself. */
@@ -44,6 +45,24 @@ function hasOtherBlocks(shown: Block[], fetched: Block[]): boolean {
   return removed.some((block) => added.some((next) => isOtherVersion(block, next)));
 }
 
+/** Returns the document's block that `next` is, unless a deploy has edited it or it is in doubt. */
+function findTwin(next: Block, shown: Block[], fetched: Block[]): Block | undefined {
+  const describe = (block: Block) => `${block.tag} ${readHashes(block)}`;
+  const untouched = shown.find((block) => describe(block) === describe(next));
+  if (untouched) return untouched;
+  // In a changed template, tags can shift. Blocks with the same source then pair by their order.
+  const listPeers = (blocks: Block[]) => {
+    const peers = blocks.filter(
+      (block) => block.channel === next.channel && readSource(block) === readSource(next),
+    );
+    return [...groupBy(peers, ({ tag }) => tag).values()];
+  };
+  const before = listPeers(shown);
+  const after = listPeers(fetched);
+  if (before.length === after.length)
+    return before[after.findIndex((loop) => loop.includes(next))]?.[0];
+}
+
 /** By start marker: the hash of the template in which another release had the same block. */
 const unchangedIn = new WeakMap<Comment, string | undefined>();
 
@@ -54,15 +73,13 @@ const unchangedIn = new WeakMap<Comment, string | undefined>();
  * ones too. The user may no longer see the rest.
  */
 function translateBlocks(shown: Block[], fetched: Block[], withholdsAll: boolean): Block[] {
-  const moved = shown.filter((block) => !hasVersion(fetched, block));
-  const findTwin = (next: Block) =>
-    shown.find((block) => hasVersion([block], next)) ??
-    moved.find((block) => block.channel === next.channel && readSource(block) === readSource(next));
-  const twins = new Map(fetched.map((next) => [next, findTwin(next)]));
+  const twins = new Map(fetched.map((next) => [next, findTwin(next, shown, fetched)]));
 
   const listAllowed = (block: Block) => fetched.filter(({ channel }) => channel === block.channel);
   const findSame = (block: Block) =>
-    listAllowed(block).find((next) => hasVersion([twins.get(next) ?? next], block));
+    listAllowed(block).find(
+      (next) => twins.get(next)?.tag === block.tag && readSource(next) === readSource(block),
+    );
   const missing = shown.filter((block) => !findSame(block));
 
   const withheld = shown.filter((block) => {
@@ -71,12 +88,13 @@ function translateBlocks(shown: Block[], fetched: Block[], withholdsAll: boolean
       unchangedIn.set(block.start, readHashes(same)[2]);
       return withholdsAll;
     }
-    // An edited version is new, and not another block's. Its template has not had this very block.
+    // An edited version is not another block's, and its template has not had this very block.
+    const isEditedVersion = (next: Block) =>
+      (next.tag === block.tag || !hasTag(missing, next)) &&
+      readHashes(next)[2] !== unchangedIn.get(block.start);
     return listAllowed(block).some(
       (next) =>
-        !twins.get(next) &&
-        (next.tag === block.tag || !hasTag(missing, next)) &&
-        readHashes(next)[2] !== unchangedIn.get(block.start),
+        !twins.get(next) && (readSource(next) === readSource(block) || isEditedVersion(next)),
     );
   });
 

@@ -32,10 +32,12 @@ interface Swap {
   url?: string;
   /** Whether the address renders the block, and the target has most of its content. */
   replacesList: boolean;
+  /** Whether a link or a button has sent it, and not a form or a field. */
+  isClick: boolean;
 }
 
 /** The URL that htmx has loaded, the address that the page had, and the id of the target. */
-let search: { url: string; address: string; id: string } | undefined;
+let search: { url: string; address: string; id: string; isClick: boolean } | undefined;
 /** The rows that htmx has loaded since the last refresh. */
 let loadedRows: Element[] = [];
 
@@ -45,10 +47,15 @@ export function getRefreshUrl(): string {
 }
 
 /** Makes refreshes request the address again. */
-export function abandonSearch(): void {
-  warnUndone(getRefreshUrl());
+export function abandonSearch(url = getRefreshUrl()): void {
+  warnOnce("A refresh undoes what htmx has loaded into a block. Add hx-push-url for", url);
   search = undefined;
   loadedRows = [];
+}
+
+/** Call it if a refresh has written something. A link such as `?vote=1` must not be repeated. */
+export function abandonClick(): void {
+  if (search?.isClick && getRefreshUrl() !== getAddress()) abandonSearch();
 }
 
 /**
@@ -61,10 +68,6 @@ export function removeUnsentRows(blocks: Block[], isKept: (row: Node) => boolean
     if (isUpdated && !isKept(row)) row.remove();
   }
   loadedRows = [];
-}
-
-function warnUndone(url: string): void {
-  warnOnce("A refresh undoes what htmx has loaded into a block. Add hx-push-url for", url);
 }
 
 /** Returns the share of a block's text that is in `target`, or 0 if that is unrelated or a row. */
@@ -92,37 +95,34 @@ function readSwap(detail: SwapDetail): Swap | undefined {
     address: getAddress(),
     url: isGet ? url.split("#")[0] : undefined,
     replacesList: trigger !== target && filled.some(isFromPage),
+    isClick: !!trigger?.matches("a, button"),
   };
 }
 
-/** Returns whether the swap concerns a search. */
-function noteSwap({ target, children, address, url, replacesList }: Swap): boolean {
+/** Returns whether refreshes must start anew. A new address sees to that by itself. */
+function noteSwap({ target, children, address, url, replacesList, isClick }: Swap): boolean {
   if (children.length && children.every((child) => contains(document, child))) return false;
-  if (address !== getAddress()) {
-    search = undefined; // the new address holds the state
-    return false;
-  }
-  const wasSearching = getRefreshUrl() !== address;
-  if (url && stripQuery(url) !== stripQuery(address)) {
-    if (!replacesList) return false;
-    warnUndone(url);
-    search = undefined;
-    return wasSearching;
-  }
-  if (url) {
+  const hasMoved = address !== getAddress();
+  const wasSearching = getRefreshUrl() !== getAddress();
+  if (hasMoved) search = undefined;
+  else if (!url) {
+    if (!wasSearching) return false;
+  } else if (stripQuery(url) === stripQuery(address)) {
     // One URL cannot hold the searches of two lists.
     if (wasSearching && url !== address && search?.id !== target.id) abandonSearch();
-    search = { url, address, id: target.id };
+    search = { url, address, id: target.id, isClick };
+  } else {
+    if (replacesList) abandonSearch(url);
+    return replacesList;
   }
-  if (!wasSearching && getRefreshUrl() === address) return false;
   const container = target.isConnected ? target : document.getElementById(target.id);
   loadedRows = walk(readTrees(container?.children ?? []))
     .filter((tree) => getKey(tree) && isItem(tree))
     .map(({ source }) => source as Element);
-  return true;
+  return !hasMoved;
 }
 
-/** Calls `onChange` after a swap that has started, changed or ended a search. */
+/** Calls `onChange` after a swap that may have started, changed or ended a search. */
 export function watchSearches(onChange: () => void): void {
   const swaps = new WeakMap<object, Swap | undefined>();
   const listen = (types: string[], listener: (detail: SwapDetail, request: object) => void) => {

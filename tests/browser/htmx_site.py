@@ -56,6 +56,9 @@ def show(request, desk, template):
     is_rejected = title.startswith("bad")
     if posted and not is_rejected:
         desks[desk][posted] = title  # without an event, so the page has to ask by itself
+    if "vote" in request.GET:
+        desks[desk][1] += "+"
+        publish(desk, "ticket.changed")
     rows = [
         {"number": number, "title": saved, "value": saved}
         for number, saved in sorted(desks[desk].items())

@@ -255,6 +255,18 @@ async def test_a_moved_block_keeps_updating_until_a_deploy_edits_it(tab):
     await tab.shows("list 3")
 
 
+@in_each_framework
+@pytest.mark.long
+async def test_moved_blocks_with_one_source_keep_their_own_data(tab):
+    block = "{% live %}<b>{{ item }} {{ number }}</b>{% endlive %}"
+    loops = "".join(f"{{% for item in {name} %}}{block}{{% endfor %}} " for name in ("a", "b"))
+    await tab.open(build(f"<main>{loops}</main>"), a=["ash"], b=["elm"])
+    await tab.page.fill("#draft", "half a thought")
+    for _ in range(2):
+        await tab.change(build(f"{COUNTER}<main>{loops}</main>"))
+        await tab.shows(f"ash {tab.number} elm {tab.number}")
+
+
 @pytest.mark.long
 async def test_a_block_updates_inside_a_changed_block(tab):
     old = build(f"{{% live %}}<h1>old</h1>{LIST}{{% endlive %}}")

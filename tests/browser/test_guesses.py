@@ -167,6 +167,8 @@ async def test_a_saved_form_keeps_updating(desk, page, kind):
 async def test_a_rejected_form_is_held_whole_until_it_is_reset(desk, page, kind):
     await desk.open("editor")
     await submit(desk, kind, "bad oak")
+    await page.wait_for_function("refreshes > 1")
+    await submit(desk, kind, "bad oak")  # the same values as the held form's
     await desk.change({1: "pine", 2: "fir"})
     await desk.shows("ash", "fir", "aspen")
     await desk.has_stale_forms(1)
@@ -238,6 +240,31 @@ async def test_a_search_that_pushes_another_url_causes_no_warning(desk, page):
     await page.wait_for_url("**q=as")
     await desk.change({4: "fir", 5: "basswood"})
     await desk.shows("ash", "aspen", "basswood")
+
+
+@pytest.mark.long
+async def test_a_button_that_writes_is_not_repeated_for_ever(desk, page):
+    await desk.open("inside")
+    async with page.expect_console_message(lambda message: "hx-push-url" in message.text):
+        await desk.swap("?partial=rows&vote=1", "#list", source="button")
+    votes = await page.inner_text("#row-1")
+    for title in "fir", "oak":
+        await desk.change({2: title})
+        await desk.shows(title, selector="#row-2")
+    assert len(await page.inner_text("#row-1")) <= len(votes) + 1
+    assert "vote=1" in desk.take_warning()
+
+
+async def test_a_row_that_a_pushed_search_has_loaded_can_leave(desk, page):
+    await desk.open("inside?q=none")
+    await page.route("**/inside?q=as", lambda route: route.abort(), times=1)
+    link = '<a hx-get="rows?q=as" hx-target="#list" hx-push-url="inside?q=as">Search</a>'
+    await page.locator("aside").evaluate("(aside, link) => aside.innerHTML = link", link)
+    await page.evaluate("htmx.process(document.body)")
+    await page.click("a")
+    await desk.shows("ash", "aspen")
+    await desk.change({1: "fir"})
+    await desk.shows("aspen")
 
 
 async def test_other_swaps_are_no_search(desk):
@@ -322,6 +349,20 @@ async def test_a_server_that_knows_no_echo_is_no_cache(desk, page):
 
     await desk.open("around")
     await page.route(page.url, remove_echo)
+    await desk.change({1: "oak"})
+    await desk.shows("oak", "elm", "aspen")
+    await desk.has_status("live")
+
+
+@pytest.mark.long
+async def test_a_proxy_that_removes_the_echo_header_is_no_cache(desk, page):
+    async def remove_header(route):
+        headers = dict(route.request.headers)
+        del headers["tidegate-echo"]
+        await route.continue_(headers=headers)
+
+    await desk.open("around")
+    await page.route(page.url, remove_header)
     await desk.change({1: "oak"})
     await desk.shows("oak", "elm", "aspen")
     await desk.has_status("live")

@@ -118,7 +118,9 @@ def _pack_baseline(request: PageRequest, content: str, hashes: str) -> str:
         "" if request.duration is None else f"{math.ceil(request.duration * 1e6):x}",
         encode_submission(request.path, request.fields, content),
     ]
-    if request.method == "GET":
+    # A proxy may pass only some headers. Without the field, the page suspects no cache.
+    is_echo_removed = REFRESH_HEADER in request.headers and _ECHO_HEADER not in request.headers
+    if request.method == "GET" and not is_echo_removed:
         echo = request.headers.get(_ECHO_HEADER, "")
         details.append(echo if _ECHO.fullmatch(echo) else "")
     return f"tidegate-html {origin} {packed} {padding} {' '.join(details).translate(_PUNCTUATION)}"
