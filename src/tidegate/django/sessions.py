@@ -157,7 +157,7 @@ class SessionWatch:
             return dict(self._reader.load())
         if self._session.session_key is None:  # it had expired, or this request has ended it
             return {}
-        return deepcopy(self._session._session_cache)  # a logout elsewhere must not be undone
+        return dict(self._session._session_cache)  # a logout elsewhere must not be undone
 
 
 class _CookieFilter:

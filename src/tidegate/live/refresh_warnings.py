@@ -34,4 +34,4 @@ def note_discarded_message(route: str) -> None:
 
 @lru_cache(maxsize=1000)
 def _log_once(problem: str) -> None:
-    _LOG.warning("%s Logged only once.", problem)
+    _LOG.warning("%s Logged once per process.", problem)

@@ -103,7 +103,7 @@ def should_store(kind: RequestKind, before: Mapping[Any, Any], after: Mapping[An
 
 def _compare_keys(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> dict[Any, _Change]:
     """Return the keys that were added, changed or removed."""
-    changes = {}
+    changes: dict[Any, _Change] = {}
     for key in before.keys() | after.keys():
         change = _compare(before.get(key, _ABSENT), after.get(key, _ABSENT))
         if change is not _Change.NONE:
@@ -185,4 +185,4 @@ def _log_once(message: str, keys: list[Any]) -> None:
     new_names = new_names[: max(0, _MAX_LOGGED_KEYS - len(_logged))]
     if new_names:
         _logged.update((message, name) for name in new_names)
-        _LOG.warning("%s Logged only once.", message % ", ".join(new_names))
+        _LOG.warning("%s Logged once per process.", message % ", ".join(new_names))
