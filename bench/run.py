@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 MODULES = """
     live_cost publish asgi runs live_flush live_django live_pages baseline centrifugo scale cluster
     wsgi_polls nats_broker postgres_broker outbox consumers scenarios.storm scenarios.refused
-    wsgi_push audience queries new_viewers live_sqlite scenarios.catch_up
+    wsgi_push audience queries response_model new_viewers live_sqlite scenarios.catch_up
     scenarios.churn scenarios.drain scenarios.proxies scenarios.slow_clients scenarios.dashboard
 """
 DEFAULT = (
