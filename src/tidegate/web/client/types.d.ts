@@ -1,0 +1,83 @@
+// Tidegate client, Apache-2.0. Generated from js/src by `make js`.
+import type { TidegateError } from "./errors.js";
+import type { ResultText } from "./results.js";
+import type { QuerySync } from "./sync.js";
+/** An application event or a control frame. Only events have an `id`. */
+export interface StreamEvent {
+    type: string;
+    data: any;
+    /** Pass it as `lastEventId` to resume after this event. */
+    cursor: string;
+    /** The position in the channel, the event number in a session, or the cursor in a run. */
+    id?: string | number;
+    channel?: string;
+    epoch?: string;
+    prev?: string;
+    tags?: Record<string, string>;
+    version?: number;
+    _meta?: Record<string, unknown>;
+}
+/** A URL, or a function that returns one for each request. */
+export type Address = string | URL | (() => string | URL);
+export type Status = "connecting" | "open" | "reconnecting" | "idle" | "closed";
+/** How a run ended. Unless it finished, `code` and `error` give the reason. */
+export interface Outcome {
+    status: "finished" | "stopped" | "failed";
+    code?: string;
+    error?: string;
+}
+export interface Snapshot {
+    state: unknown;
+    /** The `id` of the last event that `state` includes. Events up to it are skipped. */
+    position?: string | number;
+}
+export interface Options {
+    /** Omit it for a session, a run, or a route that chooses the channels itself. */
+    channels?: string | readonly string[];
+    token?: string;
+    /** Called when there is no token, and when it is expired, rejected or denied a channel. */
+    getToken?: () => string | null | undefined | Promise<string | null | undefined>;
+    /** False also calls `getToken` for each reconnect. Default: true, but false in `follow`. */
+    cacheToken?: boolean;
+    lastEventId?: string;
+    /** Start each new channel with its newest events. */
+    tail?: number;
+    from?: "beginning";
+    tags?: Record<string, string>;
+    headers?: Record<string, string>;
+    credentials?: "omit" | "same-origin" | "include";
+    /** Passed to `JSON.parse` for each envelope, for example to keep large integers. */
+    reviver?: Parameters<typeof JSON.parse>[1];
+    /** Reconnect after this long without data or a heartbeat. Default: 45,000. */
+    stallTimeoutMs?: number;
+    /**
+     * Over HTTP/1.1, a stream polls if the browser is short of connections. True never polls, and
+     * false always polls in a hidden tab.
+     */
+    keepOpen?: boolean;
+    /** Closes the stream when aborted. */
+    signal?: AbortSignal;
+    /** Reloads state after a resync. The result is delivered as a `channel_snapshot`. */
+    load?: (resync: StreamEvent) => Snapshot | Promise<Snapshot>;
+    /** Receives events, `state_resync_required` and `channel_snapshot`. A promise is awaited. */
+    onEvent?: (event: StreamEvent) => unknown;
+    /** Receives the other control frames, such as `stream_open` and `replay_complete`. */
+    onControl?: (frame: StreamEvent) => void;
+    onStatus?: (status: Status) => void;
+    onError?: (error: TidegateError) => void;
+}
+/** Not public. */
+export interface ConnectionOptions extends Options {
+    /** Called when a request opens, unless it has the previous login and channels, and no gap. */
+    onRestart?: (sameChannels: boolean) => void;
+    /** Called before that, with each large audience's size by channel. The request updates the map. */
+    onAudiences?: (sizes: Map<string, number>) => void;
+    /** Whether to ask for polls if a proxy holds the stream back. */
+    avoidsBuffering?: boolean;
+    /** Asks for the differences between a query's results, and applies them. */
+    results?: ResultText;
+    /** Lets `sync()` replace the current request. */
+    sync?: QuerySync;
+    /** Replaces `fetch`. */
+    send?: (url: URL, init: RequestInit) => Promise<Response>;
+}
