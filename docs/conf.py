@@ -26,7 +26,7 @@ NAVIGATION = {
     """,
     "Live updates": """
         guides/watching guides/live-pages guides/browser-client guides/production guides/wsgi
-        guides/queries guides/tenants
+        guides/queries guides/tenants guides/security guides/troubleshooting
         "FastAPI example </examples/fastapi_orders/README>"
         "Django example </examples/django_orders/README>"
     """,
@@ -42,7 +42,7 @@ NAVIGATION = {
         operations/metrics operations/dashboard operations/doctor
     """,
     "Reference": """
-        reference/guarantees reference/footprint
+        reference/guarantees reference/footprint reference/internals
         reference/live reference/live-blocks reference/connections
         reference/event-bus reference/events-config reference/config reference/cli
         reference/gateway reference/channel reference/sessions reference/client reference/errors
