@@ -60,7 +60,7 @@ def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
 
 
 def get_gateway() -> HostedGateway:
-    """Return the project's gateway, without starting it.
+    """Return the project's `tidegate.gateway.Gateway`, without starting it.
 
     Its operations, such as ``revoke``, work in any event loop, and under ``.sync`` without one.
     """
