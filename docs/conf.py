@@ -49,7 +49,7 @@ NAVIGATION = {
         reference/detach reference/api
     """,
     "Releases": "/CHANGELOG upgrading releases/faults-of-0.1.0 releases/0.1.0",
-    "Internals": "architecture benchmarks /bench/streams/README /CONTRIBUTING",
+    "Internals": "architecture benchmarks /bench/streams/README /CONTRIBUTING /SECURITY",
 }
 
 # These were released without an underscore, so they keep working. They are not meant for users,
