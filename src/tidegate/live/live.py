@@ -75,8 +75,8 @@ class Live:
         wsgi_push: stream under gunicorn, uWSGI and ``flask run``, where clients otherwise poll. A
             stream holds no worker. It is authorized every ``max_age`` seconds, not at every poll.
         poll_interval: the seconds between a client's polls. A busy process lengthens it.
-        options: those of `LiveService`, such as ``max_age``, ``runs``, ``routes`` and the outbox's
-            ``completed_ttl``, and any of `Gateway`.
+        options: ``max_age``, ``max_connections``, ``queries``, ``runs``, ``routes``,
+            ``transports``, the outbox's settings such as ``completed_ttl``, and any of `Gateway`.
 
     Raises:
         ConfigError: an argument is invalid, or the database is not supported.
@@ -132,7 +132,7 @@ class Live:
 
     @property
     def gateway(self) -> HostedGateway:
-        """The gateway. Its operations work in any event loop, and under ``.sync`` without one."""
+        """A `Gateway` whose operations work in any event loop, and under ``.sync`` without one."""
         return self._get_service().gateway
 
     @property
