@@ -21,8 +21,8 @@ def test_its_tests_pass_unchanged_and_so_do_the_edge_cases(create_project, datab
     output = project.run("manage.py", "test", "-v2", "--settings=edge.settings", "catalog", "edge")
     assert "catalog.tests.WithCommits" in output
     assert "edge.tests.LiveServer" in output
-    assert set(re.findall(r"tidegate\.[EWI]\d+", output)) <= {"tidegate.I001"}
-    assert ("no issues" in output) == (not database.startswith("sqlite"))
+    # The database "archive" is always SQLite, and leaves transaction_mode to the app.
+    assert set(re.findall(r"\((\w+\.[EWI]\d+)\)", output)) == {"tidegate.I001"}
 
 
 @pytest.mark.long
