@@ -259,7 +259,7 @@ def test_an_assignment_of_the_old_value_undoes_no_change(site):
     assert site.read_session("note") == "new"
 
 
-@on("django-wsgi", "django-wsgi SESSIONS=stored", "django-asgi SESSIONS=stored GUARD=1")
+@on(*DJANGO_SITES)
 def test_a_refresh_stores_a_change_in_place(site):
     site.visit("append=a", REFRESH)
     assert site.read_session("list") == "['a']"

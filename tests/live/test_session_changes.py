@@ -15,7 +15,6 @@ TIME_FORMATS = {
     "milliseconds": lambda moment: int(moment.timestamp() * 1000),
     "digits": lambda moment: str(moment.timestamp()),
     "datetime": lambda moment: moment,
-    "date": lambda moment: moment.date().isoformat(),
     "iso": lambda moment: moment.isoformat(),
     "zulu": lambda moment: moment.strftime("%Y-%m-%dT%H:%M:%SZ"),
     "str": str,
@@ -48,6 +47,7 @@ def test_a_time_is_discarded(kind, name):
         ("123456", "654321"),  # a one-time code, or Django's user id
         ("20240101", "20240102"),
         ("12:34:56:78:90:12", "12:34:56:78:90:13"),
+        ("1.2.25", "1.2.26"),
         ("10.0.0.1", "10.0.0.2"),
         ("2030-01-02T03:04:05 abcdef", "2030-01-02T03:04:05 fedcba"),
         (False, True),
@@ -70,9 +70,10 @@ def test_the_removal_of_a_number_is_stored():
     assert should_store(RequestKind.STREAM, {"user_id": 7}, {})
 
 
-def test_only_a_refresh_stores_a_number():
-    assert should_store(RequestKind.REFRESH, {"page": 1}, {"page": 2})
-    assert not should_store(RequestKind.STREAM, {"page": 1}, {"page": 2})
+@pytest.mark.parametrize(("before", "after"), [(1, 2), ("2030-01-01", "2030-01-02")])
+def test_only_a_refresh_stores_a_number_or_a_day(before, after):
+    assert should_store(RequestKind.REFRESH, {"page": before}, {"page": after})
+    assert not should_store(RequestKind.STREAM, {"page": before}, {"page": after})
 
 
 def test_each_key_is_logged_once_and_the_log_is_bounded(caplog, monkeypatch):

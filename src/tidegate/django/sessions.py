@@ -110,6 +110,9 @@ class SessionWatch:
         # The data as loaded. It is `None` before the load, or if the application may have changed
         # the data before this object could copy it.
         self._original: dict[str, Any] | None = None
+        # The keys whose list or dict may have been changed in place before that copy. Only the
+        # store can tell, and `should_store` asks it once.
+        self._doubtful_keys: list[str] = []
 
         tracked = get_tracked(request)
         row = tracked.loaded_sessions.get(self.sent_key or "") if tracked else None
@@ -119,6 +122,10 @@ class SessionWatch:
             self._original = session.decode(row)
         elif not session.modified and not self._is_signed:
             self._original = deepcopy(session._session_cache)
+            if conf.settings.SESSION_SAVE_EVERY_REQUEST:  # such a change then needs no `modified`
+                self._doubtful_keys = [
+                    key for key, value in session.items() if isinstance(value, list | dict)
+                ]
 
     def should_store(self, kind: RequestKind) -> bool:
         """Return whether to save the session, and to set or delete its cookie."""
@@ -129,6 +136,10 @@ class SessionWatch:
             return False
         if self._original is None:
             self._original = self._read_store()
+        elif self._doubtful_keys:
+            stored = self._read_store()
+            self._original |= {key: stored[key] for key in self._doubtful_keys if key in stored}
+            self._doubtful_keys = []
         return should_store(
             kind, _select_data(self._original), _select_data(session._session_cache)
         )

@@ -46,9 +46,10 @@ _DATE: Final = (
 )
 _CLOCK: Final = r"\d\d?:\d\d(:\d\d([.,]\d+)?)?( ?[ap]m)?( ?[a-z]{1,4})?( ?[+-]\d\d(:?\d\d)?)?"
 _WRITTEN_TIME: Final = re.compile(
-    rf"({_WEEKDAY})?{_DATE}((t|,? ){_CLOCK}( \d{{4}})?)?|{_CLOCK}|\d{{8}}t\d{{6}}z?", re.IGNORECASE
+    rf"({_WEEKDAY})?{_DATE}(t|,? ){_CLOCK}( \d{{4}})?|{_CLOCK}|\d{{8}}t\d{{6}}z?", re.IGNORECASE
 )
 """ISO 8601, HTTP dates, ``ctime`` and the usual formats of ``strftime``."""
+_ISO_DAY: Final = re.compile(r"\d{4}-\d\d-\d\d")
 
 _logged: Final[set[tuple[str, str]]] = set()
 """Each message that this process has logged, with each key that it has named."""
@@ -152,13 +153,15 @@ def _is_equal(before: object, after: object) -> bool:
 
 
 def _classify(value: object) -> _Change:
-    if isinstance(value, dt.date | dt.time | dt.timedelta):
+    if isinstance(value, dt.datetime | dt.time | dt.timedelta):
         return _Change.TIME
     if isinstance(value, bool):
         return _Change.DATA
     if isinstance(value, int | float):
         return _Change.TIME if _is_timestamp(value) else _Change.NUMBER
-    if isinstance(value, Decimal):
+    # A day measures no idle time, and the user may have selected it. So a refresh stores it.
+    is_day = isinstance(value, dt.date) or (isinstance(value, str) and _ISO_DAY.fullmatch(value))
+    if is_day or isinstance(value, Decimal):
         return _Change.NUMBER
     if isinstance(value, str) and _is_written_time(value):
         return _Change.TIME
