@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 FLUSH_SECONDS: Final = 1.0
-"""How long a run's last records may take to reach the broker, or to come back from it."""
+"""How long a run's last records may take to reach the broker, or to be read back."""
 
 
 class Shutdown:
