@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 from tidegate.errors import BrokerUnavailable
 from tidegate.stream.opening import Opened, OpeningRefused
@@ -16,16 +16,17 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import EvictionReason
     from tidegate.gateway.node.node import Node
     from tidegate.runs.follower import Follower
-    from tidegate.runs.runs import Run
     from tidegate.stream import Drain
 
+
+_Run = TypeVar("_Run")  # `Run`, whose module imports this module
 
 _BATCH_BYTES: Final = 32 * 1024
 _PING_SECONDS: Final = 15.0
 
 
 @dataclass(frozen=True, slots=True)
-class FollowProtocol:
+class FollowProtocol(Generic[_Run]):
     """What one client receives while it follows a key.
 
     Attributes:
@@ -35,7 +36,7 @@ class FollowProtocol:
         ping: a frame to send periodically, for a client that cannot see heartbeat comments.
     """
 
-    encode: Callable[[AsyncGenerator[Run, None]], AsyncGenerator[bytes, None]]
+    encode: Callable[[AsyncGenerator[_Run, None]], AsyncGenerator[bytes, None]]
     encode_closing: Callable[[], bytes] | None = None
     ping: bytes = b""
 
@@ -50,7 +51,7 @@ class FollowSource:
 
     open_follower: Callable[[], Awaitable[Follower]]
     encode: Callable[[Follower], AsyncGenerator[bytes, None]]
-    protocol: FollowProtocol
+    protocol: FollowProtocol[Any]
     node: Node
     drain: Drain
 
@@ -75,7 +76,7 @@ class _FollowFeed:
         self,
         follower: Follower,
         frames: AsyncGenerator[bytes, None],
-        protocol: FollowProtocol,
+        protocol: FollowProtocol[Any],
         node: Node,
     ) -> None:
         self.on_ready: Callable[[], None] | None = None

@@ -350,7 +350,7 @@ class Runs:
         key: str,
         *,
         user: User,
-        protocol: FollowProtocol,
+        protocol: FollowProtocol[Run],
         **options: Any,
     ) -> Response:
         """Stream what an adapter's `protocol` makes of `follow`. `options` go to `EventStream`."""
