@@ -87,6 +87,9 @@ class _Transactions:
             if not self._upgrade(statements):
                 self._conflict = str(error)
                 _contended_routes.add(self._route)
+                # Make the cursor release the failed statement. The garbage collector would need
+                # this connection's mutex for that, and deadlocks if its thread has the write lock.
+                execute("", None)
                 raise
             return execute(sql, params)
         if _QUERY.match(sql) or _SAVEPOINT.match(sql):
