@@ -98,7 +98,7 @@ def record_request(saved: list[Message], posted: Message) -> None:
             del saved[position:]  # The user is retrying this question.
         saved.append(posted)
         return
-    # Tidegate recognizes a repeated approval only for a while. The saved message knows for good.
+    # Tidegate recognizes a repeated approval only for a while, so check the saved message.
     awaited = set() if position is None else list_approvals(saved[position], "approval-requested")
     answered = list_approvals(posted, "approval-responded")
     if not answered or not answered <= awaited:

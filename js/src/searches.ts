@@ -99,7 +99,7 @@ function readSwap(detail: SwapDetail): Swap | undefined {
   };
 }
 
-/** Returns whether refreshes must start anew. A new address sees to that by itself. */
+/** Returns whether refreshes must restart. A change of address already restarts them. */
 function noteSwap({ target, children, address, url, replacesList, isClick }: Swap): boolean {
   if (children.length && children.every((child) => contains(document, child))) return false;
   const hasMoved = address !== getAddress();
