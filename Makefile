@@ -94,6 +94,10 @@ docs: venv-docs ## build the manual into build/site and check its links
 	@echo '<meta http-equiv="refresh" content="0; url=docs/index.html">' >build/site/index.html
 	@echo "Open build/site/index.html"
 
+.PHONY: reference
+reference: venv ## write the manual's tables of settings, commands and exceptions from the source
+	$(PY) -m scripts.reference
+
 .PHONY: check
 check: venv-npm docs ## check formatting, lint, types, import rules and the manual's links
 	$(PY) -m ruff format --check .
@@ -102,6 +106,7 @@ check: venv-npm docs ## check formatting, lint, types, import rules and the manu
 	.venv/bin/lint-imports --no-cache
 	$(NPM_RUN) check
 	$(PY) scripts/import_cycles.py
+	$(PY) -m scripts.reference --check
 
 .PHONY: bench
 bench: venv-bench ## run benchmarks and write bench/results/ (ARGS=--list, ARGS="--only NAME")

@@ -19,38 +19,46 @@ from sphinx.util.logging import getLogger
 logger = getLogger(__name__)
 
 DOCS = Path(__file__).parent
+# The home page's groups in the sidebar, by caption.
 NAVIGATION = {
     "Get started": """
-        "Overview </README>" start/install start/demo start/fastapi start/django start/flask
-        start/without-a-database how-it-works choosing
+        start/install start/demo start/fastapi start/django start/flask how-it-works
     """,
     "Live updates": """
-        guides/watching guides/live-pages guides/browser-client guides/production guides/wsgi
-        guides/queries guides/tenants guides/security guides/troubleshooting
-        "FastAPI example </examples/fastapi_orders/README>"
-        "Django example </examples/django_orders/README>"
+        guides/watching guides/live-pages guides/browser-client guides/django-streams
+        guides/queries guides/tenants guides/testing
     """,
-    "LLM answers": "guides/runs guides/ai-sdk guides/adapters",
-    "Event bus": "guides/events guides/outbox guides/consumers guides/vef",
-    "More guides": """
-        guides/access guides/presence guides/testing guides/raw-streams
-        guides/django-streams guides/flask-celery guides/other-languages
+    "Production": """
+        guides/production guides/wsgi operations/databases operations/sqlite guides/security
+        reference/guarantees guides/troubleshooting
     """,
-    "Operations": """
-        operations/deploy operations/brokers operations/history operations/postgres
-        operations/redis operations/nats operations/databases operations/sqlite
+    "More": "other-uses reference/index",
+}
+# The pages below another page. The sidebar shows them only when it is expanded.
+SUBPAGES = {
+    "docs/start/fastapi": '"Example: a shop </examples/fastapi_orders/README>"',
+    "docs/start/django": '"Example: a shop </examples/django_orders/README>"',
+    "docs/other-uses": """
+        choosing guides/runs guides/ai-sdk guides/adapters
+        guides/events guides/outbox guides/consumers guides/testing-tools guides/vef
+        start/without-a-database guides/raw-streams guides/other-languages guides/flask-celery
+        guides/access guides/presence operations/deploy
+        operations/brokers operations/postgres operations/redis operations/nats operations/history
         operations/metrics operations/dashboard operations/doctor
     """,
-    "Reference": """
-        reference/guarantees reference/footprint reference/internals
-        reference/live reference/live-blocks reference/connections
-        reference/event-bus reference/events-config reference/config reference/cli
-        reference/gateway reference/channel reference/sessions reference/client reference/errors
-        reference/detach reference/api
+    "docs/reference/index": """
+        live extras config events-config cli errors api javascript
+        watching live-blocks queries hosting wsgi tables connections sqlite failures
+        footprint internals
+        gateway event-bus channel sessions client detach
+        glossary ../benchmarks ../upgrading /CHANGELOG ../architecture
     """,
-    "Releases": "/CHANGELOG upgrading releases/faults-of-0.1.0 releases/0.1.0",
-    "Internals": "architecture benchmarks /bench/streams/README /CONTRIBUTING /SECURITY",
+    "docs/upgrading": "releases/faults-of-0.1.0 releases/0.1.0",
+    "docs/benchmarks": "/bench/streams/README",
+    "docs/architecture": '/CONTRIBUTING /SECURITY "README </README>"',
 }
+# The API reference has a module's names in the order of `__all__`, but these come first.
+FIRST_NAMES = ("Live", "broadcasts")
 
 # These were released without an underscore, so they keep working. They are not meant for users,
 # and the API reference leaves them out.
@@ -141,7 +149,7 @@ def write_api_pages() -> None:
         module = import_module(path)
         run_typing_imports(module)
         directives, links = [], []
-        for name in module.__all__:
+        for name in sorted(module.__all__, key=lambda name: name not in FIRST_NAMES):
             if name in INTERNAL_NAMES.get(path, "").split():
                 continue
             value = getattr(module, name)
@@ -203,8 +211,12 @@ def add_navigation(_app: Sphinx, name: str, source: list[str]) -> None:
         for caption, pages in NAVIGATION.items():
             entries = "\n".join(shlex.split(pages))
             source[0] += f"\n```{{toctree}}\n:caption: {caption}\n:hidden:\n{entries}\n```\n"
+    elif name in SUBPAGES:
+        entries = "\n".join(shlex.split(SUBPAGES[name]))
+        source[0] += f"\n```{{toctree}}\n:hidden:\n{entries}\n```\n"
     elif name == "docs/reference/api":
-        source[0] += "\n```{toctree}\n:glob:\n:hidden:\n../api/*\n```\n"
+        entries = "\n".join(f"../api/{path}" for path in list_public_modules())
+        source[0] += f"\n```{{toctree}}\n:hidden:\n{entries}\n```\n"
         source[0] = re.sub(r"(?m)^\| (`(tidegate[\w.]*)`)", r"| [\1](../api/\2.rst)", source[0])
 
 

@@ -110,7 +110,9 @@ class SseEncodeError(SseError, ValueError):
 
 
 class SseLimitExceeded(SseError):
-    """A line or event exceeds the decoder's size limit. The decoder cannot be reused.
+    """A line or event exceeds the decoder's size limit.
+
+    The decoder cannot be reused. Raise the limit if you trust the sender.
 
     Attributes:
         what: ``"line"`` or ``"event"``.
@@ -150,7 +152,7 @@ class SubscriberLimitExceeded(TidegateError):
 
 
 class ConcurrentConsumers(TidegateError, RuntimeError):
-    """Two tasks are reading the same subscription."""
+    """Two tasks are reading the same subscription or stream. Subscribe once for each task."""
 
     def __str__(self) -> str:
         return "another task is already reading this subscription; subscribe once for each consumer"
@@ -176,7 +178,7 @@ class InvalidSessionId(SessionError, ValueError):
 
 
 class SessionNotFound(SessionError, LookupError):
-    """The session does not exist in this process."""
+    """The session has closed, was lost in a restart or belongs to another process."""
 
     def __init__(self, session_id: str) -> None:
         super().__init__(session_id)
@@ -198,7 +200,10 @@ class SessionLimitExceeded(SessionError):
 
 
 class RunCancelled(SessionError):
-    """A run was stopped before its generator finished."""
+    """The generator of ``sessions.run`` stopped early.
+
+    Its session was deleted, or the process is shutting down.
+    """
 
     def __init__(self, session_id: str) -> None:
         super().__init__(session_id)
@@ -210,6 +215,8 @@ class RunCancelled(SessionError):
 
 class SnapshotConflict(SessionError, ValueError):
     """A snapshot is ahead of the channel or older than the stored snapshot.
+
+    Pass the id of the last event that it includes.
 
     Attributes:
         last_event_id: the rejected snapshot's id.
@@ -235,7 +242,7 @@ class GatewayError(TidegateError):
 
 
 class InvalidChannelName(GatewayError, ValueError):
-    """A channel name is malformed."""
+    """A channel name is malformed, or is ``.`` or ``..``."""
 
     def __init__(self, name: object) -> None:
         super().__init__(name)
@@ -267,7 +274,7 @@ class UnknownNamespace(GatewayError, LookupError):
 
 
 class InvalidEvent(GatewayError, ValueError):
-    """An event has an invalid type, data or size.
+    """An event has an invalid type, data or size. Nothing in the call was published.
 
     Attributes:
         code: ``invalid_event_type``, ``reserved_event_type``, ``invalid_data``, ``event_too_large``
@@ -300,7 +307,11 @@ class SnapshotAhead(GatewayError, ValueError):
 
 
 class BrokerUnavailable(GatewayError):
-    """The broker is unreachable or timed out. Any underlying error is in ``__cause__``."""
+    """The broker is unreachable or timed out.
+
+    A publish may have succeeded, so retry with the same idempotency key. Any underlying error is in
+    ``__cause__``.
+    """
 
     def __init__(self, problem: str) -> None:
         super().__init__(problem)
@@ -311,11 +322,13 @@ class BrokerUnavailable(GatewayError):
 
 
 class RunRefused(GatewayError):
-    """This node cannot start a run now, because it has been drained or has too many."""
+    """This node has been drained or has reached ``max_runs``. Retry, preferably on another node."""
 
 
 class RunFailed(GatewayError):
-    """A run ended without finishing. A generator can raise it to choose the error for readers.
+    """A run was stopped, has failed or cannot be read to its end.
+
+    A generator can raise it to choose the error for readers.
 
     Attributes:
         code: machine-readable ``snake_case`` code.
@@ -366,7 +379,7 @@ class AccessDenied(GatewayError):
 
 
 class ConfigError(TidegateError, ValueError):
-    """The configuration is unreadable or invalid."""
+    """The configuration or a broker URL is unreadable or invalid."""
 
 
 class EventBusError(TidegateError):
@@ -381,7 +394,10 @@ class EventBusError(TidegateError):
 
 
 class BusNotStarted(EventBusError, RuntimeError):
-    """The bus is not started, or is running in another event loop."""
+    """The bus is not started, or is running in another event loop.
+
+    From another thread, use ``publish_sync``.
+    """
 
     def __init__(
         self, problem: str = "the bus is not started; use `async with bus`, or await bus.start()"
@@ -405,7 +421,7 @@ class BusStopped(EventBusError, RuntimeError):
 
 
 class TxRequired(EventBusError, ValueError):
-    """The transaction passed to a publish cannot be used."""
+    """``tx`` is not a usable transaction on the outbox's database, or the route has no outbox."""
 
     def __init__(self, event_type: str, problem: str) -> None:
         super().__init__(event_type, problem)
@@ -451,9 +467,10 @@ class TransportNotFound(EventBusError, LookupError):
 
 
 class BackgroundQueueFull(EventBusError):
-    """The background queue holds `limit` events, and the fallback to a direct publish failed.
+    """The background queue holds ``limit`` events, and the fallback to a direct publish failed.
 
-    The publish error is in ``__cause__``.
+    The error sink receives it with the event, and the publish error is in ``__cause__``. Publish
+    the event again, or raise ``async_queue_size``.
     """
 
     def __init__(self, limit: int) -> None:
@@ -468,7 +485,10 @@ class BackgroundQueueFull(EventBusError):
 
 
 class QueueFull(EventBusError):
-    """A transport rejected an event because a queue has reached `limit` events."""
+    """A handler does not keep up, and its queue has reached ``limit`` events.
+
+    Raise its ``concurrency`` or ``queue_size``, or choose another ``full_policy``.
+    """
 
     def __init__(self, transport: str, limit: int) -> None:
         super().__init__(transport, limit)
@@ -483,7 +503,10 @@ class QueueFull(EventBusError):
 
 
 class TransportUnavailable(EventBusError):
-    """A transport's server cannot be reached. The relay waits and does not count an attempt."""
+    """A transport's server cannot be reached.
+
+    Retry, or route the event through the outbox, whose relay waits and does not count an attempt.
+    """
 
 
 class DatabaseUnavailable(EventBusError):
@@ -491,11 +514,17 @@ class DatabaseUnavailable(EventBusError):
 
 
 class SchemaMismatch(EventBusError):
-    """Tidegate's tables are missing, or were created by a newer release."""
+    """Tidegate's tables are missing, or were created by a newer release.
+
+    Run ``tidegate db upgrade``, or upgrade Tidegate.
+    """
 
 
 class HandlerCrashed(EventBusError):
-    """A handler raised the exception in ``__cause__``. `problem` has its class and message."""
+    """A handler raised the exception in ``__cause__``.
+
+    The error sink receives it, and ``problem`` has that exception's class and message.
+    """
 
     def __init__(self, event_type: str, handler: str, problem: str) -> None:
         super().__init__(event_type, handler, problem)
@@ -521,7 +550,10 @@ class ShutdownTimeout(EventBusError):
 
 
 class NoRouteMatched(EventBusError, LookupError):
-    """No transport supports the requested operation for an event type or pattern."""
+    """No transport supports the requested operation for an event type or pattern.
+
+    For example, a subscription's route has only transports that publish.
+    """
 
     def __init__(self, event_type: str, problem: str) -> None:
         super().__init__(event_type, problem)
@@ -545,9 +577,10 @@ class UnknownPayload(EventBusError, ValueError):
 
 
 class PayloadTooLarge(EventBusError, ValueError):
-    """An event's payload or headers exceed a limit.
+    """A payload exceeds 1 MiB, or an event's headers are too many or too long.
 
-    `what` describes the oversized part. `size` and `limit` are in bytes, or a number of headers.
+    ``what`` describes the oversized part. ``size`` and ``limit`` are in bytes, or a number of
+    headers.
     """
 
     def __init__(self, what: str, size: int, limit: int) -> None:
@@ -573,7 +606,10 @@ class InvalidEventType(EventBusError, ValueError):
 
 
 class InvalidEventClass(EventBusError, TypeError):
-    """A class is unsupported as an event, or was not declared with ``@event``."""
+    """A class lacks ``@event``, or is not a msgspec struct, pydantic model or dataclass.
+
+    Declare it, or publish a ``RawEvent``.
+    """
 
     def __init__(self, name: str, problem: str) -> None:
         super().__init__(name, problem)
@@ -585,11 +621,11 @@ class InvalidEventClass(EventBusError, TypeError):
 
 
 class InvalidConfig(EventBusError, ConfigError):
-    """The bus has invalid routes or transports."""
+    """The bus has invalid routes, transports or settings, or its file is unreadable."""
 
 
 class GroupRequired(EventBusError, ValueError):
-    """A subscription needs a consumer group, under which its transport stores progress."""
+    """A subscription to an at-least-once transport needs a ``group``, which stores its progress."""
 
     def __init__(self, event_type: str, transport: str) -> None:
         super().__init__(event_type, transport)
@@ -604,7 +640,7 @@ class GroupRequired(EventBusError, ValueError):
 
 
 class SubscribeUnsupported(EventBusError):
-    """A subscription targets a publish-only transport."""
+    """A subscription targets a transport that only publishes, such as ``outbox`` or ``live``."""
 
     def __init__(self, transport: str) -> None:
         super().__init__(transport)
@@ -615,7 +651,7 @@ class SubscribeUnsupported(EventBusError):
 
 
 class DelayUnsupported(EventBusError, ValueError):
-    """An event has ``deliver_at``, but no transport on its route supports delayed delivery."""
+    """An event has ``deliver_at``, but its route has no outbox to delay it."""
 
     def __init__(self, event_type: str) -> None:
         super().__init__(event_type)
@@ -627,6 +663,8 @@ class DelayUnsupported(EventBusError, ValueError):
 
 class InboxRetentionTooShort(EventBusError, ValueError):
     """Inbox records would expire while their events can still be redelivered.
+
+    Raise ``retention``, or allow fewer attempts.
 
     Attributes:
         retention: the configured retention, in seconds.
@@ -646,7 +684,10 @@ class InboxRetentionTooShort(EventBusError, ValueError):
 
 
 class InboxInProgress(EventBusError):
-    """Another consumer in the group is handling the event. It will be redelivered."""
+    """Another consumer in the group is handling the event.
+
+    The event is retried without using an attempt.
+    """
 
     def __init__(self, event_id: str, group: str) -> None:
         super().__init__(event_id, group)
@@ -658,7 +699,10 @@ class InboxInProgress(EventBusError):
 
 
 class InboxLockLost(EventBusError):
-    """Another consumer in the group took over the event while its handler was running."""
+    """A lease expired while its handler was running, and another consumer took over the event.
+
+    This is only logged. Check the database connection, or raise ``processing_lease``.
+    """
 
     def __init__(self, event_id: str, group: str) -> None:
         super().__init__(event_id, group)
@@ -674,7 +718,10 @@ class Permanent(EventBusError):
 
 
 class ClientError(TidegateError):
-    """Base class of client errors; raised directly when a request gets no usable response."""
+    """Base class of client errors; raised directly when a request gets no usable response.
+
+    A publish may then have succeeded.
+    """
 
 
 class StreamRefused(ClientError):
@@ -698,7 +745,7 @@ class StreamRefused(ClientError):
 
 
 class NotAnEventStream(ClientError):
-    """A 200 response has a content type other than ``text/event-stream``."""
+    """A 200 response is not ``text/event-stream``. Check the URL and any proxy."""
 
     def __init__(self, content_type: str) -> None:
         super().__init__(content_type)
@@ -729,8 +776,8 @@ class StreamUnavailable(ClientError):
 class ChainBroken(ClientError):
     """The client detected a gap that the server did not report.
 
-    The cursor stays before the gap. Iterate again to reconnect from there, or call ``reopen`` to
-    resume elsewhere.
+    Please report it as a bug. The cursor stays before the gap. Iterate again to reconnect from
+    there, or call ``reopen`` to resume elsewhere.
 
     Attributes:
         channel: the channel's name.

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tidegate.channel.budget import DEFAULT_HISTORY_BYTES
 from tidegate.config import (
     AccessConfig,
     Config,
@@ -35,17 +34,6 @@ SECTIONS = {
         if get_field_types(one)
     },
 }
-# What the tables say instead of "none" where a default of None has another effect.
-UNSET = {
-    "server.drain_seconds": "depends on the broker",
-    "gateway.broker": f"`{GatewayConfig().broker_url}`",
-    "gateway.node": "generated",
-    "gateway.max_history_bytes": f"{DEFAULT_HISTORY_BYTES >> 20} MiB",
-    "access.ticket_key": "derived",
-    "namespaces.NAME.idempotency_ttl": "as `history_ttl`",
-    "namespaces.NAME.max_subscribers": "no limit",
-    "events.transports.outbox.batch_size": "automatic",
-}
 
 
 def read_fence(info):
@@ -65,7 +53,7 @@ def test_a_table_has_each_key_with_its_default(name, section):
     lines = [f"[{name}]"]
     for key, cell in rows:
         if getattr(section(), key) is None:
-            assert cell == UNSET.get(f"{name}.{key}", "none"), key
+            assert cell == "unset", key
         else:
             lines.append(f"{key} = {cell.strip('`')}")
     config = load_config(environ={}, overrides=tomllib.loads("\n".join(lines)))

@@ -66,12 +66,14 @@ def run_program(source):
 
 
 def test_each_change_has_a_scenario_that_exists():
-    tables = re.findall(r"(?m)^\|.*\| Scenario \|\n\| --- .*\n((?:\|.*\n)+)", MANUAL.read_text())
-    scenarios = {row.split("|")[-2].strip() for table in tables for row in table.splitlines()}
+    header = r"(?m)^\|.*\| (?:When and why|Change) \|\n\| --- .*\n"
+    tables = re.findall(header + r"((?:\|.*\n)+)", MANUAL.read_text())
+    rows = [row for table in tables for row in table.splitlines()]
+    scenarios = {re.search(r"<!-- (\S+) --> \|$", row)[1] for row in rows}
     scenarios.remove("Twins")
     assert scenarios
     for scenario in scenarios:
-        path, name = scenario.strip("`").split("::")
+        path, name = scenario.split("::")
         assert f"def {name}(" in (TESTS / path).read_text(), scenario
 
 

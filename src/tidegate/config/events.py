@@ -89,11 +89,11 @@ class MemoryTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
     """The section ``[events.transports.memory]``: delivery in this process."""
 
     queue_size: Annotated[int, integer(1, 10_000_000)] = 1024
-    """The queue capacity per subscription."""
+    """The events that may wait per handler."""
     full_policy: Annotated[FullPolicy, choice("error", "block", "drop_oldest")] = "error"
-    """What a publish does when a queue is full."""
+    """Whether a publish to a full queue is rejected, waits, or drops the oldest event."""
     publish_timeout: Annotated[float | None, duration()] = None
-    """How long ``block`` waits for space; ``None`` uses ``events.publish_timeout``."""
+    """How long ``"block"`` waits. If unset, it is ``events.publish_timeout``."""
 
 
 class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -102,27 +102,30 @@ class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
     enabled: Annotated[bool, boolean()] = False
     """Whether the transport is enabled."""
     relay: Annotated[bool, boolean()] = True
-    """Whether a started bus and ``tidegate serve`` run a relay."""
+    """Whether a started bus and ``tidegate serve`` run a relay.
+
+    ``EventBus(relay=...)`` overrides it.
+    """
     sink: Annotated[str, _transport] = "memory"
     """The transport that events are relayed to if their route names no other."""
     relay_interval: Annotated[float, duration()] = 2.0
     """The maximum interval between polls for new events."""
     max_retries: Annotated[int, integer(1, 1000)] = 10
-    """The number of attempts before an event is dead-lettered."""
+    """The number of attempts before a row is dead."""
     batch_size: Annotated[int | None, integer(1, 10_000)] = None
-    """The number of events per read; ``None`` starts at 100 and grows with the backlog."""
+    """Rows per read. If unset, it starts at 100 and grows with the backlog."""
     lease_multiplier: Annotated[int, integer(1, 1000)] = 4
-    """A relay's lease, as a multiple of ``relay_interval``."""
+    """How long a silent relay keeps its work, in multiples of ``relay_interval``."""
     min_lease: Annotated[float, duration()] = 10.0
-    """The shortest lease."""
+    """The lower bound of that time."""
     cleanup_interval: Annotated[float, duration()] = 3600.0
-    """The interval between cleanups."""
+    """The interval between deletions of expired rows."""
     completed_ttl: Annotated[float, duration(zero=True)] = 604800.0
-    """How long relayed events are retained; 0 retains none."""
+    """How long sent events are kept for repair and replay; 0 keeps none."""
     unclaimed_ttl: Annotated[float, duration()] = 604800.0
-    """How long events for in-process handlers are retained while no handler claims them."""
+    """How long events are kept that no durable handler claims."""
     notify: Annotated[Literal["on", "off"], choice("on", "off")] = "on"
-    """Whether a commit wakes the relays, where the database can do that."""
+    """Whether inserts wake relays with PostgreSQL's ``NOTIFY``."""
 
 
 class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -131,7 +134,7 @@ class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unkn
     enabled: Annotated[bool, boolean()] = False
     """Whether the transport is enabled."""
     stream_prefix: Annotated[str, string("visible ASCII", r"[!-~]{1,128}")] = "tidegate:events:"
-    """The prefix before the event type in stream keys."""
+    """The prefix of all keys. A ``?prefix=`` in the URL does not apply."""
     max_len_approx: Annotated[int, integer(0)] = 100_000
     """The length to trim streams to, keeping unacknowledged entries; 0 never trims."""
     max_age: Annotated[float, duration(zero=True)] = 0.0
@@ -149,7 +152,7 @@ class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unkn
     handler_timeout: Annotated[float, duration(zero=True)] = 0.0
     """The time allowed for one attempt; 0 for no limit."""
     setup_timeout: Annotated[float, duration()] = 5.0
-    """The time allowed for creating a consumer group."""
+    """The time allowed for connecting at startup, and for creating a consumer group."""
     consumer_id: Annotated[str, string("1 to 64 of A-Z a-z 0-9 . _ -", _NAME)] = "tidegate"
     """The prefix of consumer names."""
     start_id: Annotated[
@@ -157,7 +160,10 @@ class RedisStreamTransportConfig(Section, frozen=True, kw_only=True, forbid_unkn
     ] = "0"
     """Where a new group starts: at the oldest event, at the next one, or after an entry id."""
     idle_group_retention: Annotated[float, duration(zero=True)] = 0.0
-    """The time without consumers after which a group is removed; 0 never removes it."""
+    """The idle time after which a stopped or idle group is removed; 0 never removes it.
+
+    It is at least 3 times ``block_timeout``.
+    """
     idle_group_sweep_interval: Annotated[float, duration()] = 600.0
     """The interval between scans for idle groups."""
     partitions: Annotated[int, integer(1, 1024)] = 1
@@ -223,35 +229,41 @@ class InboxConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True
     retention: Annotated[float, duration()] = 604800.0
     """How long the ids of handled events are retained."""
     processing_lease: Annotated[float, duration()] = 600.0
-    """The time without a heartbeat after which another consumer may claim an event."""
+    """How long a worker's lease on an event lasts without renewal.
+
+    If all workers have the same value, a dead worker's events are taken over sooner.
+    """
     cleanup_interval: Annotated[float, duration()] = 3600.0
     """The interval between cleanups."""
     lock_timeout: Annotated[float, duration()] = 5.0
-    """How long a duplicate waits for the delivery in progress."""
+    """How long a duplicate waits for a running transaction before it is postponed."""
 
 
 class MiddlewareConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The section ``[events.middleware]``: the built-in middleware."""
 
     recover: Annotated[bool, boolean()] = True
-    """Wrap handler exceptions so that none stops a worker."""
+    """Wraps handler exceptions in ``HandlerCrashed``."""
     tracing: Annotated[bool, boolean()] = False
-    """Propagate trace context from publishers to handlers."""
+    """Propagates trace context from publishers to handlers."""
     tracing_strict: Annotated[bool, boolean()] = False
-    """Distrust incoming trace context."""
+    """Distrusts incoming trace context, and starts a new trace."""
     logging: Annotated[bool, boolean()] = False
-    """Log publishes and deliveries."""
+    """Logs publishes and deliveries at ``INFO``."""
     metrics: Annotated[bool, boolean()] = False
-    """Count and time publishes and deliveries."""
+    """Records histograms of publishes and deliveries. It needs the extra ``server``."""
     inbox: Annotated[bool, boolean()] = True
-    """Deduplicate on at-least-once transports, if a database is configured."""
+    """Deduplicates on at-least-once transports, if a database is configured.
+
+    ``false`` equals ``mode = "off"`` in ``[events.inbox]``.
+    """
 
 
 class DatabaseConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The section ``[events.database]``: the database of the outbox and inbox."""
 
     url: Annotated[str | None, _url(_DATABASES)] = None
-    """Its URL, with or without a driver name."""
+    """The database of the outbox and inbox, with or without a driver name."""
     schema: Annotated[str | None, string("a schema name", r"[A-Za-z0-9_-]{1,63}")] = None
     """The PostgreSQL schema of the tables; by default the search path decides."""
 
@@ -260,7 +272,7 @@ class RedisConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True
     """The section ``[events.redis]``."""
 
     url: Annotated[str | None, _url("redis|rediss|valkey|valkeys|unix")] = None
-    """The server URL."""
+    """A standalone, Sentinel or Cluster URL."""
 
 
 class NatsConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):

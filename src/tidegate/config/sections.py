@@ -33,11 +33,11 @@ class ServerConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The ``[server]`` section, for ``tidegate serve``. Durations are in seconds."""
 
     host: Annotated[str, string("an address or a host name", r"[^\s/]{1,255}")] = "127.0.0.1"
-    """The address to bind."""
+    """The address to bind. Anything but loopback needs a token or ``[access]``."""
     port: Annotated[int, integer(0, 65535)] = 8765
     """The port to bind; 0 takes a free one."""
     workers: Annotated[int, integer(1, 256)] = 1
-    """The number of worker processes."""
+    """Server processes. More than one needs a shared broker, and disables sessions."""
     token: Annotated[
         str | None,
         string(
@@ -47,31 +47,41 @@ class ServerConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             from_environ=True,
         ),
     ] = None
-    """A shared bearer token with full access."""
+    """A bearer token with full access.
+
+    Without ``[access]``, every request needs it, except for health checks, ``/login`` and static
+    assets.
+    """
     dev: Annotated[bool, boolean()] = False
-    """For development, on loopback only."""
+    """Disables authentication for local clients and pages, in all namespaces. Loopback only."""
     allow_origins: Annotated[
         tuple[str, ...], strings('a list of origins such as "https://app.example"', r"[!-~]{1,512}")
     ] = ()
-    """Origins allowed to make cross-origin (CORS) requests."""
+    """The allowed CORS origins. ``"*"`` requires a token or ``[access]``."""
     tls_cert: Annotated[str | None, string("the path of a file", r"[^\0]{1,4096}")] = None
-    """A PEM certificate chain. Setting it enables TLS."""
+    """A PEM certificate chain, relative to the configuration file. It enables HTTPS."""
     tls_key: Annotated[str | None, string("the path of a file", r"[^\0]{1,4096}")] = None
-    """The certificate's private key."""
+    """The certificate's private key, in PEM."""
     http2: Annotated[bool, boolean()] = False
-    """Enable HTTP/2. Experimental; requires TLS."""
+    """Enables HTTP/2, which is experimental. It needs TLS and the extra ``http2``."""
     event_ring_size: Annotated[int, integer(0)] = 8000
-    """Events that each session keeps for replay."""
+    """Events that each session keeps for replay. A warning caps it at 1,000,000."""
     max_sessions: Annotated[int, integer(1)] = 1000
     """The maximum number of concurrent sessions."""
     idle_seconds: Annotated[float, duration()] = 1800.0
-    """The idle timeout of a session."""
+    """An unused session closes after this time."""
     drain_seconds: Annotated[float | None, duration(zero=True)] = None
-    """The period over which shutdown closes streams. The default depends on the broker."""
+    """The period over which a shutdown closes streams.
+
+    If unset, it is 10 s with a shared broker, and otherwise 0.
+    """
     refusal: Annotated[Literal["auto", "status"], choice("auto", "status")] = "auto"
-    """Whether a refusal adapts to the client or always uses a plain HTTP status."""
+    """``"auto"`` rejects a stream in the form that suits its client.
+
+    ``"status"`` always uses the HTTP status.
+    """
     open_metrics: Annotated[bool, boolean()] = False
-    """Whether ``/metrics`` needs no token."""
+    """Serves ``/metrics`` without authentication."""
 
 
 class GatewayConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -86,43 +96,56 @@ class GatewayConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             from_environ=True,
         ),
     ] = None
-    """The broker's URL; it may hold a password."""
+    """The broker, which holds the history of channels. If unset, it is ``memory:``."""
     data: Annotated[str | None, string("a folder", r"[^\0]{1,4096}")] = None
-    """A directory for durable history; shorthand for a SQLite broker in it."""
+    """A directory for the SQLite broker's ``tidegate.sqlite``, created if missing.
+
+    It is relative to the configuration file if set there, and otherwise to the working directory.
+    Setting both ``data`` and ``broker`` in one place, such as the file, is an error.
+    """
     node: Annotated[
         str | None, string("1 to 128 of A-Z a-z 0-9 . _ ~ -", r"[A-Za-z0-9._~-]{1,128}")
     ] = None
-    """The node's name; random by default."""
+    """The node's name. If unset, it is generated."""
     heartbeat: Annotated[float, duration()] = 15.0
-    """The idle time after which a stream receives a heartbeat comment."""
+    """An idle stream receives the comment ``: hb`` at this interval."""
     retry_ms: Annotated[int, integer(1, 3_600_000)] = 3000
-    """The reconnect delay sent to clients, in milliseconds."""
+    """The reconnect delay sent to clients, in milliseconds, ± 20 %."""
     write_timeout: Annotated[float, duration()] = 30.0
     """A client is evicted if a write blocks for this long."""
     max_age: Annotated[float | None, duration()] = None
-    """The stream lifetime, ± 10 %, after which the client reconnects. Unlimited by default."""
+    """Streams close gracefully after this time, ± 10 %.
+
+    Their clients reconnect, possibly to another node. If unset, there is no limit.
+    """
     max_channels: Annotated[int, integer(1, 200)] = 100
     """The channel limit per stream."""
     max_body_bytes: Annotated[int, integer(1024, _MAX_BYTES)] = _MIB
     """The request body size limit."""
     max_event_bytes: Annotated[int, integer(1024, _MAX_BYTES)] = _MIB
-    """The event size limit."""
+    """The event size limit. To publish over HTTP, raise ``max_body_bytes`` too."""
     streams_per_user: Annotated[int, integer(1)] = 32
-    """The concurrent stream limit per user."""
+    """Concurrent streams per user, including sessions. It is approximate across nodes."""
     streams_per_address: Annotated[int, integer(1)] = 256
-    """The concurrent stream limit per IPv4 address or IPv6 /64."""
+    """Concurrent streams per IPv4 address or IPv6 /64, including authenticated streams."""
     streams_per_second: Annotated[int, integer(1)] = 2000
     """The rate limit for new streams."""
     trusted_proxies: Annotated[tuple[str, ...], networks()] = ("127.0.0.0/8", "::1/128")
-    """The proxies whose ``X-Forwarded-For`` is trusted."""
+    """The proxies whose ``X-Forwarded-For`` is trusted.
+
+    If a local proxy omits the header, its clients count as loopback clients and have no limits.
+    """
     max_backlog_bytes: Annotated[int, integer(_MIB)] = 512 * _MIB
-    """The total backlog limit of all streams."""
+    """The total bytes queued for all streams.
+
+    Above it, the clients with the most unread data are disconnected, and then resume.
+    """
     max_history_bytes: Annotated[int | None, integer(_MIB)] = None
-    """The process's budget for in-memory history; ``None`` keeps the default of 256 MiB."""
+    """The process's budget for history in memory, including sessions. If unset, it is 256 MiB."""
     presence_ttl: Annotated[float, duration()] = 30.0
-    """The time within which a dead node's streams leave presence."""
+    """A dead node's streams leave presence within this time. Use the same value on all nodes."""
     unsubscribe_delay: Annotated[float, duration(zero=True)] = 1.0
-    """How long to stay subscribed to a channel after its last stream closes."""
+    """How long the node stays subscribed at the broker after a channel's last subscriber leaves."""
 
     @property
     def http_options(self) -> dict[str, Any]:
@@ -157,15 +180,16 @@ class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     jwt_key_file: Annotated[
         str | None, string("the path of a file", r"[^\0\n]{1,4096}", secret=True)
     ] = None
-    """A file containing that key, instead of ``jwt_key``."""
+    """A file containing that key, instead of ``jwt_key``. It is relative to the configuration file.
+    """
     jwks_url: Annotated[
         str | None, string("an http URL", r"https?://[!-~]{1,2048}", secret=True)
     ] = None
     """The issuer's JWKS URL, instead of ``jwt_key``."""
     issuer: Annotated[str | None, string("a string", r"[^\0]{1,1024}")] = None
-    """The ``iss`` that a token must have."""
+    """The required ``iss`` claim. If unset, any issuer is accepted."""
     audience: Annotated[str | None, string("a string", r"[^\0]{1,1024}")] = None
-    """The ``aud`` that a token must have; ``None``: it must have none."""
+    """The required ``aud`` claim. If unset, a token must not have that claim."""
     leeway: Annotated[float, duration(zero=True)] = 0.0
     """The tolerated clock skew of the issuer."""
     cookie: Annotated[str, string("a cookie's name", r"[A-Za-z0-9_.-]{1,128}")] = "tidegate_token"
@@ -185,7 +209,7 @@ class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             from_environ=True,
         ),
     ] = ()
-    """Backend API keys with full access."""
+    """Backend API keys with full access. A key is visible ASCII without commas."""
     webhook: Annotated[
         str | None, string("an http URL", r"https?://[!-~]{1,2048}", secret=True)
     ] = None
@@ -203,7 +227,7 @@ class AccessConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             from_environ=True,
         ),
     ] = None
-    """The ticket signing key, which must be the same on all nodes."""
+    """The ticket signing key, which must be the same on all nodes. If unset, it is derived."""
 
     @property
     def is_set(self) -> bool:
@@ -217,32 +241,42 @@ class NamespaceOptions(Section, frozen=True, kw_only=True, forbid_unknown_fields
     """A ``[namespaces.NAME]`` section. It is loaded as a `Namespace`, with the same defaults."""
 
     history_size: Annotated[int, integer(0, 10_000_000)] = 1000
-    """The number of events to retain."""
+    """Events kept per channel for replay; 0 disables the history."""
     history_ttl: Annotated[float, duration()] = 3600.0
-    """The time after the last publish until the history is dropped."""
+    """Events expire this long after the channel's last publish.
+
+    A node can still replay the events that it has cached.
+    """
     idempotency_ttl: Annotated[float | None, duration()] = None
-    """How long an idempotency key is remembered; ``None``: as long as ``history_ttl``."""
+    """How long an idempotency key is remembered. If unset, it is ``history_ttl``."""
     recovery: Annotated[Recovery, choice("all", "latest")] = "all"
-    """Which missed events a reconnecting client receives."""
+    """``"all"`` replays every missed event. ``"latest"`` keeps and replays only the newest."""
     slow: Annotated[SlowPolicy, choice("evict", "conflate", "drop_oldest")] = "evict"
-    """How to handle a subscriber whose backlog is full."""
+    """What happens when a client reads too slowly.
+
+    ``"evict"`` disconnects it, and it resumes without loss. ``"conflate"`` skips to each channel's
+    newest event. ``"drop_oldest"`` drops its oldest unread events and sends a resync.
+    """
     max_subscribers: Annotated[int | None, integer(1)] = None
-    """Per channel and node; ``None`` for no limit."""
+    """The subscribers of a channel on one node.
+
+    Above it, a stream lists the channel in ``denied``. If unset, there is no limit.
+    """
     anonymous: Annotated[bool, boolean()] = False
-    """Allow reading without credentials."""
+    """Allows reading without credentials."""
     publish_from_client: Annotated[bool, boolean()] = False
-    """Users who may read may publish."""
+    """Users who may read a channel may also publish to it."""
     presence: Annotated[bool, boolean()] = False
-    """Whether to track the streams subscribed to each channel."""
+    """Tracks who is subscribed to each channel."""
     join_leave: Annotated[bool, boolean()] = False
-    """Whether to also publish an event when a stream joins or leaves."""
+    """Also publishes an event when a stream joins or leaves. It implies ``presence``."""
     snapshot: Annotated[
         str | None,
         string(
             '"stored" or the http URL of a webhook', r"stored|https?://[!-~]{1,2048}", secret=True
         ),
     ] = None
-    """The source of channel snapshots."""
+    """The source of a channel's full state after a resync. In Python, it can also be a callable."""
     snapshot_ttl: Annotated[float, duration()] = 30 * 86400.0
     """How long an unused channel keeps its stored snapshot and last version."""
 

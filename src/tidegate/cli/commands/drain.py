@@ -42,7 +42,10 @@ def drain(
     """Shut down a local server gracefully and wait for it to exit.
 
     The server rejects new streams and closes the open ones over its drain period. A second call,
-    like a second SIGTERM, stops it immediately.
+    like a second SIGTERM, stops it immediately. Ctrl-C only cancels the wait.
+
+    The exit status is 1 if no server is running, it belongs to another user, or the wait times out.
+    It is 2 if several servers are running and none is selected.
     """
     require_posix("`tidegate drain`")
     server = _find_server(port) if pid_file is None else _read(pid_file, port)

@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from tidegate.events.inspector import Inspector
 
 
-events = typer.Typer(help="See where domain events go.", no_args_is_help=True)
+events = typer.Typer(help="Inspect the event bus's routes and streams.", no_args_is_help=True)
 
 _T = TypeVar("_T")
 _Config = Annotated[
     Path | None,
     typer.Option(
         metavar="FILE",
-        help="The tidegate.toml whose section [events] counts; without one the environment does.",
+        help="A tidegate.toml. Environment variables override it.",
     ),
 ]
 
@@ -35,7 +35,7 @@ _Given = Annotated[
     typer.Option(
         "--transport",
         metavar="NAME",
-        help="A transport that the program gives its bus in code; repeat it for several.",
+        help="A transport that your code adds, which this command cannot see; repeatable.",
     ),
 ]
 
@@ -51,11 +51,11 @@ def routes(config: _Config = None, given: _Given = None) -> None:
 
 @events.command()
 def explain(
-    event_type: Annotated[str, typer.Argument(metavar="TYPE", help="As user.created.")],
+    event_type: Annotated[str, typer.Argument(metavar="TYPE", help="Such as user.created.")],
     config: _Config = None,
     given: _Given = None,
 ) -> None:
-    """Say why events of a type go where they go."""
+    """Show where an event is published, with and without a transaction, and what delivers it."""
     inspector = _inspector(config, given or [])
     with as_usage_error(InvalidEventType):
         lines = inspector.explain(event_type).splitlines()

@@ -78,7 +78,7 @@ def list_rows(
             "pending", "failed", "blocked", "delayed", "dead", "completed", "queued", "unclaimed"
         ]
         | None,
-        typer.Option(help="Only this status. By default, all but the last three."),
+        typer.Option(help="Only this status. By default, all but completed, queued and unclaimed."),
     ] = None,
     event_type: _Type = None,
     after: Annotated[int, typer.Option(min=0, max=_MAX_ID, help="Start after this row id.")] = 0,

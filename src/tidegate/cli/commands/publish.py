@@ -120,8 +120,14 @@ def publish(
 
     Lines that arrive together are sent in one request. Publishing to a channel is retried for up to
     --patience seconds, without duplicates while the channel retains the idempotency key.
+    For a session, a request is retried only if that cannot publish the event twice.
+
+    An undecodable line stops the command with status 2. UTF-16 without a byte order mark needs
+    --encoding utf-16. On Ctrl-C, stderr shows how many events were published, and which lines may
+    or may not have been.
 
     The exit status is 3 if nothing was published because --version does not exceed the channel's.
+    A duplicate idempotency key is no failure.
     """
     where = parse_target_argument(target)
     to_channel = isinstance(where, ChannelTarget)

@@ -143,6 +143,10 @@ def serve(
     Prints the URL on stdout when ready, and logs to stderr. Sessions are kept in memory, as are
     channels unless --data or --broker is set. Without authentication, the server listens on
     loopback only and channels require --dev.
+
+    The exit status is 0 after a signal, including Ctrl-C. It is 1 if the address cannot be bound,
+    2 for an invalid option, configuration or data directory, and 3 if startup fails, for example
+    because another process uses the directory.
     """
     require_posix("`tidegate serve`")
     from tidegate import server  # noqa: PLC0415 - optional extra

@@ -138,13 +138,15 @@ def tail(
     """Print the events of a session or channels, resuming after disconnects.
 
     Each event is one line on stdout: id, time, channel (if any), type and data. Control frames and
-    retries go to stderr. Without --from-start, --tail or --last-event-id, only new events are
-    shown.
+    retries go to stderr. Only new events are shown, unless you pass one of --from-start, --tail and
+    --last-event-id.
 
     If a server restart loses the session, tail waits --patience seconds for it, or recreates it
     with --create. For channels, the cursor to resume from is printed on stderr at exit.
 
-    The exit status is 0 when the session closes or --count is reached, and 130 after Ctrl-C.
+    The exit status is 0 when the session closes or --count is reached, 1 if the session does not
+    exist and --create is not set, and 130 after Ctrl-C. Channels are created on first use, and
+    never close.
     """
     target = _one_target([parse_target_argument(name) for name in targets])
     if sum((newest is not None, from_start, last_event_id is not None)) > 1:
