@@ -1,7 +1,7 @@
 """Live queries: a function runs once per change, and all its viewers receive the result.
 
 1. `declaration` binds a function to its arguments, which name its channels and identify its result.
-   `wrappers` extends that to the decorators above it.
+   `wrappers` keeps the earlier form, ``function.bind(...)``, working.
 2. `results` keeps one `SharedResult` per bound query, and evaluates it again after a change or when
    it has aged. `scheduler` decides when each evaluation starts.
 3. `evaluation` calls the function apart from any request, with the help of `sqlalchemy`.

@@ -6,7 +6,7 @@ import datetime as dt
 import inspect
 import math
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from enum import Enum
 from functools import cache, partial, wraps
@@ -17,7 +17,7 @@ from uuid import UUID
 from tidegate.capture.channels import ChannelTemplate, encode_channel
 from tidegate.errors import ConfigError
 from tidegate.queries.response_models import ResponseModel, build_response_model
-from tidegate.queries.wrappers import add_bind
+from tidegate.queries.wrappers import add_bind, is_cache
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence
@@ -29,6 +29,8 @@ _R_co = TypeVar("_R_co", covariant=True)
 _SCALARS: Final = (NoneType, int, float, Decimal, str, bytes, UUID, dt.date, dt.time, dt.timedelta)
 _MAX_ARGUMENT_CHARS: Final = 8192
 _MAX_PROBLEM_CHARS: Final = 100
+_ORIGIN: Final = "_tidegate_query"
+"""The attribute with a query's `_Origin`. `functools.wraps` copies it, and a proxy forwards it."""
 
 
 class UnbindableArgument(Exception):
@@ -50,6 +52,8 @@ class BoundQuery:
         app_context: under Flask, that of the application whose client follows the query.
         every: the seconds after which it is evaluated even without an event.
         response_model: validates and serializes the result, instead of the return annotation.
+        wrapper_id: the identity of ``function``, if that is a decorator above the query. Object
+            proxies around one function are equal, even if only one of them hides a value.
     """
 
     function: Callable[..., Any]
@@ -59,6 +63,7 @@ class BoundQuery:
     app_context: Callable[[], Any] | None = None
     every: float | None = None
     response_model: ResponseModel | None = None
+    wrapper_id: int | None = field(default=None, repr=False)
 
     @property
     def name(self) -> str:
@@ -78,13 +83,7 @@ class Query(Protocol[_P, _R_co]):
         """Call the function as if it were not decorated."""
 
     def bind(self, *args: _P.args, **kwargs: _P.kwargs) -> Any:
-        """Return a `BoundQuery`, which stands where a channel's name does.
-
-        Raises:
-            TypeError: the arguments do not fit the function, or one is neither scalar nor a tuple.
-                A channel's field must be scalar.
-            ValueError: the arguments are too long, or name no channel.
-        """
+        """The earlier form of ``bind(function, ...)``. It can miss an object proxy above it."""
 
 
 class _Declaration(NamedTuple):
@@ -98,6 +97,14 @@ class _Declaration(NamedTuple):
     def fields(self) -> set[str]:
         """The parameters that the channels name."""
         return {name for template in self.templates for name in template.fields}
+
+
+class _Origin(NamedTuple):
+    """What `query` has received and returned."""
+
+    declaration: _Declaration
+    function: Callable[..., Any]
+    declared: Callable[..., Any]
 
 
 def query(
@@ -155,12 +162,49 @@ def query(
             return await call(*args, **kwargs)
 
         declared = wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
+        setattr(declared, _ORIGIN, _Origin(declaration, function, declared))
         add_bind(
             declared, partial(_bind, declaration, function), partial(_bind_wrapper, declaration)
         )
         return cast("Query[_P, _R_co]", declared)
 
     return decorate
+
+
+def bind(function: Callable[_P, object], /, *args: _P.args, **kwargs: _P.kwargs) -> Any:
+    """Return a query with its arguments, which a route returns in place of a channel's name.
+
+    Each evaluation calls ``function`` with all its decorators. Only an outermost cache is skipped,
+    because it would freeze the result.
+
+    Raises:
+        ConfigError: the function is not a query, or a decorator cannot run with these arguments.
+        TypeError: the arguments do not fit the function, or one is neither scalar nor a tuple.
+            A channel's field must be scalar.
+        ValueError: the arguments are too long, or name no channel.
+    """
+    origin = getattr(function, _ORIGIN, None)
+    if not isinstance(origin, _Origin):
+        raise ConfigError(
+            f"bind() got {get_name(function)}, which is not a query. Pass a function that has "
+            "@query, without calling it. A decorator above @query must use functools.wraps."
+        )
+    if inspect.ismethod(function):
+        raise ConfigError(
+            f"bind() got the method {get_name(function)}, but viewers cannot share its instance. "
+            "Declare the query as a function or a static method."
+        )
+    target: Any = function
+    while target is not origin.declared and _is_cache_of_query(target):
+        target = target.__wrapped__
+    if target is origin.declared:
+        return _bind(origin.declaration, origin.function, *args, **kwargs)
+    return _bind_wrapper(origin.declaration, target, *args, **kwargs)
+
+
+def _is_cache_of_query(function: object) -> bool:
+    wrapped = getattr(function, "__wrapped__", None)
+    return hasattr(wrapped, _ORIGIN) and is_cache(function, wrapped)
 
 
 def _check_every(every: object) -> None:
@@ -174,15 +218,26 @@ def _check_every(every: object) -> None:
 def _bind_wrapper(
     declaration: _Declaration, wrapper: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> BoundQuery:
-    """Bind a decorator above the query. It may take other arguments, such as no session."""
+    """Bind a decorator above the query."""
+    adapted = _adapt_to_wrapper(declaration, wrapper, args, kwargs)
+    return replace(_bind(adapted, wrapper, *args, **kwargs), wrapper_id=id(wrapper))
+
+
+def _adapt_to_wrapper(
+    declaration: _Declaration,
+    wrapper: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+) -> _Declaration:
+    """Return the declaration for a decorator, which may take other arguments than the query."""
     try:
         own = inspect.signature(wrapper, follow_wrapped=False)
     except ValueError:  # it is written in C
-        return _bind(declaration, wrapper, *args, **kwargs)
+        return declaration
     kinds = {parameter.kind for parameter in own.parameters.values()}
     passes_on = kinds & {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
     if not passes_on and declaration.fields <= own.parameters.keys():
-        return _bind(declaration._replace(signature=own), wrapper, *args, **kwargs)
+        return declaration._replace(signature=own)
     problem = None
     if "request" in own.parameters and "request" not in declaration.signature.parameters:
         problem = "it takes a request"
@@ -195,7 +250,7 @@ def _bind_wrapper(
             f"A decorator above the query {get_name(wrapper)} cannot be called with its arguments: "
             f"{problem}. If it needs a request, put it on a separate view that calls the function."
         )
-    return _bind(declaration._replace(is_wrapped=True), wrapper, *args, **kwargs)
+    return declaration._replace(is_wrapped=True)
 
 
 def _bind(
@@ -215,13 +270,7 @@ def _bind(
         if not kwargs:  # only the application decides the number of positional arguments
             raise TypeError(problem) from None
         raise _create_error(TypeError, problem) from None  # as after ``bind(**request.args)``
-    given = tuple(
-        (name, tuple(sorted(value.items())) if parameter.kind is parameter.VAR_KEYWORD else value)
-        for name, parameter in signature.parameters.items()
-        # A default is the same for all viewers, so it may be any object.
-        if (value := bound.arguments.get(name, parameter.default)) is not parameter.default
-        or _is_comparable(value)
-    )
+    given = _list_identifying_arguments(bound)
     try:
         arguments = _freeze(given)
         hash(arguments)  # a signaling NaN has none
@@ -239,6 +288,19 @@ def _bind(
         every=declaration.every,
         response_model=declaration.response_model,
     )
+
+
+def _list_identifying_arguments(bound: inspect.BoundArguments) -> tuple[tuple[str, object], ...]:
+    """Return the names and values that tell the results of one function apart."""
+    arguments = []
+    for name, parameter in bound.signature.parameters.items():
+        value = bound.arguments.get(name, parameter.default)
+        if value is parameter.default and not _is_comparable(value):
+            continue  # a default is the same for all viewers, so it may be any object
+        if parameter.kind is parameter.VAR_KEYWORD:
+            value = tuple(sorted(value.items()))
+        arguments.append((name, value))
+    return tuple(arguments)
 
 
 def _shorten(error: TypeError) -> str:
@@ -276,7 +338,8 @@ def _fill_channels(declaration: _Declaration, arguments: dict[str, Any]) -> tupl
                 f"The channel's field {{{used}}} is a tuple, so the query would never be updated. "
                 "A template names one channel: use one that has the events of all these values."
             )
-    names = [name for template in declaration.templates if (name := template.fill(arguments))]
+    filled = [template.fill(arguments) for template in declaration.templates]
+    names = [name for name in filled if name]
     if not names and declaration.every is None:
         raise ValueError(
             f"A field of the channel {declaration.templates[0].text!r} is None or empty, so the "

@@ -1,0 +1,128 @@
+"""`bind(function, ...)` runs what it is given. The earlier method skips no decorator unnoticed."""
+
+import functools
+
+import pytest
+import wrapt
+
+from tests.live import test_query_fields
+from tests.live.test_query_fields import ANN, ROW, drop, hide_secret
+from tidegate import Live
+from tidegate.errors import ConfigError
+from tidegate.queries.declaration import bind
+
+site = test_query_fields.site
+
+
+def declare():
+    @Live.query("user:{key}")
+    def read(key):
+        return ROW
+
+    return read
+
+
+@wrapt.decorator
+def trace(wrapped, _instance, args, kwargs):
+    return wrapped(*args, **kwargs)
+
+
+def copy_attributes(query):
+    def call(key):
+        return drop("secret")(query)(key)
+
+    vars(call).update(vars(query))
+    return call
+
+
+@pytest.mark.parametrize("decorate", [drop("secret"), hide_secret, copy_attributes])
+def test_a_decorator_applies_under_any_name(site, decorate):
+    queries = {"all": declare()}
+    queries["public"] = decorate(queries["all"])
+    assert site.send(bind(queries["all"], 1)) == ROW
+    assert site.send(bind(queries["public"], 1)) == ANN
+
+
+def test_both_forms_share_a_result():
+    query = declare()
+    public = drop("secret")(query)
+    assert bind(query, 1) == bind(query, key=1) == query.bind(1)
+    assert bind(public, 1) == public.bind(1) != bind(query, 1)
+
+
+def test_two_proxies_of_one_query_share_no_result():
+    query = declare()
+    public = hide_secret(query)
+    traced = trace(query)
+    assert public == traced
+    assert bind(public, 1) == bind(public, 1) != bind(traced, 1)
+
+
+def test_only_an_outermost_cache_is_skipped():
+    query = declare()
+    cached = functools.cache(query)
+    assert bind(cached, 1) == bind(query, 1)
+    assert bind(drop("secret")(cached), 1).call() == ANN
+    assert bind(hide_secret(cached), 1).call() == ANN
+
+
+def test_a_parameter_can_be_named_function():
+    query = Live.query("job:{function}")(lambda function: function)
+    assert bind(query, function="mail").call() == "mail"
+
+
+def test_what_is_no_query_is_refused():
+    query = declare()
+    for given in [lambda key: query(key), query(1), functools.partial(query)]:  # noqa: PLW0108
+        with pytest.raises(ConfigError, match="which is not a query"):
+            bind(given, 1)
+
+
+def test_a_method_is_refused_unless_it_is_static():
+    class Reports:
+        @staticmethod
+        @Live.query("user:{key}")
+        def read_shared(key):
+            return key
+
+        @Live.query("user:{key}")
+        def read(self, key):
+            return key
+
+    assert bind(Reports().read_shared, 1).call() == 1
+    with pytest.raises(ConfigError, match="cannot share its instance"):
+        bind(Reports().read, 1)
+
+
+def test_the_method_warns_once_about_a_proxy_that_it_skips(caplog):
+    query = declare()
+    unrelated = hide_secret(declare())
+    query.bind(1)
+    assert bind(unrelated, 1).call() == ANN
+    assert not caplog.messages
+
+    public = hide_secret(query)
+    public.bind(1)
+    public.bind(2)
+    (warning,) = caplog.messages
+    assert "Call tidegate.bind(function, ...)" in warning
+
+
+def copy_items(wrapper, wrapped, **_):
+    vars(wrapper).update(vars(wrapped).items())
+    return wrapper
+
+
+def rename_variables(outer, wrapped, **_):
+    vars(outer).update(vars(wrapped))
+    return outer
+
+
+@pytest.mark.parametrize("update_wrapper", [copy_items, rename_variables])
+def test_a_change_in_functools_stops_only_the_method(monkeypatch, update_wrapper):
+    with monkeypatch.context() as patch:
+        patch.setattr(functools, "update_wrapper", update_wrapper)
+        public = drop("secret")(declare())
+    with pytest.raises(ConfigError, match="this version of Python"):
+        public.bind(1)
+    assert bind(public, 1).call() == ANN
