@@ -7,9 +7,7 @@ that cannot run alone is marked ``py``.
 """
 
 import contextlib
-import itertools
 import json
-import os
 import re
 import shlex
 import signal
@@ -18,49 +16,27 @@ import sys
 import threading
 import time
 import tomllib
-from dataclasses import dataclass
 from pathlib import Path
 
 import httpx
 import pytest
 
+from tests.support.manual import (
+    ROOT,
+    TIMEOUT,
+    TUTORIALS,
+    environment,
+    fences,
+    lay_out,
+    run,
+)
 from tests.support.servers import serve_command, serve_process
 from tidegate.client import connect_sync
 
-ROOT = Path(__file__).resolve().parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 SERVER = "http://127.0.0.1:8765"
-TIMEOUT = 120
 
 pytestmark = pytest.mark.timeout(300)
-
-
-@dataclass(frozen=True)
-class Fence:
-    page: Path
-    language: str
-    name: str
-    text: str
-    before: str
-
-    def __str__(self):
-        return f"{self.page.name}:{self.name or self.language}"
-
-
-def fences(page):
-    text = page.read_text(encoding="utf-8")
-    found = []
-    end = 0
-    for match in re.finditer(r"^```(\w+) ?(\S*)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
-        found.append(Fence(page, match[1], match[2], match[3], text[end : match.start()].strip()))
-        end = match.end()
-    return found
-
-
-def tutorial_steps(framework):
-    """Return the fences of a tutorial's complete example, which precedes its excerpts."""
-    found = fences(ROOT / f"docs/start/{framework}.md")
-    return [*itertools.takewhile(lambda fence: "## Add it to your" not in fence.before, found)]
 
 
 ALL = [fence for page in PAGES for fence in fences(page)]
@@ -74,8 +50,6 @@ SCRIPTS = [
     and following.language == "text"
     and not following.before
 ]
-# tests/live/test_examples.py runs the tutorials and live_list.py.
-TUTORIALS = {name: tutorial_steps(name) for name in ("fastapi", "django", "flask")}
 APPS = {"live_list.py", "app.py", "billing.py", "chat.py", "shop.py"}
 TESTS = [
     pytest.param(fence, following.text, id=str(fence))
@@ -88,32 +62,6 @@ def argv(command):
     """A shell line as arguments, its program taken from beside this interpreter."""
     program, *arguments = shlex.split(command)
     return [str(Path(sys.executable).with_name(program)), *arguments]
-
-
-def environment(**more):
-    return os.environ | more | {"PYTHONUNBUFFERED": "1", "PYTHONWARNINGS": "error", "NO_COLOR": "1"}
-
-
-def lay_out(page, folder):
-    """Write the files that a page shows."""
-    for fence in fences(page):
-        if fence.name and fence.language != "diff":
-            (folder / fence.name).write_text(fence.text, encoding="utf-8")
-
-
-def run(command, cwd, **variables):
-    done = subprocess.run(
-        command,
-        cwd=cwd,
-        env=environment(**variables),
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT,
-        check=False,
-    )
-    assert done.returncode == 0, f"{command}: {done.stdout}\n{done.stderr}"
-    return done.stdout
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.live.helpers import sync_url
-from tests.live.test_installation import FASTAPI, FLASK, UNNEEDED
+from tests.live.minimal_apps import FASTAPI, FLASK, UNNEEDED
 
 pytestmark = pytest.mark.slow
 

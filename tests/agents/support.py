@@ -3,10 +3,12 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 from tests.integration.followers import NODE, PROGRAMS
 from tests.support.servers import serve_command
 
+EXAMPLE = Path(__file__).parents[2] / "examples" / "ai_sdk_chat"
 NO_TELEMETRY = {
     "LANGCHAIN_TRACING_V2": "false",
     "LANGSMITH_TRACING": "false",

@@ -14,8 +14,7 @@ import httpx
 import pytest
 from playwright.async_api import expect
 
-from tests.agents.support import NO_TELEMETRY, bundle
-from tests.agents.test_example import EXAMPLE
+from tests.agents.support import EXAMPLE, NO_TELEMETRY, bundle
 from tests.integration.followers import NODE, PROGRAMS
 from tests.support.postgres_servers import postgres_broker
 from tests.support.redis_servers import redis_server

@@ -2,18 +2,16 @@
 
 import json
 import shutil
-from pathlib import Path
 
 import httpx
 import pytest
 from playwright.async_api import expect
 
-from tests.agents.support import bundle, serve
+from tests.agents.support import EXAMPLE, bundle, serve
 from tests.integration.followers import PROGRAMS
 
 pytestmark = [pytest.mark.server, pytest.mark.browser, pytest.mark.timeout(240)]
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "ai_sdk_chat"
 SLOW = {"timeout": 30_000}
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.agents.support import bundle, serve
 from tests.integration.followers import PROGRAMS
-from tests.runs.test_clients import run_client
+from tests.runs.node_clients import run_client
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(240)]

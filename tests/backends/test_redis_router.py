@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from tests.events.consumers.support import RedisBackend, item, make_bus, until
-from tests.gateway.brokers.test_redis import running
+from tests.gateway.brokers.redis_support import running
 from tests.integration.proxy import proxy_to
 from tests.support.redis_servers import redis_sentinel, redis_server
 from tidegate import Gateway, TidegateError

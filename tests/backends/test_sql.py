@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
+from tests.events.outbox.orders import Base, Order
 from tests.events.outbox.support import (
     ASYNC_DRIVERS,
     Sink,
@@ -23,7 +24,6 @@ from tests.events.outbox.support import (
     sync_engine,
     with_driver,
 )
-from tests.events.outbox.test_sessions import Base, Order
 from tests.support.databases import pgbouncer
 from tests.support.servers import eventually
 from tidegate import EventBus

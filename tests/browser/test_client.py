@@ -5,6 +5,7 @@ from contextlib import ExitStack, asynccontextmanager
 
 import pytest
 
+from tests.browser.support import wait_for
 from tests.integration.reverse_proxies import run_proxy
 from tests.support.servers import eventually
 from tests.web.support import api_client, make_token, publish, serve_secured
@@ -41,10 +42,6 @@ def node():
 async def api(node):
     async with api_client(node) as client:
         yield client
-
-
-async def wait_for(page, condition):
-    await page.wait_for_function(condition, polling=20, timeout=60_000)
 
 
 async def subscribe(page, origin, **options):

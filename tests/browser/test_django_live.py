@@ -11,9 +11,9 @@ from playwright.async_api import expect
 
 from tests.django_live.conftest import create_project  # noqa: F401
 from tests.django_live.project import SET_UP, log_in, post
+from tests.support.manual import ROOT, fences
 from tests.support.redis_servers import free_port
 from tests.support.servers import eventually, serve_command
-from tests.test_readme import ROOT, fences
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(900)]

@@ -7,7 +7,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.browser.todo_site import serve_todos
-from tests.test_readme import ROOT, fences
+from tests.support.manual import ROOT, fences
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.slow, pytest.mark.timeout(300)]
 

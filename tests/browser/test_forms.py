@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.test_readme import ROOT
+from tests.support.manual import ROOT
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 

@@ -13,11 +13,11 @@ import httpx
 import pytest
 from playwright.async_api import expect
 
-from tests.browser.test_order_examples import TIMEOUT_MS, copy_example, run_python
+from tests.browser.examples import TIMEOUT_MS, copy_example, run_python
 from tests.integration.proxy import proxy_to
+from tests.support.manual import ROOT
 from tests.support.redis_servers import free_port
 from tests.support.servers import eventually, serve_app, serve_command, serve_process
-from tests.test_readme import ROOT
 from tidegate.runs import RunFailed
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]

@@ -11,9 +11,9 @@ import httpx
 import pytest
 from playwright.async_api import expect
 
+from tests.support.manual import ROOT, fences
 from tests.support.redis_servers import free_port
 from tests.support.servers import serve_command
-from tests.test_readme import ROOT, fences
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(300)]
 

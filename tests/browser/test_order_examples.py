@@ -1,19 +1,11 @@
 """The Django example."""
 
-import os
-import shlex
-import shutil
-import subprocess
-import sys
-
 import pytest
 from playwright.async_api import expect
 
-from tests.test_readme import ROOT
+from tests.browser.examples import TIMEOUT_MS
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]
-
-TIMEOUT_MS = 120_000
 
 
 @pytest.fixture(autouse=True)
@@ -22,15 +14,6 @@ def empty_directory(tmp_path, monkeypatch):
     monkeypatch.delenv("DATABASE_URL", raising=False)
     monkeypatch.delenv("BROKER_URL", raising=False)
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
-
-
-def copy_example(name):
-    ignore = shutil.ignore_patterns("*.db*", "history", "__pycache__")
-    shutil.copytree(ROOT / "examples" / name, ".", ignore=ignore, dirs_exist_ok=True)
-
-
-def run_python(arguments, **env):
-    subprocess.run([sys.executable, *shlex.split(arguments)], check=True, env=os.environ | env)
 
 
 async def check_shop(page, url, gateway):

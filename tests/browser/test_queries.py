@@ -7,8 +7,8 @@ from playwright.async_api import expect
 from starlette.applications import Starlette
 
 from tests.live.auction_site import serve_auctions
+from tests.live.bidding import bid_through_faults, do, read_lots
 from tests.live.helpers import on_postgres
-from tests.live.test_two_workers import bid_through_faults, do, read_lots
 from tests.support.servers import serve_app
 from tidegate.web import build_patch_route
 

@@ -5,8 +5,8 @@ import subprocess
 import pytest
 from playwright.async_api import expect
 
-from tests.browser.test_connections import site  # noqa: F401
-from tests.test_readme import ROOT
+from tests.browser.connections import site  # noqa: F401
+from tests.support.manual import ROOT
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.slow]
 

@@ -9,10 +9,10 @@ from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
 
-from tests.browser.test_client import wait_for
+from tests.browser.support import wait_for
 from tests.integration.proxy import proxy_to
 from tests.support.servers import eventually, serve_app
-from tests.web.test_package import PACKAGE
+from tests.web.support import PACKAGE
 from tidegate import Gateway
 from tidegate.runs import RunFailed, Runs
 from tidegate.web import build_client_routes

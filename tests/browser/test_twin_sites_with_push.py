@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.browser import test_twin_sites as twins
+from tests.browser.twins.comparison import compare_with_twin
 from tests.browser.twins.running import Setup
 
-pytestmark = twins.pytestmark
+pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.linux, pytest.mark.timeout(600)]
 
 SETUPS = [
     Setup("django", "postgresql", "gunicorn", "limit", sessions="db", atomic=True, push=True),
@@ -27,4 +27,4 @@ SETUPS = [
 @pytest.mark.parametrize("setup", SETUPS, ids=str)
 async def test_a_site_with_push_equals_its_twin(browser, postgres, tmp_path, setup):
     """A fallback to polls would log a warning, which the twin lacks."""
-    await twins.test_a_site_equals_its_twin(browser, postgres, tmp_path, setup)
+    await compare_with_twin(browser, postgres, tmp_path, setup)

@@ -14,10 +14,10 @@ import pytest
 from playwright.async_api import expect
 
 from tests.django_live.project import SET_UP, Project, apply_diffs
+from tests.support.manual import ROOT
 from tests.support.redis_servers import free_port
 from tests.support.servers import eventually, serve_command
 from tests.support.wheels import build_wheel, create_environment
-from tests.test_readme import ROOT
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(900)]
 

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 
 from tests.live.helpers import sync_url, take_events
 from tests.support.databases import _find_program
-from tests.test_readme import ROOT, fences
+from tests.support.manual import ROOT, fences
 from tidegate import Live
 
 RECIPES = {

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import httpx
 
+from tests.support.manual import ROOT, fences
 from tests.support.redis_servers import free_port
 from tests.support.servers import serve_command
-from tests.test_readme import ROOT, fences
 
 HERE = Path(__file__).parent
 PAGE = ROOT / "docs/start/django.md"

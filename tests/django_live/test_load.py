@@ -7,21 +7,12 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from tests.django_live.clients import WRITE, connect
 from tests.django_live.project import TIMEOUT, Project, find_stream, log_in, post
-from tests.django_live.test_servers import connect
 from tests.support.postgres_servers import create_owned_database, query
 from tests.support.servers import read_until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
-
-WRITE = """
-from django.db import connection
-from tidegate.django import publish
-publish("news", "said")
-publish("news", "said")
-for table in "tidegate_outbox", "tidegate_outbox_history":
-    connection.cursor().execute(f"UPDATE {table} SET created_at = '2020-01-01 00:00:00'")
-"""
 
 
 def test_a_burst_of_streams_fits_a_small_database(postgres, tmp_path, monkeypatch):

@@ -9,10 +9,11 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from tests.django_live.clients import connect
 from tests.django_live.project import TIMEOUT, find_stream, log_in, post
+from tests.support.manual import ROOT, fences
 from tests.support.redis_servers import free_port
 from tests.support.servers import open_stream, read_until, serve_command, wait_until
-from tests.test_readme import ROOT, fences
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
 
@@ -20,12 +21,6 @@ COUNT_CONNECTIONS = """
 SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
 AND application_name = 'library' AND query LIKE '%auth_user%'
 """
-
-
-def connect(url, client, path, *headers):
-    return open_stream(
-        url.address, path, f"Cookie: sessionid={client.cookies['sessionid']}", *headers
-    )
 
 
 @pytest.mark.parametrize(

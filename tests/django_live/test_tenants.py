@@ -6,7 +6,7 @@ import pytest
 
 from tests.django_live.project import find_stream, log_in, post
 from tests.live.helpers import next_event, read_stream
-from tests.test_readme import ROOT, fences
+from tests.support.manual import ROOT, fences
 
 SETTINGS = """
 ALLOWED_HOSTS += ["localhost"]

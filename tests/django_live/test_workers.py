@@ -11,8 +11,8 @@ import httpx
 import pytest
 import sqlalchemy as sa
 
+from tests.django_live.clients import WRITE
 from tests.django_live.project import TIMEOUT, find_stream, log_in, post
-from tests.django_live.test_load import WRITE
 from tests.live.helpers import count_waiting, sync_url
 from tests.support.redis_servers import free_port
 from tests.support.servers import serve_command, wait_until

@@ -7,8 +7,8 @@ from contextlib import nullcontext
 import httpx
 import pytest
 
+from tests.gateway.requests import decode, poll
 from tests.gateway.support import Namespace, hub, simulated
-from tests.gateway.test_polling import decode, poll
 from tests.multinode.support import ONE_PER_BROKER
 from tests.support.servers import serve_process
 from tidegate.gateway.gaps import encode_gap

@@ -1,32 +1,16 @@
 """A poll returns the frames of a stream, without a subscription."""
 
 import asyncio
-import json
 import random
 
 import pytest
 
+from tests.gateway.requests import decode, poll
 from tests.gateway.support import Namespace, hub, simulated, unavailable
 from tidegate.errors import StreamDenied
 from tidegate.gateway.gaps import encode_gap
-from tidegate.gateway.polling import poll_channels
-from tidegate.gateway.subscription.subscription import StreamRequest
 
 pytestmark = simulated
-
-
-def decode(frames):
-    """Return the envelopes and the last cursor."""
-    lines = frames.decode().splitlines()
-    cursor = [line[4:] for line in lines if line.startswith("id: ")][-1]
-    return [json.loads(line[6:]) for line in lines if line.startswith("data: ")], cursor
-
-
-async def poll(h, *channels, **options):
-    deadline = asyncio.get_running_loop().time() + 2
-    request = StreamRequest(channels=channels, **options)
-    async with asyncio.timeout(3):
-        return await poll_channels(h.node, request, deadline=deadline)
 
 
 def group_by_channel(envelopes):

@@ -12,6 +12,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from starlette.applications import Starlette
 
+from tests.gateway.requests import Stream
 from tests.gateway.support import HeldBroker, unavailable
 from tests.support.servers import (
     open_stream,
@@ -47,49 +48,6 @@ class Served:
 
     def position(self, channel):
         return self.client.get(f"/v1/channels/{channel}").json()["position"]
-
-
-class Stream:
-    """A client's side of a stream over a bare socket."""
-
-    def __init__(self, sock):
-        self.sock = sock
-        self.received = b""
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.sock.close()
-
-    def until(self, *types):
-        """Read until the last frames have these types; return all frames."""
-        while [event.type for event in self.events][-len(types) :] != list(types):
-            chunk = self.sock.recv(65536)
-            assert chunk, self.received
-            self.received += chunk
-        return self.events
-
-    def until_count(self, type_, count):
-        """Read until so many frames of a type have come; return all frames."""
-        while sum(event.type == type_ for event in self.events) < count:
-            chunk = self.sock.recv(65536)
-            assert chunk, self.received
-            self.received += chunk
-        return self.events
-
-    @property
-    def events(self):
-        try:
-            return Decoder().feed(unchunked(self.received))
-        except ValueError:
-            # Cut within the size of a chunk.
-            return []
-
-    @property
-    def headers(self):
-        head = self.received.partition(b"\r\n\r\n")[0].decode().split("\r\n")
-        return dict(line.lower().split(": ", 1) for line in head[1:]) | {"status": head[0]}
 
 
 @pytest.fixture(scope="module")

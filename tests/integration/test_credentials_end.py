@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from tests.gateway.access.support import SECRET, bearer, rights, token
-from tests.gateway.test_routes import Stream
+from tests.gateway.requests import Stream
 from tests.support.servers import open_stream, serve_app
 from tidegate.config import AccessConfig
 from tidegate.server import ServerSettings, create_app

@@ -11,6 +11,7 @@ import sys
 import httpx
 import pytest
 
+from tests.integration.support import free_port
 from tests.support.servers import open_stream, read_to_end, read_until, serve_command, wait_until
 
 pytestmark = pytest.mark.server
@@ -45,11 +46,6 @@ def parametrize_servers(servers, default=("uvicorn", "uvicorn's own protocol")):
         pytest.param(arguments, id=name, marks=() if name in default else pytest.mark.backends)
         for name, arguments in servers.items()
     ]
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 def serve(arguments, **env):

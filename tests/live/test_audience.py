@@ -11,9 +11,9 @@ import flask
 import pytest
 from fastapi import FastAPI
 
+from tests.live.flask_polls import poll
 from tests.live.helpers import on_sqlite
-from tests.live.test_flask import poll
-from tests.live.test_routes import add_stream, publish
+from tests.live.routes import add_stream, publish
 from tests.support.servers import open_stream, read_until, serve_app, wait_until
 from tidegate.gateway.audience import round_audience
 from tidegate.live.poll_meter import PollMeter

@@ -5,8 +5,8 @@ import pytest
 import sqlalchemy as sa
 
 from tests.live.helpers import count_waiting, on_sqlite
-from tests.live.test_routes import publish
-from tests.live.test_unattended import OLD, REMEDY, leave_row
+from tests.live.old_rows import OLD, REMEDY, leave_row
+from tests.live.routes import publish
 from tests.support.servers import wait_until
 from tidegate import Live
 

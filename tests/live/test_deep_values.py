@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 from flask_sqlalchemy import SQLAlchemy
 
-from tests.live.test_flask import poll
+from tests.live.flask_polls import poll
 from tests.support.nesting import nest
 from tests.support.servers import wait_until
 from tidegate import Live

@@ -13,6 +13,7 @@ import sqlalchemy as sa
 from flask.sessions import NullSession, SecureCookieSessionInterface
 from flask_sqlalchemy import SQLAlchemy
 
+from tests.live.flask_polls import TIMEOUT, poll
 from tests.live.helpers import on_sqlite, sync_url, take_events
 from tests.support.servers import wait_until
 from tidegate import Live
@@ -20,7 +21,6 @@ from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway import Grant
 from tidegate.gateway.brokers.memory import MemoryBroker
 
-TIMEOUT = 60
 ACCEPT = {"Accept": "text/event-stream"}
 
 
@@ -64,18 +64,6 @@ def build_site():
         with app.app_context():
             site.live.close()
             site.db.engine.dispose()
-
-
-def poll(client, path="/ada/live", **headers):
-    """Return the first response that is not a temporary refusal."""
-    responses = []
-    wait_until(
-        lambda: (
-            responses.append(client.get(path, headers=headers)) or responses[-1].status_code != 503
-        ),
-        TIMEOUT,
-    )
-    return responses[-1]
 
 
 def list_events(response):

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.live.helpers import on_sqlite
-from tests.live.test_sleep import count_rows, read, write_elsewhere
+from tests.live.outside_writes import count_rows, read, write_elsewhere
 from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway import Gateway, Grant

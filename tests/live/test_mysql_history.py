@@ -7,7 +7,7 @@ import tempfile
 import pytest
 import sqlalchemy as sa
 
-from tests.live.test_routes import publish
+from tests.live.routes import publish
 from tests.support.servers import eventually
 from tidegate import Live
 from tidegate.errors import ConfigError

@@ -7,8 +7,8 @@ import pytest
 import sqlalchemy as sa
 
 from tests.live.helpers import on_postgres
-from tests.live.test_routes import publish
-from tests.live.test_sleep import read, write_by_sql
+from tests.live.outside_writes import read, write_by_sql
+from tests.live.routes import publish
 from tests.support.databases import postgres_server
 from tests.support.postgres_servers import create_owned_database, query, query_in_thread
 from tests.support.servers import eventually

@@ -6,7 +6,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 from tests.live.helpers import next_event, on_sqlite, read_stream
-from tests.live.test_routes import ADA, add_stream, publish, serve
+from tests.live.routes import ADA, add_stream, publish, serve
 from tests.support.servers import wait_until
 from tidegate import Live, Namespace
 from tidegate.errors import ConfigError

@@ -1,72 +1,23 @@
 """Live queries in one process."""
 
 import asyncio
-import contextvars
 import datetime as dt
-import json
 import threading
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from decimal import Decimal
-from types import SimpleNamespace
 
 import flask
 import httpx
 import pytest
 import sqlalchemy as sa
-from fastapi import FastAPI
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 from tests.live.helpers import on_postgres, on_sqlite, read_stream
-from tests.support.servers import open_stream, read_until, serve_app, wait_until
+from tests.live.query_clients import TIMEOUT, caller, on_each_writer, poll, receive, serve
+from tests.support.servers import open_stream, read_until, wait_until
 from tidegate import Live, Namespace
 from tidegate.errors import ConfigError
-from tidegate.gateway import Grant
 from tidegate.live.grants import select_channels, to_grant
-from tidegate.stream import DetachProtocol
-
-TIMEOUT = 60
-caller = contextvars.ContextVar("caller", default=None)
-on_each_writer = pytest.mark.parametrize("http", ["h11", DetachProtocol])
-
-
-@contextmanager
-def serve(engine, function=None, http="auto", every=None, listener=None, **options):
-    app, metadata = FastAPI(), sa.MetaData()
-    live = Live(engine, metadata=metadata, broker="memory:", **options)
-    metadata.create_all(engine)
-    site = SimpleNamespace(value=0, calls=[], sync=live.gateway.sync, gateway=live.gateway)
-
-    def read(key):
-        value = site.value
-        site.calls.append(key)
-        return value() if callable(value) else value
-
-    def change(value, key=1):
-        site.value = value
-        site.sync.publish(f"list:{key}", "changed", "private")
-
-    query, site.change = live.query("list:{key}", every=every)(function or read), change
-
-    @live.channels(app, "/{key}")
-    async def choose(key: int):
-        caller.set("ada")
-        return Grant(user="ada", subscribe=["user:ada", query.bind(key)])
-
-    with serve_app(app, http=http, listener=listener) as site.url:
-        yield site
-
-
-def receive(frames):
-    frame = next(frames)
-    return frame["data"]["result"] if frame["type"] == "query_result" else frame["type"]
-
-
-def poll(url, cursor=""):
-    response = httpx.get(f"{url}?tidegate_poll=1", headers={"last-event-id": cursor}, timeout=60)
-    lines = response.text.splitlines()
-    frames = [json.loads(line[6:]) for line in lines if line.startswith("data: ")]
-    results = [one["data"]["result"] for one in frames if one["type"] == "query_result"]
-    return results, [cursor, *(line[4:] for line in lines if line.startswith("id: "))][-1]
 
 
 @on_sqlite

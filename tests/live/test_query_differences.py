@@ -14,13 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.live.helpers import on_sqlite, read_stream
-from tests.live.test_queries import TIMEOUT, on_each_writer, receive, serve
+from tests.live.query_clients import CLIENT, ROOT, TIMEOUT, on_each_writer, receive, serve
 from tests.support.servers import open_stream, read_until, unchunked, wait_until
 from tidegate.queries.difference import compute_edit
 from tidegate.stream import DetachProtocol
 
-ROOT = Path(__file__).parents[2]
-CLIENT = ROOT / "src/tidegate/web/client/index.js"
 SEPARATORS = ["},", "],", "\n", "\\n", '"', "\\", ",", ">", " ", '},"_meta":', '"result":']
 WORDS = [*SEPARATORS, "é", "è", "🌊", "🌋", "\u2028", "\ufeff", "\0", "$&"]
 

@@ -3,7 +3,6 @@
 import dataclasses
 import functools
 import inspect
-import itertools
 from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Annotated, Any, Generic, Literal, NamedTuple, Optional, TypedDict, TypeVar
@@ -12,29 +11,18 @@ import msgspec
 import pydantic
 import pytest
 import sqlalchemy as sa
-import sqlmodel
 import wrapt
-from fastapi import FastAPI
 from sqlalchemy import orm
 
-from tests.live.helpers import read_stream
-from tests.live.test_queries import receive
-from tests.support.servers import serve_app
+from tests.live import query_models
+from tests.live.query_models import ANN, ROW, Private, Public, PublicTeam
 from tidegate import Live
 from tidegate.errors import ConfigError
 
+site = query_models.site
+tables = query_models.tables
+
 T = TypeVar("T")
-ANN = {"id": 1, "name": "Ann"}
-ROW = ANN | {"secret": "private"}
-
-
-class Public(pydantic.BaseModel):
-    id: int
-    name: str
-
-
-class Private(Public):
-    secret: str
 
 
 @dataclasses.dataclass
@@ -120,43 +108,10 @@ class Open(Public, extra="allow"):
     pass
 
 
-class PublicTeam(pydantic.BaseModel):
-    id: int
-    members: list[Public]
-
-
 class Circular(pydantic.BaseModel):
     id: int
     team: "Circular | None" = None
     members: "list[Circular]" = []
-
-
-@pytest.fixture(scope="module")
-def site(tmp_path_factory):
-    engine = sa.create_engine(f"sqlite:///{tmp_path_factory.mktemp('fields')}/app.db")
-    app, metadata, bound = FastAPI(), sa.MetaData(), []
-    live = Live(engine, metadata=metadata, broker="memory:")
-    metadata.create_all(engine)
-    live.channels(app)(lambda: bound[-1:])
-
-    numbers = itertools.count()
-
-    def send(query):
-        bound.append(query)
-        with read_stream(f"{url}/live", verify=False) as frames:
-            return receive(frames)
-
-    def evaluate(annotation, load, **options):
-        def read():
-            return load()
-
-        read.__qualname__ = f"read{next(numbers)}"  # failures are logged once per name
-        read.__annotations__ = {} if annotation is None else {"return": annotation}
-        return send(live.query("news", **options)(read).bind())
-
-    with serve_app(app) as url:
-        yield SimpleNamespace(send=send, evaluate=evaluate)
-    engine.dispose()
 
 
 @pytest.mark.parametrize(
@@ -215,77 +170,6 @@ def test_an_annotation_only_removes_fields(site, annotation, value, expected):
 def test_an_annotation_that_cannot_filter_is_logged(site, caplog, annotation, value, warning):
     assert site.evaluate(annotation, lambda: value) == value
     assert [warning in message for message in caplog.messages] == [True]
-
-
-def declare_tables(kind):
-    if kind == "sqlmodel":
-
-        class Base(sqlmodel.SQLModel, registry=orm.registry()):
-            pass
-
-        class Team(Base, table=True):
-            id: int = sqlmodel.Field(primary_key=True)
-            members: list["Member"] = sqlmodel.Relationship(back_populates="team")
-
-        class Member(Base, table=True):
-            id: int = sqlmodel.Field(primary_key=True)
-            name: str
-            secret: str
-            team_id: int = sqlmodel.Field(foreign_key="team.id")
-            team: Team = sqlmodel.Relationship(back_populates="members")
-
-        return Team, Member
-
-    class Base(*([orm.MappedAsDataclass] if kind == "dataclass" else []), orm.DeclarativeBase):
-        pass
-
-    unset = {"init": False} if kind == "dataclass" else {}
-
-    class Team(Base):
-        __tablename__ = "team"
-        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
-        members: orm.Mapped[list["Member"]] = orm.relationship(back_populates="team", **unset)
-
-    class Member(Base):
-        __tablename__ = "member"
-        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
-        name: orm.Mapped[str]
-        secret: orm.Mapped[str]
-        team_id: orm.Mapped[int] = orm.mapped_column(sa.ForeignKey("team.id"))
-        team: orm.Mapped[Team] = orm.relationship(back_populates="members", **unset)
-
-        @property
-        def team_size(self):
-            return len(self.team.members)
-
-    return Team, Member
-
-
-@pytest.fixture(params=["plain", "dataclass", "sqlmodel"])
-def tables(request, tmp_path):
-    team, member = declare_tables(request.param)
-    engine, statements = sa.create_engine(f"sqlite:///{tmp_path}/teams.db"), []
-    team.metadata.create_all(engine)
-    with engine.begin() as connection:
-        connection.execute(sa.insert(team), {"id": 5})
-        connection.execute(sa.insert(member), ROW | {"team_id": 5})
-    sa.event.listen(engine, "after_cursor_execute", lambda *call: statements.append(call[2]))
-
-    def load(statement):
-        """Leave the session open, so that a lazy load would succeed."""
-        sessions.append(session := orm.Session(engine))
-        return session.scalars(statement).all()
-
-    sessions = []
-    yield SimpleNamespace(
-        kind=request.param,
-        Team=team,
-        Member=member,
-        load=load,
-        statements=statements,
-        engine=engine,
-    )
-    engine.dispose()
 
 
 def test_rows_send_only_named_and_loaded_attributes(site, tables, caplog):

@@ -19,13 +19,13 @@ from pydantic import BaseModel, ConfigDict, Field, SecretStr
 from pydantic.alias_generators import to_camel
 from sqlalchemy import orm
 
-from tests.live import test_query_fields
-from tests.live.test_query_fields import ANN, ROW, Private, Public, PublicTeam
+from tests.live import query_models
+from tests.live.query_models import ANN, ROW, Private, Public, PublicTeam
 from tidegate import Live
 from tidegate.errors import ConfigError
 
-site = test_query_fields.site
-tables = test_query_fields.tables
+site = query_models.site
+tables = query_models.tables
 
 STARS = "**********"
 MASKED = ANN | {"secret": STARS}

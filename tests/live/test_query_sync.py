@@ -15,8 +15,7 @@ import sqlalchemy as sa
 from fastapi import FastAPI
 
 from tests.live.helpers import on_sqlite, read_stream
-from tests.live.test_queries import TIMEOUT, on_each_writer, poll, receive, serve
-from tests.live.test_query_differences import CLIENT
+from tests.live.query_clients import CLIENT, TIMEOUT, on_each_writer, poll, receive, serve
 from tests.support.servers import serve_app, wait_until
 from tidegate import Live
 

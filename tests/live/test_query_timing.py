@@ -14,7 +14,7 @@ from litestar import Litestar, Request
 from starlette.applications import Starlette
 
 from tests.live.helpers import on_sqlite, read_stream
-from tests.live.test_queries import TIMEOUT, poll, receive, serve
+from tests.live.query_clients import TIMEOUT, poll, receive, serve
 from tests.support.servers import serve_app, wait_until
 from tidegate.errors import ConfigError
 from tidegate.queries import scheduler

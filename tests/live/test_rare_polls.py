@@ -4,8 +4,8 @@ import flask
 import pytest
 import sqlalchemy as sa
 
+from tests.live.flask_polls import poll
 from tests.live.helpers import on_sqlite
-from tests.live.test_flask import poll
 from tests.support.servers import wait_until
 from tidegate import Live
 from tidegate._internal import activity

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import httpx
 import pytest
 import sqlalchemy as sa
-from fastapi import APIRouter, Depends, FastAPI, Header, HTTPException, Response
+from fastapi import APIRouter, Depends, FastAPI, Response
 from fastapi.testclient import TestClient
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
@@ -23,37 +23,13 @@ from tests.live.helpers import (
     sync_url,
     take_events,
 )
+from tests.live.routes import ADA, add_stream, login, publish, serve
 from tests.support.redis_servers import free_port
-from tests.support.servers import serve_app, serve_command, wait_until
+from tests.support.servers import serve_command, wait_until
 from tidegate import Live, event
 from tidegate.gateway import Grant
 from tidegate.server.dashboard import Dashboard
 from tidegate.testing import capture_published
-
-ADA = {"user": "1"}
-
-
-def serve(app, **options):
-    return serve_app(app, http="auto", **options)
-
-
-def login(user: str = Header("")):
-    if not user:
-        raise HTTPException(401, "Log in.", {"www-authenticate": "Bearer"})
-    return user
-
-
-def add_stream(live, app):
-    @live.channels(app, "/live")
-    def channels(user: str = Depends(login)):
-        return [f"user:{user}"]
-
-    return app
-
-
-def publish(live, engine, channel, kind="said"):
-    with Session(engine) as session, session.begin():
-        live.publish(session, channel, kind)
 
 
 def test_a_user_receives_only_the_chosen_channels(live, engine, models):

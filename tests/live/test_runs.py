@@ -14,8 +14,8 @@ from fastapi.testclient import TestClient
 from sqlalchemy.orm import Session
 
 from tests.live.helpers import on_sqlite
-from tests.live.test_routes import add_stream, serve
-from tests.runs.test_runs import script
+from tests.live.routes import add_stream, serve
+from tests.runs.support import script
 from tests.support.servers import wait_until
 from tidegate import Live
 from tidegate.integrations import ai_sdk

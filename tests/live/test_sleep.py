@@ -4,7 +4,6 @@ import asyncio
 import logging
 import shutil
 import sqlite3
-import sys
 from contextlib import AsyncExitStack, closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.live.helpers import count_waiting, on_postgres, on_sqlite
+from tests.live.outside_writes import count_rows, read, write_by_sql, write_elsewhere
 from tests.support.postgres_servers import query
 from tests.support.servers import eventually
 from tidegate import EventBus, Namespace
@@ -28,15 +28,6 @@ from tidegate.live.service import LiveService
 SESSIONS = """
 SELECT pid, query_start FROM pg_stat_activity
 WHERE datname = current_database() AND application_name LIKE 'tidegate%'"""
-# What another process's write looks like to this one.
-WRITER = """
-import sys, sqlalchemy as sa
-from tests.live.helpers import sync_url
-from tidegate import Live
-engine = sa.create_engine(sync_url(sys.argv[1]))
-with engine.begin() as connection:
-    Live(engine).publish(connection, "user:1", "said", sys.argv[2])
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -69,32 +60,6 @@ async def until_asleep(*services):
     async with asyncio.timeout(60):
         while any("asleep" not in one.host for one in (await admin.status()).relays):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
-
-
-async def write_elsewhere(url, text):
-    writer = await asyncio.create_subprocess_exec(sys.executable, "-c", WRITER, url, text)
-    assert await writer.wait() == 0
-
-
-def write_by_sql(url, text):
-    query(url, f"SELECT tidegate_publish('user:1', 'said', to_json('{text}'::text))")
-
-
-def count_rows(engine, table):
-    with engine.connect() as connection:
-        return connection.scalar(sa.text(f"SELECT count(*) FROM tidegate_{table}"))
-
-
-async def read(service, cursor, count):
-    """Return the data of the next events, and the cursor after them. A resync fails the test."""
-    found = []
-    async with asyncio.timeout(60), service.gateway.subscribe("user:1", cursor=cursor) as events:
-        async for event in events:
-            assert event.type != "state_resync_required"
-            found += [event.data] if event.id else []
-            if len(found) == count:
-                return found, event.cursor
-    raise AssertionError("the subscription ended")
 
 
 @on_postgres

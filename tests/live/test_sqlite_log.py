@@ -15,7 +15,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.live.helpers import count_waiting, on_sqlite
-from tests.live.test_sleep import count_rows, read
+from tests.live.outside_writes import count_rows, read
 from tests.support.servers import eventually
 from tidegate import EventBus
 from tidegate.events import RawEvent, event

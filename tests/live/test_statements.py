@@ -3,7 +3,6 @@
 import enum
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 
 import pytest
 import sqlalchemy as sa
@@ -12,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Mapped, Session, aliased, mapped_column, relationship
 from sqlalchemy.orm import with_loader_criteria as criteria
 
+from tests.live import statements
 from tests.live.helpers import (
     async_url,
     collect_misses,
@@ -21,37 +21,11 @@ from tests.live.helpers import (
     on_sqlite,
     take_events,
 )
+from tests.live.statements import record_statements, run, with_returning
 from tests.support.servers import wait_until
 from tidegate import Live
 
-with_returning = pytest.mark.parametrize("database_url", ["sqlite", "postgresql"], indirect=True)
-
-
-@pytest.fixture
-def items(live, engine, models):
-    """The model, with the rows 1 and 2 of the users 1 and 2."""
-    with live.suppress(), engine.begin() as connection:
-        connection.execute(sa.insert(models.Item), [{"owner_id": 1}, {"owner_id": 2}])
-    return models.Item
-
-
-def run(engine, statement, parameters=None):
-    """Commit a statement, and return its row count and its events."""
-    with Session(engine) as session, session.begin():
-        count = getattr(session.execute(statement, parameters), "rowcount", None)
-    return count, take_events(engine)
-
-
-@contextmanager
-def record_statements(engine):
-    statements = []
-
-    def record(_connection, _cursor, sql, *_):
-        statements.append(sql)
-
-    sa.event.listen(engine, "before_cursor_execute", record)
-    yield statements
-    sa.event.remove(engine, "before_cursor_execute", record)
+items = statements.items
 
 
 def test_a_statement_publishes_only_the_rows_that_it_writes(engine, items):

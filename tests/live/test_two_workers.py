@@ -1,27 +1,22 @@
 """Queries, membership and gateway operations under gunicorn, through the shipped client."""
 
 import json
-import os
 import random
-import signal
 import socket
 import subprocess
 import sys
-import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import httpx
-import psycopg
 import pytest
 
 from tests.live.auction_site import serve_auctions
+from tests.live.bidding import TIMEOUT, bid_through_faults, do, read_lots
 from tests.live.helpers import on_postgres, read_stream
 from tests.support.servers import read_until, wait_until
 
 pytestmark = [pytest.mark.slow, on_postgres, pytest.mark.timeout(240)]
-TIMEOUT = 90
 
 
 @contextmanager
@@ -35,37 +30,6 @@ def follow(urls):
             return json.loads(node.stdout.readline())
 
         yield read
-
-
-def do(site, action, number=0):
-    response = httpx.get(f"{site.url}/do/{action}/{number}", timeout=TIMEOUT, verify=False)
-    return response.raise_for_status().json()["result"]
-
-
-def bid_through_faults(site, reconnect):
-    """Three writers bid while viewers reconnect and two workers are killed."""
-
-    def write(rng):
-        for _ in range(40):
-            with suppress(httpx.TransportError):
-                do(site, "bid", rng.randrange(6))
-            time.sleep(rng.uniform(0, 0.2))
-
-    with ThreadPoolExecutor() as pool:
-        writers = [pool.submit(write, random.Random(random.random())) for _ in range(3)]
-        for step in range(12):
-            time.sleep(random.uniform(0.2, 0.5))
-            reconnect()
-            if step in (3, 9):
-                os.kill(do(site, "pid"), signal.SIGKILL)
-        for writer in writers:
-            writer.result()
-
-
-def read_lots(database_url, auction):
-    with psycopg.connect(database_url, row_factory=psycopg.rows.dict_row) as connection:
-        query = "SELECT id, price FROM lots WHERE auction = %s ORDER BY id"
-        return connection.execute(query, [auction]).fetchall()
 
 
 @pytest.mark.parametrize("framework", ["fastapi", "flask", "django", "django-wsgi"])

@@ -2,25 +2,21 @@
 
 import subprocess
 import sys
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.live.helpers import async_url, count_waiting, on_postgres, on_sqlite, sync_url
-from tests.live.test_routes import publish
-from tests.live.test_sleep import count_rows
+from tests.live.old_rows import OLD, REMEDY, leave_row
+from tests.live.outside_writes import count_rows
+from tests.live.routes import publish
 from tests.support.servers import wait_until
 from tidegate import Live
-from tidegate.events.outbox.database import bind_execute
-from tidegate.events.outbox.log import move_to_outbox
-from tidegate.events.sql.tables import Tables
 
 pytestmark = pytest.mark.slow
 
-OLD = datetime.now(UTC) - timedelta(hours=2)
-REMEDY = "tidegate outbox flush"
 SITE = """
 import flask, flask_sqlalchemy, sqlalchemy as sa
 from tidegate import Live
@@ -35,18 +31,6 @@ def create_app():
     db.init_app(app)
     return app
 """
-
-
-def leave_row(live, engine, **values):
-    """Change the events so far. On SQLite they stay in the log, unless it lacks a column."""
-    publish(live, engine, "news")
-    tables = Tables(sa.MetaData())
-    with engine.begin() as connection:
-        if engine.name == "sqlite" and values.keys() == {"created_at"}:
-            connection.execute(tables.history.update().values(**values))
-        elif engine.name == "sqlite":
-            move_to_outbox(bind_execute(connection), 0, 100)
-        connection.execute(tables.outbox.update().values(**values))
 
 
 @pytest.fixture

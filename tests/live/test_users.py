@@ -13,7 +13,7 @@ from fastapi.testclient import TestClient
 from starlette.applications import Starlette
 
 from tests.live.helpers import next_event, on_sqlite, read_stream
-from tests.live.test_routes import publish, serve
+from tests.live.routes import publish, serve
 from tests.support.servers import wait_until
 from tidegate import Live, Namespace
 from tidegate.errors import BrokerUnavailable

@@ -19,7 +19,7 @@ from sqlalchemy.orm import (
 )
 
 from tests.live.helpers import async_url, item, on_postgres, on_sqlite, take_events
-from tests.test_readme import ROOT, fences
+from tests.support.manual import ROOT, fences
 from tidegate import Live, TidegateError
 from tidegate.errors import ConfigError, SchemaMismatch, TxRequired
 from tidegate.live.channels import encode_channel

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from tests.chaos.deployment import SOURCE
 from tests.chaos.processes import Process, start
 from tests.events.consumers.support import record
-from tests.events.outbox import test_handlers as durable
+from tests.events.outbox import durable
+from tests.events.outbox.repairs import CHANNELS, Around, count, deploy, send
 from tests.events.outbox.support import (
     create_tables,
     item,
@@ -26,8 +27,7 @@ from tests.events.outbox.support import (
     until_history,
     until_status,
 )
-from tests.events.outbox.test_repair import CHANNELS, Around, count, deploy, send
-from tests.recovery.test_health import configure
+from tests.recovery.configuration import configure
 from tests.support.redis_servers import redis_cluster, redis_server
 from tests.support.servers import eventually
 from tests.web.support import TOKEN, serve_secured

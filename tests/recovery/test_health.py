@@ -12,6 +12,7 @@ import sqlalchemy as sa
 
 from tests.chaos.deployment import SOURCE
 from tests.chaos.processes import Process, start
+from tests.recovery.configuration import configure
 from tests.support.redis_servers import HOST, free_port, redis_server
 from tests.support.servers import eventually, wait_until
 from tests.web.support import TOKEN, api_client, make_token, serve_secured
@@ -25,18 +26,6 @@ from tidegate.events.transports import RedisStreamTransport
 from tidegate.metrics import METRICS, Metrics
 
 RULES = Path(__file__).parents[2] / "examples/deploy/alerts.yml"
-
-
-def configure(path, redis_url):
-    path.write_text(f"""
-        [events]
-        database.url = "sqlite:///{path.parent}/app.db"
-        redis.url = "{redis_url}"
-        transports.outbox = {{ enabled = true, relay = false }}
-        transports.redis_stream.enabled = true
-        routing = [{{ pattern = "order.*", transports = ["outbox", "redis_stream"] }}]
-    """)
-    return str(path)
 
 
 async def test_doctor_reports_old_tables_and_a_missing_relay_to_admins(tmp_path, redis_url, capfd):

@@ -1,16 +1,14 @@
 """The real AI SDK, AG-UI and OpenAI clients against two node processes."""
 
-import json
 import signal
-import subprocess
 import sys
 
 import httpx
 import pytest
 
-from tests.integration.followers import NODE, PROGRAMS
 from tests.multinode.support import ONE_PER_BROKER
 from tests.runs.app import TOKENS
+from tests.runs.node_clients import run_client
 from tests.support.servers import serve_command, wait_until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
@@ -19,18 +17,6 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 def serve(broker, http="tidegate.stream:DetachProtocol"):
     command = f"-m uvicorn --factory tests.runs.app:create_app --port 0 --http {http}"
     return serve_command(sys.executable, *command.split(), env={"RUNS_BROKER": broker})
-
-
-def run_client(program, *arguments):
-    done = subprocess.run(
-        [NODE, PROGRAMS / program, *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=90,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout.splitlines()[-1])
 
 
 def send(http, node, chat):

@@ -9,14 +9,12 @@ from pathlib import Path
 import pytest
 from starlette.requests import Request
 
-from tests.runs.test_runs import broker, first_event, key, node, nodes, read, script  # noqa: F401
+from tests.runs.support import first_event, node, read, script
 from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.errors import RunRefused
 from tidegate.integrations import ag_ui, ai_sdk, openai
 from tidegate.runs import RunFailed, Runs
-
-# ruff: noqa: F811 - the fixtures are imported
 
 SCOPE = {"type": "http", "method": "GET", "headers": [], "query_string": b"", "path": "/"}
 

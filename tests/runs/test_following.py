@@ -6,11 +6,9 @@ from contextlib import aclosing
 
 import pytest
 
-from tests.runs.test_runs import broker, first_event, key, node, nodes, read, script  # noqa: F401
+from tests.runs.support import node, read, script
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.integrations import ai_sdk
-
-# ruff: noqa: F811 - the fixtures are imported
 
 
 class Counting(MemoryBroker):

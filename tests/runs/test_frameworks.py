@@ -16,7 +16,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from tests.integration.followers import NODE
-from tests.runs.test_runs import first_event, node, read
+from tests.runs.support import first_event, node, read
 from tests.support.redis_servers import redis_server
 from tests.support.servers import serve_app, serve_command
 from tidegate import Gateway

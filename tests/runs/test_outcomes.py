@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.runs.test_runs import broker, first_event, key, node, nodes, read, script  # noqa: F401
+from tests.runs.support import Save, first_event, node, read, script
 from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.errors import BrokerUnavailable
@@ -12,24 +12,6 @@ from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.urls import broker_from_url
 from tidegate.runs import RunFailed, Runs
-
-# ruff: noqa: F811 - fixtures
-
-
-class Save:
-    """An `on_end` that returns once `released` is set."""
-
-    def __init__(self, *, blocked=False):
-        self.calls, self.saved = 0, []
-        self.started, self.released = asyncio.Event(), asyncio.Event()
-        if not blocked:
-            self.released.set()
-
-    async def __call__(self, status, output):
-        self.calls += 1
-        self.started.set()
-        await self.released.wait()
-        self.saved.append((status, output))
 
 
 @pytest.mark.slow

@@ -1,90 +1,16 @@
 """Runs on every broker, through the Python API."""
 
 import asyncio
-import secrets
-from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
-from tests.multinode.support import SHARED_BROKERS
+from tests.runs.support import first_event, node, read, script
 from tests.support.redis_servers import redis_server
-from tidegate import Gateway, Namespace
+from tidegate import Gateway
 from tidegate.errors import InvalidChannelName, RunRefused
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.runs import RunFailed, Runs
-
-SQLITE = ["sqlite", pytest.param("shared-sqlite", marks=pytest.mark.slow)]
-
-
-@pytest.fixture(scope="module", params=["memory", *SQLITE, *SHARED_BROKERS])
-def broker(request, tmp_path_factory):
-    if request.param == "memory":
-        yield "memory:"
-    elif request.param == "sqlite":
-        yield f"sqlite:///{tmp_path_factory.mktemp('runs')}/runs.db"
-    elif request.param == "shared-sqlite":
-        yield f"sqlite:///{tmp_path_factory.mktemp('runs')}/runs.db?shared=true"
-    else:
-        with request.param() as server:
-            yield server.url
-
-
-@asynccontextmanager
-async def node(broker="memory:", **options):
-    gateway = Gateway(broker, namespaces=[Namespace(name="room")])
-    async with gateway, Runs(gateway, **{"shutdown_timeout": 0} | options) as runs:
-        yield runs
-
-
-@pytest.fixture
-async def nodes(broker):
-    if broker.startswith(("memory", "sqlite")) and "shared=true" not in broker:
-        async with (
-            Gateway(broker) as gateway,
-            Runs(gateway, shutdown_timeout=0) as a,
-            Runs(gateway, shutdown_timeout=0) as b,
-        ):
-            yield a, b
-    else:
-        async with node(broker) as a, node(broker) as b:
-            yield a, b
-
-
-@pytest.fixture
-def key():
-    return f"any text/é {secrets.token_hex(4)}"
-
-
-async def script(*steps, closed=None):
-    """Yield each step, except that floats are pauses and exceptions are raised."""
-    try:
-        for step in steps:
-            if isinstance(step, BaseException):
-                raise step
-            if isinstance(step, float):
-                await asyncio.sleep(step)
-            else:
-                yield step
-    finally:
-        if closed is not None:
-            await asyncio.sleep(0.01)
-            closed.set()
-
-
-async def read(run, cursor=None):
-    data = []
-    try:
-        async for event in run.events(cursor):
-            data.append(event.data)  # noqa: PERF401 - keeps the partial result
-    except RunFailed as failure:
-        return data, failure.code
-    return data, None
-
-
-async def first_event(run):
-    async with aclosing(run.events()) as events:
-        return await anext(events)
 
 
 @pytest.mark.slow

@@ -7,8 +7,7 @@ import threading
 import pytest
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 
-from tests.runs.test_outcomes import Save
-from tests.runs.test_runs import first_event, node, read, script
+from tests.runs.support import Save, first_event, node, read, script
 from tests.support.servers import eventually
 
 

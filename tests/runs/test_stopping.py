@@ -6,12 +6,10 @@ import json
 import pytest
 from starlette.requests import Request
 
-from tests.runs.test_runs import broker, first_event, key, node, nodes, read, script  # noqa: F401
+from tests.runs.support import first_event, node, read, script
 from tidegate import Gateway
 from tidegate.integrations import ag_ui, ai_sdk
 from tidegate.runs import Runs
-
-# ruff: noqa: F811 - the fixtures are imported
 
 
 def record(calls):

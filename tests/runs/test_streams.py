@@ -10,7 +10,7 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.routing import Route
 
-from tests.runs.test_runs import node, read, script
+from tests.runs.support import node, read, script
 from tests.support.servers import (
     open_stream,
     read_to_end,

@@ -1,6 +1,7 @@
 """Nodes with JWT authentication, for the browser client and dashboard tests."""
 
 import time
+from pathlib import Path
 
 import httpx
 import jwt
@@ -8,6 +9,7 @@ import jwt
 from tests.multinode.support import NODE_ENV
 from tests.support.servers import serve_process
 
+PACKAGE = Path(__file__).parents[2] / "js"
 KEY = "k" * 40
 TOKEN = "server-token"
 

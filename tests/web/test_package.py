@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-PACKAGE = Path(__file__).parents[2] / "js"
+from tests.web.support import PACKAGE
+
 PROGRAM = """
 import { connect, type StreamEvent } from "tidegate";
 import { connectShared } from "tidegate/shared";

@@ -4,8 +4,9 @@ import re
 
 import pytest
 
+from tests.events.middleware.support import DELIVERY
 from tests.events.support import frame
-from tidegate.events import Delivery, Middleware
+from tidegate.events import Middleware
 from tidegate.events.middleware.base import (
     check_hooks,
     handle_through,
@@ -13,8 +14,6 @@ from tidegate.events.middleware.base import (
     overriding,
     send_through,
 )
-
-DELIVERY = Delivery(envelope=frame(1).envelope, handler="h", group=None, transport="t", attempt=1)
 
 
 class Noted(Middleware):

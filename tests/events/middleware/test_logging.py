@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from tests.events.middleware.test_base import DELIVERY
+from tests.events.middleware.support import DELIVERY
 from tests.events.support import frame
 from tidegate.errors import QueueFull
 from tidegate.events.middleware import Logging

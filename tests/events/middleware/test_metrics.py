@@ -6,7 +6,7 @@ import pytest
 from opentelemetry.metrics import NoOpMeter
 from prometheus_client import CollectorRegistry
 
-from tests.events.middleware.test_base import DELIVERY
+from tests.events.middleware.support import DELIVERY
 from tests.events.support import UserCreated, frame
 from tidegate.errors import MissingExtra, QueueFull
 from tidegate.events import EventBus, Retry

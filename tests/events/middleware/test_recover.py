@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.events.middleware.test_base import DELIVERY
+from tests.events.middleware.support import DELIVERY
 from tidegate.errors import HandlerCrashed
 from tidegate.events.middleware import Recover
 

@@ -16,6 +16,7 @@ import sqlalchemy as sa
 from tidegate import EventBus
 from tidegate.errors import BrokerUnavailable
 from tidegate.events import RawEvent, Route
+from tidegate.events.middleware import Middleware
 from tidegate.events.sql import schema_sql, upgrade
 from tidegate.events.sql.tables import RELAY_VERSION
 from tidegate.events.transports import Capabilities, OutboxTransport
@@ -179,3 +180,25 @@ async def until_history(gateway, expected, channel="a"):
         if found == expected:
             break
     assert found == expected
+
+
+class Calls(Middleware):
+    """Records the size of each batch for `live`, and raises `error` if it is set."""
+
+    def __init__(self, error=None):
+        self.sizes, self.numbers, self.error = [], [], error
+
+    async def around_send(self, transport, frames, send):
+        if transport == "live":
+            self.sizes.append(len(frames))
+            self.numbers += [json.loads(frame.body)["n"] for frame in frames]
+            if self.error:
+                raise self.error
+        return await send(frames)
+
+
+async def delivered(url, **counts):
+    sink = Sink()
+    async with make_bus(url, sink) as bus:
+        await until_status(bus, backlog=0, **counts)
+    return sink.data

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from tests.events.outbox.support import (
+    Calls,
     Sink,
     item,
     live_bus,
@@ -18,7 +19,6 @@ from tests.events.outbox.support import (
     to_channels,
     until_status,
 )
-from tests.events.outbox.test_lanes import Calls
 from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.errors import DatabaseUnavailable
@@ -178,8 +178,9 @@ async def test_failed_read_ahead_repeats_no_event(url, monkeypatch):
 
 CRASHING_RELAYS = """
 import asyncio, asyncpg, gc, os, sys
-from tests.events.outbox.support import live_bus, until_status
-from tests.events.outbox.test_lanes import Calls, Gateway, LiveTransport
+from tests.events.outbox.support import Calls, live_bus, until_status
+from tidegate import Gateway
+from tidegate.events.transports import LiveTransport
 from tidegate.events.outbox.relay import sizing
 
 class Crash(Calls):

@@ -8,6 +8,7 @@ from zlib import crc32
 import pytest
 
 from tests.events.consumers.support import until
+from tests.events.outbox.durable import make_bus, record
 from tests.events.outbox.support import (
     item,
     postgres_only,
@@ -20,35 +21,6 @@ from tests.events.outbox.support import (
 from tidegate import EventBus
 from tidegate.events import RawEvent, Retry, Route, ShutdownTimeout
 from tidegate.events.transports import MemoryTransport, OutboxTransport
-
-
-def make_bus(url, **outbox):
-    errors = []
-    events = {
-        "database": {"url": url},
-        "publish_timeout": 30,
-        "inbox": {"mode": "transactional"},
-        "transports": {"outbox": {"enabled": True, **outbox}},
-        "routing": [{"pattern": "item", "transports": ["outbox", "memory"]}],
-    }
-    bus = EventBus.from_config({"events": events}, error_sink=lambda e, _: errors.append(e))
-    bus.admin, bus.errors = bus.transports["outbox"].admin, errors
-    return bus
-
-
-def record(bus, name="handler", pattern="item", *, fail=(), hang=(), **options):
-    seen = []
-
-    async def handler(data):
-        seen.append(data)
-        if data in fail:
-            raise OSError("failed\0")
-        if data in hang:
-            await asyncio.Event().wait()
-
-    handler.__qualname__ = name
-    bus.subscribe(pattern, handler, **options)
-    return seen
 
 
 @pytest.mark.parametrize("name", ["handler", "renamed"])

@@ -1,7 +1,6 @@
 """Order per channel, independent targets, and how relays share them."""
 
 import asyncio
-import json
 import random
 
 import httpx
@@ -10,6 +9,7 @@ import redis.asyncio
 import sqlalchemy as sa
 
 from tests.events.outbox.support import (
+    Calls,
     Sink,
     by_default_on,
     item,
@@ -31,21 +31,6 @@ from tidegate.events.sql import schema_sql
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports import LiveTransport
 from tidegate.gateway import Namespace
-
-
-class Calls(Middleware):
-    """Records the size of each batch for `live`, and raises `error` if it is set."""
-
-    def __init__(self, error=None):
-        self.sizes, self.numbers, self.error = [], [], error
-
-    async def around_send(self, transport, frames, send):
-        if transport == "live":
-            self.sizes.append(len(frames))
-            self.numbers += [json.loads(frame.body)["n"] for frame in frames]
-            if self.error:
-                raise self.error
-        return await send(frames)
 
 
 async def test_a_channel_keeps_its_order_across_keys_and_relays(url):

@@ -11,6 +11,7 @@ from uuid import uuid4
 import pytest
 from msgspec.structs import replace
 
+from tests.events.outbox.repairs import Around, count, deploy, send
 from tests.events.outbox.support import (
     Sink,
     by_default_on,
@@ -43,15 +44,6 @@ def server():
 async def gateway(server):
     async with Gateway(server.url, drain_seconds=0, max_event_bytes=2000) as gateway:
         yield gateway
-
-
-async def send(bus, *numbers):
-    await bus.publish_batch(map(to_channels, numbers))
-    await until_status(bus, backlog=0)
-
-
-def count(bus, name):
-    return sum(bus.transports["outbox"].readings()[f"outbox_{name}"].values())
 
 
 def expire_idempotency_keys(server):
@@ -248,19 +240,6 @@ async def test_resent_events_pass_through_the_middleware(url, server, gateway):
         await until_history(gateway, [10, 20])
 
 
-CHANNELS = "abcde"
-
-
-async def deploy(url, broker, number, expected=None):
-    """Run a release that sends one event to each channel."""
-    gateway = Gateway(broker, drain_seconds=0)
-    async with gateway, live_bus(url, LiveTransport(gateway)) as bus:
-        await bus.publish_batch([to_channels(number, channel) for channel in CHANNELS])
-        await until_status(bus, backlog=0)
-        for channel in CHANNELS:
-            await until_history(gateway, expected or [number], channel)
-
-
 @pytest.mark.backends
 @sqlite_only
 @pytest.mark.parametrize("order", [1, -1])
@@ -337,16 +316,6 @@ async def test_a_loss_without_checkpoints_leaves_a_gap(url, server, gateway, cap
 
 def rename(frame):
     return replace(frame, envelope=replace(frame.envelope, id=f"x-{frame.envelope.id}"))
-
-
-class Around(Middleware):
-    """Calls a function for every target but the outbox."""
-
-    def __init__(self, function):
-        self.function = function
-
-    async def around_send(self, transport, frames, send):
-        return await (send(frames) if transport == "outbox" else self.function(frames, send))
 
 
 async def in_renamed_pairs(frames, send):

@@ -7,10 +7,12 @@ import psycopg2.extras
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import Session
 
+from tests.events.outbox.orders import Base, Order
 from tests.events.outbox.support import (
     ASYNC_DRIVERS,
+    delivered,
     item,
     make_bus,
     servers_only,
@@ -19,19 +21,8 @@ from tests.events.outbox.support import (
     sync_engine,
     with_driver,
 )
-from tests.events.outbox.test_transactions import delivered
 from tidegate.events import SchemaMismatch, TxRequired
 from tidegate.events.sql import upgrade
-
-
-class Base(DeclarativeBase):
-    pass
-
-
-class Order(Base):
-    __tablename__ = "orders"
-    id: Mapped[int] = mapped_column(primary_key=True)
-    total: Mapped[int]
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from tests.events.outbox.support import (
     ASYNC_DRIVERS,
     Sink,
     by_default_on,
+    delivered,
     item,
     make_bus,
     sqlite_only,
@@ -26,13 +27,6 @@ from tests.events.outbox.support import (
     with_driver,
 )
 from tidegate.events import SchemaMismatch, TxRequired
-
-
-async def delivered(url, **counts):
-    sink = Sink()
-    async with make_bus(url, sink) as bus:
-        await until_status(bus, backlog=0, **counts)
-    return sink.data
 
 
 async def test_async_sessions_and_connections_with_savepoints(url):

@@ -22,8 +22,8 @@ from tests.gateway.access.support import (
     rights,
     token,
 )
+from tests.gateway.requests import Stream
 from tests.gateway.support import damaged
-from tests.gateway.test_routes import Stream
 from tests.support.servers import open_stream, serve_app
 from tidegate.config import AccessConfig
 from tidegate.errors import AccessDenied

@@ -6,7 +6,7 @@ import re
 import secrets
 import subprocess
 import sys
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import quote
 
@@ -14,6 +14,7 @@ import httpx
 import psycopg
 import pytest
 
+from tests.gateway.brokers.postgres_support import running
 from tests.support.postgres_servers import (
     create_owned_database,
     postgres_broker,
@@ -38,16 +39,6 @@ async def url(postgres):
     url = create_owned_database(postgres)
     await upgrade(url)
     return url
-
-
-@asynccontextmanager
-async def running(url, sink=None, **options):
-    broker = PostgresBroker(url, **options)
-    await broker.start(sink or RecordingSink())
-    try:
-        yield broker
-    finally:
-        await broker.stop()
 
 
 async def until_rows(url, **expected):

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from tests.events.outbox.support import Sink, live_bus, to_channels
-from tests.gateway.brokers.test_postgres import running
+from tests.gateway.brokers.postgres_support import running
 from tests.support.postgres_servers import create_owned_database, query
 from tests.support.servers import eventually
 from tidegate import Gateway

@@ -6,10 +6,11 @@ import random
 import re
 import time
 from collections import Counter, defaultdict
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import closing, suppress
 
 import pytest
 
+from tests.gateway.brokers.redis_support import running
 from tests.support.certificates import make_certificate
 from tests.support.redis_servers import free_port, redis_cluster, redis_sentinel, redis_server
 from tests.support.servers import eventually
@@ -34,16 +35,6 @@ DAY = 86_400
 def redis():
     with redis_server() as server:
         yield server
-
-
-@asynccontextmanager
-async def running(url, sink=None, **options):
-    broker = RedisBroker(url, **options)
-    await broker.start(sink or RecordingSink())
-    try:
-        yield broker
-    finally:
-        await broker.stop()
 
 
 @pytest.fixture

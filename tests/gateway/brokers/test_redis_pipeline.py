@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from tests.gateway.brokers.test_redis import running
-from tests.gateway.brokers.test_stored_checkpoints import append, codes
+from tests.gateway.brokers.checkpoints import append, codes
+from tests.gateway.brokers.redis_support import running
 from tests.support.redis_servers import redis_server
 from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable

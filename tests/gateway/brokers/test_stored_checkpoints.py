@@ -5,9 +5,10 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
-from tests.gateway.brokers import test_postgres
-from tests.gateway.brokers.sqlite.test_broker import opened
-from tests.gateway.brokers.test_redis import running
+from tests.gateway.brokers import postgres_support
+from tests.gateway.brokers.checkpoints import append, codes
+from tests.gateway.brokers.redis_support import running
+from tests.gateway.brokers.sqlite.support import opened
 from tests.support.redis_servers import redis_cluster, redis_server
 from tidegate.checkpoints import Append, Checkpoint, partition_of
 from tidegate.events.sql import upgrade
@@ -21,21 +22,12 @@ async def broker(request, tmp_path):
             yield started
     elif request.param == "postgres":
         await upgrade(url := request.getfixturevalue("postgres_url"))
-        async with test_postgres.running(url) as started:
+        async with postgres_support.running(url) as started:
             yield started
     else:
         with redis_server() as redis:
             async with running(redis.url) as started:
                 yield started
-
-
-async def append(broker, expected, items=None, partition=0):
-    items = items or requests_for("a", [1, 2])
-    return (await broker.append("s", [Append(items, partition, expected, "next")]))[0]
-
-
-def codes(results):
-    return [getattr(result, "code", None) for result in results]
 
 
 async def test_only_the_expected_checkpoint_admits_events(broker):

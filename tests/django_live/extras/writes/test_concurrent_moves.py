@@ -10,8 +10,7 @@ from django.test import TransactionTestCase, tag
 from tidegate.django import suppress
 from tidegate.testing import capture_published
 from writes.models import Board, Bug, Card, Comment, Device, Rack, Team
-from writes.test_examples import create_board, execute, publishes
-from writes.test_random import start_thread
+from writes.support import create_board, execute, publishes, start_thread
 
 
 def is_blocking():

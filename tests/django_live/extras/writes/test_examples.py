@@ -3,7 +3,6 @@
 import json
 import threading
 import tracemalloc
-from collections import Counter
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
@@ -30,7 +29,6 @@ from django.test.utils import CaptureQueriesContext, isolate_apps
 
 from tidegate.capture.django import raw_sql
 from tidegate.capture.django.graph import Declaration
-from tidegate.capture.misses import read_metrics
 from tidegate.django import broadcasts, publish, suppress
 from tidegate.errors import ConfigError, SchemaMismatch
 from tidegate.testing import capture_published
@@ -54,38 +52,7 @@ from writes.models import (
     Sticker,
     Team,
 )
-
-
-@contextmanager
-def publishes(*expected):
-    with capture_published() as events:
-        yield events
-    found = Counter(f"{event.channel} {event.type}" for event in events)
-    assert found == Counter(expected), found
-
-
-@contextmanager
-def collect_misses():
-    """Yield a set that afterwards has the cause of each miss that the block reported."""
-    before, found = Counter(read_metrics()["capture_misses"]), set()
-    yield found
-    found.update(cause for _, cause in Counter(read_metrics()["capture_misses"]) - before)
-
-
-def create_board(owner):
-    return Board.objects.create(team=Team.objects.create(owner=owner))
-
-
-def upsert(rows, *fields, unique=("slug",)):
-    target = connection.features.supports_update_conflicts_with_target
-    return type(rows[0]).objects.bulk_create(
-        rows, update_conflicts=True, update_fields=fields, unique_fields=unique if target else None
-    )
-
-
-def execute(sql):
-    with connection.cursor() as cursor:
-        cursor.execute(sql)
+from writes.support import collect_misses, create_board, execute, publishes, upsert
 
 
 class Statements(TestCase):

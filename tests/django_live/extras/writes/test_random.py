@@ -3,19 +3,18 @@
 import json
 import os
 import random
-import threading
 from collections import defaultdict
 from contextlib import suppress
 from unittest.mock import patch
 
 from django.core.exceptions import ObjectDoesNotExist
-from django.db import DatabaseError, IntegrityError, connection, connections, transaction
+from django.db import DatabaseError, IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TestCase, TransactionTestCase, tag
 
 from tidegate.testing import capture_published
 from writes.models import Board, Bug, Card, Comment, Epic, Folder, Label, Seat, Team
-from writes.test_examples import collect_misses, create_board, upsert
+from writes.support import collect_misses, create_board, start_thread, upsert
 
 STEPS = int(os.environ.get("STEPS", "150"))
 SEED = int(os.environ.get("SEED", "1"))
@@ -199,26 +198,6 @@ class RandomWrites(TestCase):
             assert notified == changed, (SEED, step, write.__name__, notified ^ changed, events)
             before, changes = after, changes + len(changed)
         assert changes > STEPS / 2
-
-
-def start_thread(work, *arguments):
-    def run():
-        try:
-            work(*arguments)
-        except BaseException as error:  # noqa: BLE001 - raised again by join
-            errors.append(error)
-        finally:
-            connections.close_all()
-
-    def join():
-        thread.join(120)
-        assert not thread.is_alive()
-        for error in errors:
-            raise error
-
-    errors, thread = [], threading.Thread(target=run)
-    thread.start()
-    return join
 
 
 def sees_every_move():

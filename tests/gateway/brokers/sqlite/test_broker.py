@@ -1,38 +1,23 @@
 import asyncio
 import contextlib
-import os
 import random
 import shutil
 import signal
 import sqlite3
 import stat
-import subprocess
-import sys
 import threading
-from contextlib import asynccontextmanager
 
 import pytest
 
 from tests.gateway.brokers.model import Collector, request
-from tests.support.servers import SOURCE, eventually
+from tests.gateway.brokers.sqlite.support import NOW, opened, positions, spawn
+from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.brokers.memory import KEEP_SECONDS
 from tidegate.gateway.brokers.sqlite import SqliteBroker
 from tidegate.gateway.brokers.sqlite.thread import Job
 from tidegate.gateway.position import number_of
-
-NOW = 1_790_000_000.0
-
-
-@asynccontextmanager
-async def opened(path, sink=None, **options):
-    broker = SqliteBroker(path, **options)
-    await broker.start(sink or Collector())
-    try:
-        yield broker
-    finally:
-        await broker.stop()
 
 
 async def in_writer(broker, statement):
@@ -62,15 +47,6 @@ class Gate:
 
     async def __aexit__(self, *_):
         self.open.set()
-
-
-async def positions(broker, channel="a"):
-    found = []
-    while True:
-        page = await broker.history(channel, after=found[-1] if found else None)
-        found += [p.position for p in page.publications]
-        if page.complete:
-            return found
 
 
 @pytest.fixture
@@ -140,16 +116,6 @@ async def main(path):
 
 asyncio.run(main(sys.argv[1]))
 """
-
-
-def spawn(code, *args):
-    return subprocess.Popen(
-        [sys.executable, "-c", code, *map(str, args)],
-        stdout=subprocess.PIPE,
-        text=True,
-        cwd=SOURCE.parent,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join([str(SOURCE), str(SOURCE.parent)])},
-    )
 
 
 @pytest.mark.slow

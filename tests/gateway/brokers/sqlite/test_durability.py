@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.gateway.brokers.model import DAY, Collector, request
-from tests.gateway.brokers.sqlite.test_broker import NOW, opened, positions, spawn
+from tests.gateway.brokers.sqlite.support import NOW, opened, positions, spawn
 from tests.support.servers import eventually
 from tidegate import Gateway, Namespace
 from tidegate.errors import BrokerUnavailable
