@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from tidegate.gateway import Grant
-    from tidegate.gateway.hosted import HostedGateway
+
+    # Users know it as a `Gateway`. Type checkers need the subclass, which adds ``sync``.
+    from tidegate.gateway.hosted import HostedGateway as Gateway
 
 
 def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
@@ -59,7 +61,7 @@ def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
     return open_stream(grant)
 
 
-def get_gateway() -> HostedGateway:
+def get_gateway() -> Gateway:
     """Return the project's `tidegate.gateway.Gateway`, without starting it.
 
     Its operations, such as ``revoke``, work in any event loop, and under ``.sync`` without one.

@@ -8,7 +8,7 @@ import msgspec
 from django import conf
 from django.core.exceptions import ImproperlyConfigured
 
-from tidegate.live.wsgi_options import MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, POLL_INTERVAL
+from tidegate.live.options import MAX_AGE, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, POLL_INTERVAL
 
 _PollInterval = Annotated[float, msgspec.Meta(ge=MIN_POLL_INTERVAL, le=MAX_POLL_INTERVAL)]
 
@@ -19,7 +19,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
     broker: str | None = None
     databases: Annotated[list[str], msgspec.Meta(min_length=1)] | None = None
     hide_sql: bool = False  # `tidegate.capture.django.query_log` reads this key
-    max_age: Annotated[float, msgspec.Meta(gt=0)] = 300.0
+    max_age: Annotated[float, msgspec.Meta(gt=0)] = MAX_AGE
     options: dict[str, Any] = {}
     poll_interval: _PollInterval = POLL_INTERVAL
     renew_sessions: bool = False

@@ -17,10 +17,10 @@ from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
 from tidegate.live.default_broker import choose_log
 from tidegate.live.engines import build_engine_url, describe_engine
+from tidegate.live.options import WSGI_SETTINGS
 from tidegate.live.outbox import Outbox
 from tidegate.live.runtime import Runtime
 from tidegate.live.sqlite import protect_database
-from tidegate.live.wsgi_options import WSGI_SETTINGS
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -68,8 +68,8 @@ class Binding:
         # Guards both. By process id, because a fork may copy a lock that another thread holds.
         self._locks: dict[int, threading.RLock] = {}
         # Only the service can check these, and a mistake must show at once.
-        chosen = {name for name, value in options.items() if (name, value) != ("broker", None)}
-        self._has_service_options = url is not None or not chosen <= OUTBOX_SETTINGS | WSGI_SETTINGS
+        service_options = options.keys() - OUTBOX_SETTINGS - WSGI_SETTINGS
+        self._has_service_options = url is not None or bool(service_options)
         log = choose_log(self._url, broker=options.get("broker"), routes=options.get("routes"))
         self.outbox = Outbox(engine, self._url, read_outbox_config(options), log)
         self.outbox.start_relay = self._start_relay

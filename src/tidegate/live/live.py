@@ -26,15 +26,15 @@ from tidegate.capture.sqlalchemy.warnings import warn_about_collisions
 from tidegate.capture.unwatched import parse_tables
 from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.binding import Binding
+from tidegate.live.options import MAX_AGE, POLL_INTERVAL, check_poll_interval, check_wsgi_push
 from tidegate.live.schema import add_tables, create_with_any_metadata
 from tidegate.live.sqlite import listen_to_sqlite
-from tidegate.live.wsgi_options import POLL_INTERVAL, check_poll_interval, check_wsgi_push
 from tidegate.queries.declaration import Query, query
 from tidegate.queries.logins import listen_to_logins
 from tidegate.queries.sqlalchemy import listen_to_connections
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
     from flask import Blueprint, Flask
@@ -45,8 +45,12 @@ if TYPE_CHECKING:
     from starlette.routing import Router
 
     from tidegate.events import EventBus
+    from tidegate.events.router import Route
+    from tidegate.events.transports.base import Transport
     from tidegate.gateway.brokers.base import Broker
-    from tidegate.gateway.hosted import HostedGateway
+
+    # Users know it as a `Gateway`. Type checkers need the subclass, which adds ``sync``.
+    from tidegate.gateway.hosted import HostedGateway as Gateway
     from tidegate.live.outbox import Outbox
     from tidegate.live.service import LiveService
     from tidegate.runs import Runs
@@ -66,17 +70,31 @@ class Live:
         engine: the application's engine, sync or async, or Flask-SQLAlchemy's ``db``.
         broker: a broker URL or instance. By default the database itself on PostgreSQL. On SQLite
             and MySQL it is a file, which the processes of one host share.
-        metadata: receives Tidegate's tables. By default that of the first watched model.
-        schema: the PostgreSQL schema of those tables. By default that of the metadata.
+        metadata: the SQLAlchemy metadata that receives Tidegate's tables. By default it is the
+            metadata of the first watched model.
+        schema: the PostgreSQL schema of those tables. By default it is the metadata's schema.
         url: the URL for Tidegate's own connections. By default it is derived from the engine's URL
-            and ``connect_args``.
-        unwatched: models or table names that Flask's debug log and ``assert_watched`` leave out.
-        renew_sessions: let refreshes and streams renew the login session, as for a wall display.
+            and ``connect_args``. Pass it if the engine connects through ``creator`` or
+            ``do_connect``.
+        max_age: the seconds until a stream reconnects and is authorized again, and until a live
+            query is evaluated without an event.
+        max_connections: the limit on Tidegate's own connections, per process and database; at
+            least 3. By default it is 4, plus one for each further target of ``routes``, plus one
+            if a route runs handlers in this process.
         wsgi_push: stream under gunicorn, uWSGI and ``flask run``, where clients otherwise poll. A
             stream holds no worker. It is authorized every ``max_age`` seconds, not at every poll.
-        poll_interval: the seconds between a client's polls. A busy process lengthens it.
-        options: ``max_age``, ``max_connections``, ``queries``, ``runs``, ``routes``,
-            ``transports``, the outbox's settings such as ``completed_ttl``, and any of `Gateway`.
+        poll_interval: the seconds between a client's polls, from 0.1 to 3,600. A busy process
+            lengthens the interval.
+        renew_sessions: let refreshes and streams renew the login session, as for a wall display.
+        unwatched: models or table names that Flask's debug log and ``assert_watched`` leave out.
+        queries: the limits of live queries, as a dict.
+        runs: the options of ``live.runs``, as a dict of the arguments of `Runs`.
+        routes: further routes of the event bus. Events that match no route go to browsers.
+        transports: the additional transports that ``routes`` name.
+        options: any argument of `Gateway`, such as ``heartbeat``, ``limits`` and ``namespaces``,
+            and any setting of the outbox except ``enabled`` and ``sink``, such as
+            ``completed_ttl``. Without ``authorize`` or ``access``, the gateway's own routes deny
+            every request.
 
     Raises:
         ConfigError: an argument is invalid, or the database is not supported.
@@ -90,33 +108,53 @@ class Live:
         metadata: sa.MetaData | None = None,
         schema: str | None = None,
         url: str | None = None,
-        unwatched: Sequence[Any] = (),
-        renew_sessions: bool = False,
+        max_age: float | None = MAX_AGE,
+        max_connections: int | None = None,
         wsgi_push: bool = False,
         poll_interval: float = POLL_INTERVAL,
+        renew_sessions: bool = False,
+        unwatched: Sequence[Any] = (),
+        queries: Mapping[str, Any] | None = None,
+        runs: Mapping[str, Any] | None = None,
+        routes: Iterable[Route | Mapping[str, Any]] = (),
+        transports: Iterable[Transport] = (),
         **options: Any,
     ) -> None:
         given: Any = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
-        self._has_tables = self._in_use = False
+        self._has_tables = False  # whether a metadata has received Tidegate's tables
+        self._in_use = False  # once the application has the service, its schema cannot change
         self._watches: list[Declaration] = []
         self._unwatched = parse_tables(unwatched)
         self._renew_sessions = renew_sessions
-        options["broker"] = broker
         options["wsgi_push"] = check_wsgi_push(wsgi_push)
         options["poll_interval"] = check_poll_interval(poll_interval)
+        # Any of these makes `Binding` load the gateway at once, so the defaults are left out.
+        for name, value, default in (
+            ("broker", broker, None),
+            ("max_age", max_age, MAX_AGE),
+            ("max_connections", max_connections, None),
+            ("queries", queries, None),
+            ("runs", runs, None),
+            ("routes", routes, ()),
+            ("transports", transports, ()),
+        ):
+            if value != default:
+                options[name] = value  # noqa: PERF403 - a comprehension would hide the table
         bind = partial(Binding, url=url, watches=self._watches, options=options)
         self._find_binding: Callable[[], Binding]
         self._get_outbox: Callable[[], Outbox]
         if isinstance(given, sa.Engine):
             binding = bind(given, schema=schema)
-            self._find_binding, self._get_outbox = lambda: binding, lambda: binding.outbox
+            self._find_binding = lambda: binding
+            self._get_outbox = lambda: binding.outbox
         elif _is_instance(given, "flask_sqlalchemy", "SQLAlchemy"):
             from tidegate.live.flask import AppBindings  # noqa: PLC0415 - needs Flask
 
             metadata = given.metadata if metadata is None else metadata
             schema = metadata.schema if schema is None else schema
             apps = AppBindings(given, partial(bind, schema=schema))
-            self._find_binding, self._get_outbox = apps.get_current, apps.get_outbox
+            self._find_binding = apps.get_current
+            self._get_outbox = apps.get_outbox
         else:
             raise ConfigError(
                 f"Live needs a SQLAlchemy engine, not a {type(given).__name__}. Pass the result "
@@ -131,7 +169,7 @@ class Live:
             self._add_tables(metadata)
 
     @property
-    def gateway(self) -> HostedGateway:
+    def gateway(self) -> Gateway:
         """A `Gateway` whose operations work in any event loop, and under ``.sync`` without one."""
         return self._get_service().gateway
 
@@ -279,10 +317,11 @@ class Live:
             TidegateError: the channel, type or data is invalid.
         """
         event = LiveEvent(channel, type, data)
-        tx: object = (
-            session() if isinstance(session, scoped_session | async_scoped_session) else session
-        )
-        tx = tx.sync_session if isinstance(tx, AsyncSession) else tx
+        tx: object = session
+        if isinstance(tx, scoped_session | async_scoped_session):
+            tx = tx()
+        if isinstance(tx, AsyncSession):
+            tx = tx.sync_session
         if not isinstance(tx, Session | sa.Connection):
             raise TxRequired(
                 type,

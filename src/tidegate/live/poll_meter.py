@@ -8,7 +8,7 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate.gateway.audience import round_audience
-from tidegate.live.wsgi_options import POLL_INTERVAL
+from tidegate.live.options import POLL_INTERVAL
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

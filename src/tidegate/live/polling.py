@@ -19,6 +19,7 @@ from tidegate.errors import TidegateError
 from tidegate.gateway.reauthorization import STARTED
 from tidegate.live.grants import select_channels
 from tidegate.live.logs import enable_loggers
+from tidegate.live.options import POLL_INTERVAL
 from tidegate.live.push.opening import StreamRequest
 from tidegate.live.responder import (
     NO_STORE,
@@ -29,7 +30,6 @@ from tidegate.live.responder import (
     describe_failure,
     read_client_options,
 )
-from tidegate.live.wsgi_options import POLL_INTERVAL
 from tidegate.queries.logins import release_login
 from tidegate.stream.cursor import given_cursor, read_query_cursor
 from tidegate.stream.frames import control_bytes, retry_bytes

@@ -35,17 +35,18 @@ from tidegate.gateway.limits import StreamLimits
 from tidegate.live.default_broker import choose_log, create_default_gateway
 from tidegate.live.grants import IDLE_CHANNEL, IDLE_NAMESPACE
 from tidegate.live.logs import enable_loggers
-from tidegate.live.outbox import MIGRATION_ADVICE
-from tidegate.live.poll_meter import PollMeter
-from tidegate.live.push.pusher import Pusher
-from tidegate.live.responder import Responder
-from tidegate.live.shares import StreamShares
-from tidegate.live.wsgi_options import (
+from tidegate.live.options import (
+    MAX_AGE,
     POLL_INTERVAL,
     WSGI_SETTINGS,
     check_poll_interval,
     check_wsgi_push,
 )
+from tidegate.live.outbox import MIGRATION_ADVICE
+from tidegate.live.poll_meter import PollMeter
+from tidegate.live.push.pusher import Pusher
+from tidegate.live.responder import Responder
+from tidegate.live.shares import StreamShares
 from tidegate.queries.evaluation import Scopes
 from tidegate.queries.results import QueryLimits, Results
 from tidegate.queries.sqlalchemy import close_async_sessions, close_sessions
@@ -65,9 +66,6 @@ if TYPE_CHECKING:
     from tidegate.live.runtime import Runtime
     from tidegate.runs import Runs
 
-
-MAX_AGE: Final = 300.0
-"""The default seconds until a stream reconnects, and so is authorized again."""
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _RETRY_SECONDS: Final = 2.0
@@ -118,7 +116,7 @@ class LiveService:
         *,
         broker: str | Broker | None = None,
         schema: str | None = None,
-        max_age: float = MAX_AGE,
+        max_age: float | None = MAX_AGE,
         max_connections: int | None = None,
         routes: Iterable[Route | Mapping[str, Any]] = (),
         transports: Iterable[Transport] = (),

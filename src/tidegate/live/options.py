@@ -1,4 +1,4 @@
-"""The options for WSGI servers. Checking them imports no gateway."""
+"""Defaults and checks of the options of `Live` and the Django app that need no gateway."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ from typing import Final
 from tidegate.errors import ConfigError
 
 WSGI_SETTINGS: Final = frozenset({"wsgi_push", "poll_interval"})
+
+MAX_AGE: Final = 300.0
+"""The default seconds until a stream reconnects, and so is authorized again."""
 
 POLL_INTERVAL: Final = 2.0
 """The default seconds between a client's polls."""
