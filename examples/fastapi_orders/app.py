@@ -14,7 +14,7 @@ from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from tidegate import Live
+from tidegate import Live, bind
 
 DATABASE_URL = os.environ.get("DATABASE_URL", "sqlite+aiosqlite:///shop.db")
 SOLD_OUT = {"anchor"}
@@ -76,7 +76,7 @@ async def count_orders() -> int | None:
 
 @live.channels(app, "/total")
 def follow_total() -> list[str]:
-    return [count_orders.bind()]
+    return [bind(count_orders)]
 
 
 @app.get("/")

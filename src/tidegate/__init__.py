@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from tidegate.events import EventBus, event
     from tidegate.gateway import Gateway, GatewayEvent, GatewaySubscription, Namespace
     from tidegate.live.live import Live
+    from tidegate.queries.declaration import bind
     from tidegate.sessions import Sessions
     from tidegate.stream import Drain, EventStream
 
@@ -54,6 +55,7 @@ __all__ = [
     "Sessions",
     "SubscriptionStatistics",
     "TidegateError",
+    "bind",
     "channel_name",
     "connect",
     "connect_sync",
@@ -74,6 +76,7 @@ _LAZY_EXPORTS: Final = {
     "Publisher": "tidegate.client",
     "SessionView": "tidegate.client",
     "Sessions": "tidegate.sessions",
+    "bind": "tidegate.queries.declaration",
     "channel_name": "tidegate.capture.channels",
     "connect": "tidegate.client",
     "connect_sync": "tidegate.client",

@@ -315,10 +315,10 @@ def test_polls_share_a_result_and_carry_it_once(engine):
 @pytest.mark.parametrize(
     ("choose", "message"),
     [
-        (lambda query: [query], r"list_posts is not bound.*list_posts\.bind"),
-        (lambda query: [query(1)], r"invalid channel name \[.*\n.*\.bind"),
-        (lambda query: query(1), r"invalid channel name \{.*\n.*\.bind"),
-        (lambda query: [query.bind()], r"list_posts\.bind\(\): missing .* 'key'"),
+        (lambda query: [query], r"list_posts is not bound.*bind\(list_posts"),
+        (lambda query: [query(1)], r"invalid channel name \[.*\n.*as in \[bind"),
+        (lambda query: query(1), r"invalid channel name \{.*\n.*as in \[bind"),
+        (lambda query: [query.bind()], r"Cannot bind .*list_posts: missing .* 'key'"),
     ],
     ids=["unbound", "called", "returned", "no_arguments"],
 )

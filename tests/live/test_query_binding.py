@@ -7,9 +7,8 @@ import wrapt
 
 from tests.live import test_query_fields
 from tests.live.test_query_fields import ANN, ROW, drop, hide_secret
-from tidegate import Live
+from tidegate import Live, bind
 from tidegate.errors import ConfigError
-from tidegate.queries.declaration import bind
 
 site = test_query_fields.site
 

@@ -13,10 +13,11 @@ from tidegate.capture.suppression import suppress
 from tidegate.django.api import EventStreamRenderer, get_gateway, stream
 from tidegate.django.broadcasting import broadcasts
 from tidegate.django.publishing import publish
-from tidegate.queries.declaration import query
+from tidegate.queries.declaration import bind, query
 
 __all__ = [
     "EventStreamRenderer",
+    "bind",
     "broadcasts",
     "get_gateway",
     "publish",

@@ -74,7 +74,7 @@ def select_channels(grant: Grant) -> Selection:
     queries = {entry for entry in given if isinstance(entry, BoundQuery)}
     if len(queries) > 1:
         raise ValueError(
-            "A stream can have one query, as in [list_lots.bind(auction_id)]. Return several "
+            "A stream can have one query, as in [bind(list_lots, auction_id)]. Return several "
             "lists from one function, or add a route for each."
         )
     query = queries.pop() if queries else None
@@ -95,11 +95,11 @@ def select_channels(grant: Grant) -> Selection:
 def _check_bound(entry: object) -> None:
     if callable(entry):
         name = getattr(entry, "__name__", "query")
-        advice = f"The query {name} is not bound. Pass its arguments, as in [{name}.bind(...)]."
+        advice = f"The query {name} is not bound. Pass its arguments, as in [bind({name}, ...)]."
     elif isinstance(entry, Iterable) and not isinstance(entry, str | bytes):
         advice = (
             "If that is a query's result, bind the query instead of calling it, as in "
-            "[list_lots.bind(auction_id)]."
+            "[bind(list_lots, auction_id)]."
         )
     else:
         return

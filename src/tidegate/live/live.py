@@ -259,7 +259,7 @@ class Live:
     ) -> Callable[[Callable[_P, _R]], Query[_P, _R]]:
         """Decorate a function whose result all viewers with equal arguments share.
 
-        The function of `channels` returns ``function.bind(...)`` in place of a channel's name. The
+        The function of `channels` returns ``bind(function, ...)`` in place of a channel's name. The
         query runs again after each event on its channels, outside of any request. It may be async.
 
         Args:

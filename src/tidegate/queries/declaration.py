@@ -264,8 +264,8 @@ def _bind(
             signature.bind(*args, **kwargs)  # raises if one is missing
     except TypeError as error:
         problem = (
-            f"{get_name(function)}.bind(): {_shorten(error)}. Pass the arguments of the query's "
-            "function."
+            f"Cannot bind {get_name(function)}: {_shorten(error)}. Pass the arguments of the "
+            "query's function."
         )
         if not kwargs:  # only the application decides the number of positional arguments
             raise TypeError(problem) from None
