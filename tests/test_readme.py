@@ -251,7 +251,7 @@ def test_every_make_target_that_a_page_names_exists():
 
 
 def test_the_documented_extras_are_those_of_the_package():
-    text = (ROOT / "docs/start/install.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/extras.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `([\w-]+)` \| .* \| (.*) \|$", text, re.MULTILINE)
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
     extras = declared["project"]["optional-dependencies"]

@@ -67,7 +67,7 @@ async def lend(client, title, to):
 
 @contextmanager
 def serve_behind_nginx(project, stream_port):
-    guide = Path(__file__).parents[2] / "docs/guides/production.md"
+    guide = Path(__file__).parents[2] / "docs/reference/wsgi.md"
     (location,) = (fence.text for fence in fences(guide) if fence.language == "nginx")
     port = free_port()
     with project.serve("wsgi") as site:

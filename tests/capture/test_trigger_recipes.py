@@ -12,7 +12,8 @@ from tidegate import Live
 
 RECIPES = {
     "row" if "FOR EACH ROW" in fence.text else "statement": fence.text
-    for fence in fences(ROOT / "docs/guides/watching.md")
+    for page in ("docs/guides/watching.md", "docs/reference/watching.md")
+    for fence in fences(ROOT / page)
     if fence.language == "sql"
 }
 FUNCTIONS = {"row": "publish_item", "statement": "publish_items"}

@@ -153,7 +153,7 @@ def test_streams_work_after_runserver_reloads(create_project):
 def test_the_uwsgi_recipes_serve_sqlite(create_project, recipe):
     project, port, stream_port = create_project("sqlite"), free_port(), free_port()
     project.set_up()
-    (text,) = (one.text for one in fences(ROOT / "docs/guides/wsgi.md") if one.name == recipe)
+    (text,) = (one.text for one in fences(ROOT / "docs/reference/wsgi.md") if one.name == recipe)
     Path(recipe).write_text(text.replace(":8000", f":{port}").replace(" 8765", f" {stream_port}"))
     programs = Path(sys.executable).parent
     env = project.env | {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"}

@@ -140,8 +140,8 @@ def test_the_documented_handler_runs_after_the_commit(engine, models):
         with Session(engine) as session:
             yield session
 
-    guide = ROOT / "docs/guides/production.md"
-    (source,) = (one.text for one in fences(guide) if "send_receipt" in one.text)
+    guide = ROOT / "docs/guides/events.md"
+    (source,) = (one.text for one in fences(guide) if "live.bus.on" in one.text)
     app, sent = FastAPI(), []
     names = {
         "app": app,

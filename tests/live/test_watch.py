@@ -314,9 +314,8 @@ def test_a_tenant_writes_to_the_relays_table(live, engine, models, driver):
 def test_the_documented_trigger_sees_raw_sql(engine, models, level):
     Live(engine, metadata=models.Base.metadata)
     models.Base.metadata.create_all(engine)
-    (script,) = (
-        one.text for one in fences(ROOT / "docs/guides/watching.md") if f"EACH {level}" in one.text
-    )
+    page = "docs/guides/watching.md" if level == "STATEMENT" else "docs/reference/watching.md"
+    (script,) = (fence.text for fence in fences(ROOT / page) if f"EACH {level}" in fence.text)
     with engine.begin() as connection:
         connection.exec_driver_sql(script)
         connection.execute(sa.insert(models.User), [{"id": 1}, {"id": 2}])
