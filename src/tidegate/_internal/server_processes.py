@@ -7,18 +7,28 @@ import os
 import re
 import sys
 import traceback
-from typing import TYPE_CHECKING, Final
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from tidegate._internal.private_names import warn_about_private_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from logging import Logger
 
 
-# The module that starts a worker, and the path from its local variables to the server's settings.
-_SETTINGS: Final = {
-    "uvicorn._subprocess": ("config", "workers"),
-    "gunicorn.arbiter": ("self", "num_workers"),
-    "hypercorn.asyncio.run": ("config", "workers"),
+class _WorkerCount(NamedTuple):
+    """Where a server keeps its number of workers."""
+
+    module: str  # starts a worker, so it has a frame on that worker's stack
+    variable: str  # in that frame
+    attribute: str
+
+
+_SERVERS: Final = {
+    "uvicorn": _WorkerCount("uvicorn._subprocess", "config", "workers"),
+    "gunicorn": _WorkerCount("gunicorn.arbiter", "self", "num_workers"),
+    "hypercorn": _WorkerCount("hypercorn.asyncio.run", "config", "workers"),
 }
 _FLAG: Final = re.compile(r" --workers[ =]([0-9]+)")
 
@@ -44,13 +54,41 @@ def warn_if_several_workers(logger: Logger, subject: str, fix: str) -> None:
 def _count_workers() -> int:
     # ASGI does not expose the count. The server's own settings are the only source that also
     # covers gunicorn.conf.py and uvicorn.run(workers=...).
-    for frame, _ in traceback.walk_stack(None):
-        if path := _SETTINGS.get(frame.f_globals.get("__name__", "")):
-            count = getattr(frame.f_locals.get(path[0]), path[1], None)
-            if isinstance(count, int):
-                return count
+    for server in _SERVERS:
+        count = _read_worker_count(server)
+        if count is not None:
+            return count
     if multiprocessing.parent_process() is None:
         return 1
     flag = _FLAG.search(" ".join(sys.argv))
     text = flag[1] if flag else os.environ.get("GRANIAN_WORKERS", "")
     return int(text) if text.isdecimal() else 1
+
+
+def _read_worker_count(server: str) -> int | None:
+    """Return the setting of a server that has started this process as a worker."""
+    place = _SERVERS[server]
+    modules: set[str] = set()  # those with a frame on the stack
+    for frame, _ in traceback.walk_stack(None):
+        module = frame.f_globals.get("__name__") or ""
+        modules.add(module)
+        if module == place.module:
+            count = getattr(frame.f_locals.get(place.variable), place.attribute, None)
+            if isinstance(count, int):
+                return count
+    # A server that runs in a single process has no frame of that module, but the module exists.
+    is_running = any(module.startswith(f"{server}.") for module in modules)
+    if place.module in modules or (is_running and not _exists(place.module)):
+        warn_about_private_name(
+            server,
+            f"{place.variable}.{place.attribute} in {place.module}",
+            "Tidegate may not notice that several workers lack a shared broker",
+        )
+    return None
+
+
+def _exists(module: str) -> bool:
+    try:
+        return module in sys.modules or find_spec(module) is not None
+    except ImportError:  # its package is gone too
+        return False

@@ -35,11 +35,12 @@ def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
         channels: names, a `Grant`, or ``None`` to deny access. One name may be a bound query.
     """
     # Imported here, because every management command imports the views that import this module.
+    from tidegate.django.internals import unwrap_request  # noqa: PLC0415
     from tidegate.django.sessions import leave_session_alone  # noqa: PLC0415
     from tidegate.django.views import refuse, respond  # noqa: PLC0415
     from tidegate.live.grants import to_grant  # noqa: PLC0415
 
-    plain = getattr(request, "_request", request)
+    plain = unwrap_request(request)
     note_stream(plain)
     if channels is None:
         denial = refuse(403, "access_denied", "no permission to read live updates")

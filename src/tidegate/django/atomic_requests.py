@@ -17,13 +17,18 @@ import inspect
 import re
 import sqlite3
 from contextlib import closing
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
+from django.db import transaction
 from django.db.backends.signals import connection_created
 from django.db.backends.sqlite3.base import DatabaseWrapper, SQLiteCursorWrapper
 
+from tidegate._internal.private_names import warn_about_private_name
+
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from types import FrameType
 
     _Statement = tuple[str, Any]
 
@@ -48,7 +53,42 @@ def _equip(connection: Any, **_: object) -> None:
     """Replace an instance's cursors, because write capture bypasses its ``execute_wrappers``."""
     is_plain = getattr(connection.create_cursor, "__func__", None) is DatabaseWrapper.create_cursor
     if connection.alias in _aliases and is_plain:
+        _check_frames()
         connection.create_cursor = _Transactions(connection).create_cursor
+
+
+def _find_decorated_argument(entering: FrameType | None) -> Any:
+    """Return the first argument of the function whose ``atomic`` decorator this frame enters."""
+    caller = None if entering is None else entering.f_back
+    if caller is None or caller.f_globals.get("__name__") != "contextlib":
+        return None
+    return next(iter(caller.f_locals.get("args", ())), None)
+
+
+class _FrameProbe(transaction.Atomic):  # type: ignore[misc]
+    """Decorates a function as ``atomic`` does, but uses no database."""
+
+    def __init__(self) -> None:
+        self.argument: object = None
+
+    def __enter__(self) -> None:
+        self.argument = _find_decorated_argument(inspect.currentframe())
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+
+@cache
+def _check_frames() -> None:
+    probe = _FrameProbe()
+    request = object()
+    probe(lambda _request: None)(request)
+    if probe.argument is not request:
+        warn_about_private_name(
+            "Django",
+            "the frame of contextlib in atomic()",
+            "with ATOMIC_REQUESTS, requests that only read also wait for SQLite's write lock",
+        )
 
 
 class _Transactions:
@@ -71,7 +111,8 @@ class _Transactions:
         if not self._connection.in_atomic_block:
             self._statements = self._conflict = None
             if sql == "BEGIN IMMEDIATE" and (route := self._find_reading_route()) is not None:
-                self._route, self._statements = route, []
+                self._route = route
+                self._statements = []
                 return execute("BEGIN", params)
         if self._conflict is not None and not _SAVEPOINT.match(sql):
             raise sqlite3.OperationalError(self._conflict)
@@ -108,10 +149,7 @@ class _Transactions:
         frame = inspect.currentframe()
         while frame is not None and frame.f_globals.get("__name__") != "django.db.transaction":
             frame = frame.f_back
-        caller = None if frame is None else frame.f_back
-        if caller is None or caller.f_globals.get("__name__") != "contextlib":
-            return None
-        request = next(iter(caller.f_locals.get("args", ())), None)
+        request = _find_decorated_argument(frame)
         match = getattr(request, "resolver_match", None)
         if match is None or getattr(request, "method", "") not in _SAFE_METHODS:
             return None

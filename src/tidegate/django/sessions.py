@@ -12,17 +12,19 @@ from functools import partial
 from typing import Any, Final
 
 from django import conf
+from django.contrib.messages.storage.session import SessionStorage
 from django.contrib.sessions.backends import signed_cookies
 from django.contrib.sessions.backends.base import SessionBase
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.http import HttpResponse
 
 from tidegate.django.conf import read_settings
+from tidegate.django.internals import check_internals
 from tidegate.django.requests import get_tracked
 from tidegate.live.blocks import REFRESH_HEADER
 from tidegate.live.session_changes import RequestKind, should_store
 
-_NOT_DATA: Final = ("_messages", "_session_expiry")
+_NOT_DATA: Final = (SessionStorage.session_key, "_session_expiry")
 """Nobody sees the messages of a refresh, and ``set_expiry`` only renews the session."""
 
 
@@ -40,6 +42,7 @@ def leave_session_alone(request: Any, response: Any) -> Any:
 
 def guard_response(request: Any, response: Any, kind: RequestKind) -> Any:
     """Return the response, for which ``SessionMiddleware`` now stores only what ``kind`` allows."""
+    check_internals()
     keep_csrf_cookie(request)
     watch = watch_session(request)
     if watch is None or isinstance(response.set_cookie, _CookieFilter):

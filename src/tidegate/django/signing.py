@@ -6,6 +6,7 @@ import secrets
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
+from django.contrib.auth import HASH_SESSION_KEY, SESSION_KEY
 from django.contrib.sessions.backends import signed_cookies
 from django.core.signing import TimestampSigner
 
@@ -52,8 +53,8 @@ def _identify_session(request: Any, *, signing: bool) -> str:
         # A new session gets its key after the render. The page's first refresh signs for that.
         return secrets.token_hex(8) if signing and not key and session.keys() else key
     # A signed cookie is its own key, and changes with the data.
-    if "_auth_user_id" in session:
-        return f"{session['_auth_user_id']}{session.get('_auth_user_hash', '')}"
+    if SESSION_KEY in session:
+        return f"{session[SESSION_KEY]}{session.get(HASH_SESSION_KEY, '')}"
     if signing and session.keys():
         session.setdefault(_VISITOR, secrets.token_hex(16))
     return f"visitor:{session.get(_VISITOR)}" if session.keys() else ""

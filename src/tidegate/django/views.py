@@ -6,6 +6,7 @@ import threading
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from django.contrib.auth import SESSION_KEY
 from django.core.signing import BadSignature
 from django.db import connections, router
 from django.http import HttpResponse, JsonResponse
@@ -58,14 +59,12 @@ def serve_stream(request: Any, **_: object) -> Any:
 
 
 def _authorize_and_respond(request: Any) -> Any:
-    if not _can_stream(request):
-        return _respond_to_page(request, *_authorize(request))
-    if any(
-        connection.connection is not None for connection in connections.all(initialized_only=True)
-    ):
-        return _respond_to_page(
-            request, *_authorize(request)
-        )  # waiting would only hold it for longer
+    opened = connections.all(initialized_only=True)
+    has_connection = any(connection.connection is not None for connection in opened)
+    # A request that has a database connection would only hold it for longer by waiting.
+    if not _can_stream(request) or has_connection:
+        user, channels = _authorize(request)
+        return _respond_to_page(request, user, channels)
     # Each of these requests has its own thread, so a burst would open a connection per stream.
     if not _logins.acquire(timeout=_LOGIN_WAIT_SECONDS):
         return refuse(503, "rate_limited", "Too many streams are opening. Retry later.")
@@ -82,7 +81,7 @@ def _authorize(request: Any) -> tuple[object, list[str]]:
     signed = request.GET.getlist("signed")
     # Loading the user and the session discards a session that has ended.
     user = identify_user(request)
-    is_locked_out = "_auth_user_id" in getattr(request, "session", ()) and user is None
+    is_locked_out = SESSION_KEY in getattr(request, "session", ()) and user is None
     try:
         channels = [] if is_locked_out else verify_channels(request, signed)
     except BadSignature:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import flask
 
 from tidegate.gateway.side_effects import context_origin
-from tidegate.live.flask_context import has_own_app_context
+from tidegate.live.flask_context import check_internals, has_own_app_context
 from tidegate.live.flask_sessions import keep_message_queue, protect_session
 from tidegate.live.requests import find_tracked, track_wsgi_request
 from tidegate.live.session_changes import RequestKind
@@ -27,6 +27,7 @@ def track_requests(app: flask.Flask | flask.Blueprint, *, renew_sessions: bool) 
     if isinstance(app, flask.Blueprint):
         app.record(lambda state: track_requests(state.app, renew_sessions=renew_sessions))  # type: ignore[arg-type]
         return
+    check_internals()
     app.extensions[_RENEWS] = renew_sessions or app.extensions.get(_RENEWS, False)
     flask.request_started.connect(_start)
     flask.request_finished.connect(_add_server_timing)

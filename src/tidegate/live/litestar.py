@@ -21,7 +21,7 @@ from tidegate.live import routes
 from tidegate.live.asgi_requests import RequestHook, note_stream, serve_script
 from tidegate.live.litestar_sessions import SessionGuard
 from tidegate.live.service import serve_client
-from tidegate.live.submissions import list_fields
+from tidegate.live.submissions import list_asgi_fields
 from tidegate.queries.declaration import UnbindableArgument
 from tidegate.web import build_blocks_route, build_patch_route
 
@@ -115,7 +115,7 @@ def describe_request(request: Request[Any, Any, Any]) -> PageRequest:
     raw_path = request.scope.get("raw_path") or b""
     path = unquote(raw_path.partition(b"?")[0]) or request.scope["path"]
     page = routes.describe_request(StarletteRequest({**request.scope, "path": path}))
-    return page._replace(fields=list_fields(getattr(request, "_form", None)))
+    return page._replace(fields=list_asgi_fields(request, "Litestar"))
 
 
 def _refuse_argument(_request: Request[Any, Any, Any], error: Exception) -> Response[Any]:

@@ -25,7 +25,7 @@ from tidegate.live.blocks import PageRequest
 from tidegate.live.grants import to_grant
 from tidegate.live.requests import find_tracked
 from tidegate.live.service import serve_client
-from tidegate.live.submissions import list_fields
+from tidegate.live.submissions import list_asgi_fields
 from tidegate.queries.declaration import UnbindableArgument
 from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.responses import deny, refuse
@@ -156,7 +156,7 @@ def describe_request(request: Request) -> PageRequest:
     # Servers differ in whether the path includes the root path.
     path = path if f"{path}/".startswith(f"{root}/") else root + path
     query = request.scope["query_string"].decode("latin-1")
-    fields = list_fields(getattr(request, "_form", None))  # only if the application has read it
+    fields = list_asgi_fields(request, "Starlette")
     page = PageRequest(request.method, path, query, request.headers, fields=fields)
     if (tracked := find_tracked(request.scope)) is None:
         return page

@@ -14,6 +14,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from tidegate._internal.clock import monotonic
+from tidegate._internal.private_names import warn_about_private_name
 from tidegate.live.breaker import PollBreaker
 
 if TYPE_CHECKING:
@@ -98,8 +99,16 @@ def _register_exit_hooks() -> None:
     # Stopping may open a connection, whose name lookup needs a thread pool. Those refuse work
     # before `atexit` runs, through this private hook. The last registration runs first.
     pools = import_module("concurrent.futures.thread")
-    with suppress(AttributeError, RuntimeError):  # it is gone, or the main thread has ended
+    try:
         threading._register_atexit(_stop_if_exiting, pools._threads_queues)  # type: ignore[attr-defined]  # noqa: SLF001
+    except RuntimeError:
+        pass  # the main thread has ended
+    except AttributeError:
+        warn_about_private_name(
+            "Python",
+            "threading._register_atexit or _threads_queues",
+            "an exiting process may not release the outbox, which delays other processes' events",
+        )
     atexit.register(_stop_all)
 
 

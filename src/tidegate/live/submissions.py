@@ -12,8 +12,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
+from tidegate._internal.private_names import warn_about_private_name
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+
+LOST_FORM: Final = "a refresh may replace a form that the server has rejected"
+"""What happens if Tidegate cannot find the form data that the application has read."""
 
 _MAX_FIELDS: Final = 500
 """Each is searched for in the block. Django accepts 1,000 by default."""
@@ -33,6 +38,13 @@ def list_fields(form: Any) -> list[tuple[str, str]]:
         return []
     texts = ((name, value.strip()) for name, value in pairs if isinstance(value, str))
     return list(islice(((name, value) for name, value in texts if value), _MAX_FIELDS))
+
+
+def list_asgi_fields(request: Any, library: str) -> list[tuple[str, str]]:
+    """Return the fields that the application has read from a request of Starlette or Litestar."""
+    if not hasattr(request, "_form"):  # both constructors set it
+        warn_about_private_name(library, "Request._form", LOST_FORM)
+    return list_fields(getattr(request, "_form", None))
 
 
 def encode_submission(path: str, fields: Sequence[tuple[str, str]], content: str) -> str:

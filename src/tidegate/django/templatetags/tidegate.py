@@ -12,7 +12,7 @@ from django.contrib.messages.storage import default_storage
 from django.core.exceptions import ImproperlyConfigured
 
 from tidegate.capture.channels import ChannelTemplate, check_explicit_name
-from tidegate.django.internals import check_internals
+from tidegate.django.internals import check_internals, unwrap_request
 from tidegate.django.mounts import find_script_url
 from tidegate.django.requests import describe_route, get_tracked
 from tidegate.django.sessions import guard_block
@@ -129,14 +129,16 @@ register.tag("live", _parse_live)
 
 def _prepare_request(request: Any) -> None:
     check_internals()
-    plain = getattr(request, "_request", request)  # Django REST Framework wraps it
+    plain = unwrap_request(request)
     guard_block(plain)
-    request._cache_update_cache = False  # a cached page would never change
-    if REFRESH_HEADER in request.headers and hasattr(request, "_messages"):
-        if getattr(request._messages, "added_new", False):
-            note_discarded_message(describe_route(request))
+    # A cached page would never change. ``cache_page`` may see the wrapper, and middleware does not.
+    request._cache_update_cache = False
+    plain._cache_update_cache = False
+    if REFRESH_HEADER in plain.headers and hasattr(plain, "_messages"):
+        if getattr(plain._messages, "added_new", False):
+            note_discarded_message(describe_route(plain))
         # Nobody sees this response's messages, so leave them for the next page.
-        request._messages = default_storage(request)
+        plain._messages = default_storage(plain)
 
 
 def _describe_request(request: Any) -> PageRequest:

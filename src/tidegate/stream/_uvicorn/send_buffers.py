@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate._internal.clock import monotonic
+from tidegate._internal.private_names import warn_about_private_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -21,6 +23,11 @@ if TYPE_CHECKING:
 _MAX_UNSENT: Final = 32 * 1024
 _PAUSE_PER_SEARCH: Final = 50
 """A search takes longer with each open stream. The streams that open in this pause share one."""
+
+_PROTOCOL_MODULES: Final = (
+    "uvicorn.protocols.http.h11_impl",
+    "uvicorn.protocols.http.httptools_impl",
+)
 
 
 class SendBuffers:
@@ -35,19 +42,36 @@ class SendBuffers:
         """Limit a request's socket. Call it in the server's event loop."""
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
-            self._loop, self._pending = loop, []
+            self._loop = loop
+            self._pending = []
             loop.call_later(max(self._resumes_at - monotonic(), 0), self._search, context=Context())
         self._pending.append(scope)
 
     def _search(self) -> None:
         started = monotonic()
-        pending, self._pending, self._loop = self._pending, [], None
+        _check_cycle_class()
+        pending = self._pending  # keeps the scopes alive, so that their ids stay unique
+        self._pending = []
+        self._loop = None
         wanted = {_identify(scope) for scope in pending}
         for task in asyncio.all_tasks():
             cycle = _find_cycle(task)
             if cycle is not None and _identify(cycle.scope) in wanted:
                 _limit(cycle.transport.get_extra_info("socket"))
         self._resumes_at = monotonic() + _PAUSE_PER_SEARCH * (monotonic() - started)
+
+
+def _check_cycle_class() -> None:
+    """An empty search is no evidence, because another server may run, or the client has left."""
+    for name in _PROTOCOL_MODULES:
+        module = sys.modules.get(name)
+        cycle_class = getattr(module, "RequestResponseCycle", None)
+        if module is not None and not hasattr(cycle_class, "run_asgi"):
+            warn_about_private_name(
+                "uvicorn",
+                "RequestResponseCycle.run_asgi",
+                "a slow viewer of a query receives older results before the newest",
+            )
 
 
 def _identify(scope: Mapping[str, Any]) -> int:
