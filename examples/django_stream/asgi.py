@@ -1,4 +1,4 @@
-"""Per-user streams behind Django's login. See docs/guides/django-streams.md."""
+"""Per-user streams behind Django's login. See docs/guides/django-gateway.md."""
 
 import os
 
