@@ -64,6 +64,7 @@ export class AssetWatcher {
     for (const url of assets.keys()) {
       if (url.includes("?") && this.#former.includes(url)) this.#volatile.add(stripQuery(url));
     }
+    // A replacement that differs from the last response's replacement changes with each request.
     if (earlier.length && !isOutdated) {
       for (const url of this.#listReplacements(assets)) {
         if (!earlier.includes(url)) this.#volatile.add(stripQuery(url));

@@ -7,7 +7,8 @@ export function updateAttributes(element: Element, old: Tree, next: Tree): strin
     (name) => old.attributes.get(name) !== next.attributes.get(name),
   );
   for (const name of names) {
-    const [before, after] = [old.attributes.get(name), next.attributes.get(name)];
+    const before = old.attributes.get(name);
+    const after = next.attributes.get(name);
     const current = element.getAttribute(name) ?? undefined;
     if (name === "class" && current !== before) updateClasses(element, before, after);
     else if (name === "style") updateStyle(element as HTMLElement, before, after);
@@ -22,7 +23,8 @@ export function updateAttributes(element: Element, old: Tree, next: Tree): strin
 }
 
 function updateClasses({ classList }: Element, before = "", after = ""): void {
-  const [old, next]: string[][] = [before.match(/\S+/g) ?? [], after.match(/\S+/g) ?? []];
+  const old: string[] = before.match(/\S+/g) ?? [];
+  const next: string[] = after.match(/\S+/g) ?? [];
   for (const name of old ?? []) if (!next?.includes(name)) classList.remove(name);
   for (const name of next ?? []) if (!old?.includes(name)) classList.add(name);
 }
@@ -33,10 +35,12 @@ function updateStyle(element: HTMLElement, before = "", after = ""): void {
     style.cssText = text;
     return style;
   };
-  const [old, next] = [parse(before), parse(after)];
+  const old = parse(before);
+  const next = parse(after);
   if (element.style.cssText === old.cssText) element.style.cssText = after;
   for (const name of new Set([...old, ...next])) {
-    const [value, priority] = [next.getPropertyValue(name), next.getPropertyPriority(name)];
+    const value = next.getPropertyValue(name);
+    const priority = next.getPropertyPriority(name);
     if (value !== old.getPropertyValue(name) || priority !== old.getPropertyPriority(name)) {
       element.style.setProperty(name, value, priority);
     }
@@ -55,7 +59,8 @@ export function trackInput(element: Element): (() => void) | undefined {
       const first = [...element.options].filter((option) => !option.disabled).slice(0, 1);
       return element.multiple ? marked : marked.length ? marked.slice(-1) : first;
     };
-    const [chosen, defaults] = [[...element.selectedOptions], listDefaults()];
+    const chosen = [...element.selectedOptions];
+    const defaults = listDefaults();
     const isDraft =
       `${chosen.map(({ index }) => index)}` !== `${defaults.map(({ index }) => index)}`;
     return () => {

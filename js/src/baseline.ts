@@ -40,7 +40,7 @@ function readField(block: Block, index: number): string {
 /** Returns NaN for an empty field. */
 function decodeNumber(field: string): number {
   return Number.parseInt(
-    [...field].map((one) => HEX_DIGITS.indexOf(one).toString(16)).join(""),
+    [...field].map((digit) => HEX_DIGITS.indexOf(digit).toString(16)).join(""),
     16,
   );
 }

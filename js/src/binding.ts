@@ -30,7 +30,7 @@ export function bind(trees: Tree[], parent: Node, nodes: Node[], owned: Set<Node
   if (unbound.length) {
     const free = nodes.filter((node) => !owned.has(node));
     const assign = (tree: Tree, node: ChildNode) => {
-      for (const one of walk(tree.children)) if (!one.live?.isConnected) one.live = undefined;
+      for (const part of walk(tree.children)) if (!part.live?.isConnected) part.live = undefined;
       owned.add(node);
       tree.live = node;
     };
@@ -80,7 +80,7 @@ function bindElements(
         .filter(({ score }) => score >= (isWrapped ? 2 : 0)),
     );
     // Rows without keys can look more like each other than like what scripts have made of them.
-    for (const one of rated) if (findOwners(one.copy).has(one.tree)) one.score++;
+    for (const pair of rated) if (findOwners(pair.copy).has(pair.tree)) pair.score++;
     for (const { tree, copy } of rated.sort((a, b) => b.score - a.score)) take(tree, copy);
   }
   // Modals and menus are often moved to the end of the body.
@@ -94,7 +94,7 @@ function bindElements(
 /** Returns a function that finds the trees that alone have one of an element's texts. */
 function indexTexts(trees: Tree[]): (copy: Tree) => Set<Tree> {
   const listTexts = (tree: Tree) =>
-    walk([tree]).flatMap((one) => (!isTag(one) && readText(one)) || []);
+    walk([tree]).flatMap((part) => (!isTag(part) && readText(part)) || []);
   const owners = groupBy(trees, listTexts);
   return memoize((copy) => {
     const groups = listTexts(copy).map((text) => owners.get(text) ?? []);
@@ -105,7 +105,8 @@ function indexTexts(trees: Tree[]): (copy: Tree) => Set<Tree> {
 /** Rates how likely `copy` is `tree` as scripts have left it. Below 0, it is something else. */
 function rate(tree: Tree, copy: Tree): number {
   if (getKey(tree) && getType(tree) !== getType(copy)) return -1;
-  const [text, liveText] = [readText(tree), readText(copy)];
+  const text = readText(tree);
+  const liveText = readText(copy);
   const hasText = liveText.includes(text);
   const { shared, conflicts } = compareClues(getClues(tree), getClues(copy));
   const doubts = conflicts.filter(({ rank }) => rank !== "data");

@@ -3,9 +3,27 @@ import { Decoder, type ServerSentEvent } from "./decoder.js";
 import { TidegateError, wrapError } from "./errors.js";
 import { FULL_CLIENT } from "./features.js";
 import { describeLogin } from "./login.js";
+import type { ResultText } from "./results.js";
 import { choosePollDelay, claimSlot } from "./slots.js";
-import type { Address, ConnectionOptions, Options, Outcome, Status, StreamEvent } from "./types.js";
+import type { QuerySync } from "./sync.js";
+import type { Address, Options, Outcome, Status, StreamEvent } from "./types.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
+
+/** Not public. */
+export interface ConnectionOptions extends Options {
+  /** Called when a request opens, unless it has the previous login and channels, and no gap. */
+  onRestart?: (sameChannels: boolean) => void;
+  /** Called before that, with each large audience's size by channel. The request updates the map. */
+  onAudiences?: (sizes: Map<string, number>) => void;
+  /** Whether to ask for polls if a proxy holds the stream back. */
+  avoidsBuffering?: boolean;
+  /** Asks for the differences between a query's results, and applies them. */
+  results?: ResultText;
+  /** Lets `sync()` replace the current request. */
+  sync?: QuerySync;
+  /** Replaces `fetch`. */
+  send?: (url: URL, init: RequestInit) => Promise<Response>;
+}
 
 const MAX_RETRY_MS = 3_600_000;
 /** With the backoff, these take about five minutes. */

@@ -72,7 +72,7 @@ export function listFields(form: HTMLFormElement): Control[] {
   const fields = controls.filter(({ name, type }) => {
     if (type !== "checkbox") return !/hidden|submit|button|reset|fieldset|output/.test(type);
     if (!selections.has(name)) {
-      const group = controls.filter((one) => one.name === name && one.type === type);
+      const group = controls.filter((other) => other.name === name && other.type === type);
       selections.set(name, isSelection(group, form));
     }
     return !selections.get(name);
@@ -97,14 +97,14 @@ function isSelection(group: Control[], form: Element): boolean {
   if (!name) return true; // "select all"
   // Formsets number their names, and a multiple-choice field numbers its ids from 0.
   const isField = /\d/.test(name) || /[-_]0$/.test(id) || /^(on|y|yes|true)$/i.test(value);
-  if (isField || group.some((one) => one.defaultChecked)) return false;
+  if (isField || group.some((control) => control.defaultChecked)) return false;
   const [item, wrapper] = ["li, tr, article", "div, p"]
     .map((selector) => box.closest(selector))
     .map((row) => (row?.contains(second) ? null : row));
   // A lone checkbox with the value 1 is a flag, unless its row has that key elsewhere too.
   if (second === form ? item && value !== "1" : item || /\d/.test(value)) return true;
   const clues = getClues(readTrees([item ?? wrapper ?? box])[0] as Tree).values();
-  return [...clues].some((one) => !one.slot.startsWith("input ") && one.value.includes(value));
+  return [...clues].some((clue) => !clue.slot.startsWith("input ") && clue.value.includes(value));
 }
 
 function readValue(field: Control): string {

@@ -1,11 +1,11 @@
-import { QUERY_CHANNEL } from "./connection.js";
+import { type ConnectionOptions, QUERY_CHANNEL } from "./connection.js";
 import { TidegateError } from "./errors.js";
 import { createLoader, type Loader, type LoadOptions, MIN_INTERVAL_MS } from "./loader.js";
 import { createLoopBrake } from "./loops.js";
 import { ResultText } from "./results.js";
 import { connect, type Stream } from "./stream.js";
 import { QuerySync } from "./sync.js";
-import type { Address, ConnectionOptions, Options, Status, StreamEvent } from "./types.js";
+import type { Address, Options, Status, StreamEvent } from "./types.js";
 import { STALL_MS, withTimeout } from "./waits.js";
 
 /** How long the first load waits for a stream that neither opens nor fails. */

@@ -107,7 +107,8 @@ function findCaptions(olds: Tree[], news: Tree[], isPart: (tree: Tree) => boolea
         isPart(tree) &&
         /(input|select|textarea)\[[^,]*,(?!hidden|submit)/.test(describeControls(tree)),
     );
-    const [first, last] = [fields.indexOf(true), fields.lastIndexOf(true)];
+    const first = fields.indexOf(true);
+    const last = fields.lastIndexOf(true);
     trees.forEach((tree, index) => {
       const isCaption =
         index > first || (CONTROL.test(`${trees[first]?.name}`) && PHRASE.test(tree.name));

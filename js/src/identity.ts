@@ -19,8 +19,8 @@ const VOLATILE =
 
 /** Returns the id, or an attribute that serves as one, or "". */
 export function getKey({ attributes }: Tree): string {
-  const name = ["id", "data-id", "data-pk", "data-key", "data-uuid"].find((one) =>
-    attributes.get(one),
+  const name = ["id", "data-id", "data-pk", "data-key", "data-uuid"].find((candidate) =>
+    attributes.get(candidate),
   );
   return name ? `${name}=${attributes.get(name)}` : "";
 }
@@ -34,7 +34,7 @@ export const getType = memoize((tree) => {
     names.push("value");
   }
   const key = getKey(tree);
-  return JSON.stringify([name, key || names.map((one) => attributes.get(one))]);
+  return JSON.stringify([name, key || names.map((attribute) => attributes.get(attribute))]);
 });
 
 export const listOwnClues = memoize(({ name, value, attributes }): Clue[] => {

@@ -1,7 +1,8 @@
 // Slows down the loads that may be feeding themselves; see gateway/side_effects.py.
 //
-// A write in a poll or in a repeated refresh can be one turn of a loop, or a change that happens
-// once. Only time tells them apart. So it is always loaded, after a pause that grows in a loop.
+// A poll or a repeated refresh can write to the database. That write may be a single change, or it
+// may recur with every load. The client cannot tell which, so it always loads the change, but after
+// a pause. The pause doubles for as long as such writes recur.
 
 const FIRST_PAUSE_MS = 2000;
 const MAX_PAUSE_MS = 300_000;
@@ -16,6 +17,7 @@ export interface LoopBrake {
 }
 
 export function createLoopBrake(): LoopBrake {
+  /** The length of the current or next pause. */
   let pauseMs = FIRST_PAUSE_MS;
   /** Set during a pause. */
   let timer: ReturnType<typeof setTimeout> | undefined;
@@ -31,7 +33,8 @@ export function createLoopBrake(): LoopBrake {
 
   function postpone(load: () => void): void {
     if (timer) return;
-    if (Date.now() - endedAt > QUIET_MS) pauseMs = FIRST_PAUSE_MS;
+    const hasLoopEnded = Date.now() - endedAt > QUIET_MS;
+    if (hasLoopEnded) pauseMs = FIRST_PAUSE_MS;
     timer = setTimeout(() => {
       cancel();
       pauseMs = Math.min(2 * pauseMs, MAX_PAUSE_MS);

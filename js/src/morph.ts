@@ -290,9 +290,9 @@ function adopt(span: Span, news: Tree[], update: Update): Tree[] {
     if (!copy && next.name !== "#comment" && readText(next)) {
       const candidates = spare.get(getContents(next)[0] as string) ?? [];
       const index = candidates.findIndex(
-        (one) =>
-          getKey(one) === getKey(next) &&
-          !compareClues(getClues(one), getClues(next)).conflicts.length,
+        (candidate) =>
+          getKey(candidate) === getKey(next) &&
+          !compareClues(getClues(candidate), getClues(next)).conflicts.length,
       );
       if (index >= 0) [copy] = candidates.splice(index, 1);
     }
@@ -315,10 +315,10 @@ function adopt(span: Span, news: Tree[], update: Update): Tree[] {
 
 /** Gives a tree new nodes. They come from a document without scripting, so no script runs. */
 function create(tree: Tree): void {
-  const build = (one: Tree): ChildNode => {
-    one.live = one.source.cloneNode(false) as ChildNode;
-    for (const child of one.children) getContent(one.live).appendChild(build(child));
-    return one.live;
+  const build = (part: Tree): ChildNode => {
+    part.live = part.source.cloneNode(false) as ChildNode;
+    for (const child of part.children) getContent(part.live).appendChild(build(child));
+    return part.live;
   };
   build(tree);
 }
@@ -326,7 +326,8 @@ function create(tree: Tree): void {
 /** Marks a new element as current, and swaps in the rows that have moved into it. */
 function fill(tree: Tree, update: Update): void {
   for (const child of tree.children) {
-    const [old, copy] = [child.previous, child.live as ChildNode];
+    const old = child.previous;
+    const copy = child.live as ChildNode;
     if (
       !tree.previous &&
       old?.live?.isConnected &&
@@ -335,7 +336,7 @@ function fill(tree: Tree, update: Update): void {
     ) {
       move(copy.parentNode, old.live, copy);
       copy.remove();
-      for (const one of walk(child.children)) one.live = undefined;
+      for (const part of walk(child.children)) part.live = undefined;
       child.live = old.live;
       updateNode(old, child, update);
     } else fill(child, update);
@@ -353,14 +354,14 @@ function findSettled(trees: Tree[], positions: Map<Tree, number>): Set<Tree> {
   const focus = kept.findIndex(({ tree }) => contains(tree.live, document.activeElement));
   const pivot = kept[focus]?.position;
   if (pivot !== undefined)
-    kept = kept.filter((one, index) => one.position < pivot === index < focus);
+    kept = kept.filter((entry, index) => entry.position < pivot === index < focus);
   // The longest increasing subsequence. ends[n] ends the best one with n + 1 members.
   type Chain = { tree: Tree; position: number; rest?: Chain };
   const ends: Chain[] = [];
-  for (const one of kept) {
+  for (const entry of kept) {
     let length = ends.length;
-    while (length && (ends[length - 1] as Chain).position > one.position) length--;
-    ends[length] = { ...one, rest: ends[length - 1] };
+    while (length && (ends[length - 1] as Chain).position > entry.position) length--;
+    ends[length] = { ...entry, rest: ends[length - 1] };
   }
   const settled = new Set<Tree>();
   for (let chain = ends.at(-1); chain; chain = chain.rest) settled.add(chain.tree);

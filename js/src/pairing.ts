@@ -88,7 +88,8 @@ function split(tree: Tree, parts: Parts = { items: [], clues: [], text: "" }): P
 }
 
 function compareAroundItems(old: Tree, next: Tree) {
-  const [before, after] = [indexClues(split(old).clues), indexClues(split(next).clues)];
+  const before = indexClues(split(old).clues);
+  const after = indexClues(split(next).clues);
   return compareClues(before, after, getClues(old), getClues(next));
 }
 
@@ -120,7 +121,7 @@ class Siblings {
   /** Returns the old and the new elements that have `key`, paired or not. */
   find(getKeys: (tree: Tree) => string | Iterable<string>, key: string): [Tree[], Tree[]] {
     const groups =
-      this.groups.get(getKeys) ?? [this.olds, this.news].map((one) => groupBy(one, getKeys));
+      this.groups.get(getKeys) ?? [this.olds, this.news].map((trees) => groupBy(trees, getKeys));
     this.groups.set(getKeys, groups);
     return [groups[0]?.get(key) ?? [], groups[1]?.get(key) ?? []];
   }
@@ -224,7 +225,9 @@ function pairByKey(siblings: Siblings): void {
     }
     if (!pattern.includes("#") || serialize(old) === serialize(next)) return true;
     const { shared, conflicts } = compareAroundItems(old, next);
-    const isRetargeted = conflicts.some((one) => one.rank === "action" && one.renumbered);
+    const isRetargeted = conflicts.some(
+      (conflict) => conflict.rank === "action" && conflict.renumbered,
+    );
     // A counter can also start at a page's offset.
     if (!isCounter.get(pattern)) return !(isRetargeted && siblings.hasShifted(old, next));
     const isTarget = (clue: Clue) => clue.rank !== "data" && hasNumber(clue);
@@ -283,7 +286,8 @@ function pairGroups(siblings: Siblings): void {
       .items.filter((item) => isItem(item) || describeControls(item))
       .map((item) => getKey(item) || serialize(item));
   siblings.pairUnique(getFrame, (old, next) => {
-    const [before, after] = [listItems(old), listItems(next)];
+    const before = listItems(old);
+    const after = listItems(next);
     if (!split(next).text || !agrees(old, next) || `${before}` === `${after}`) return false;
     const kept = new Set(before);
     const isNumbered = (item: string) => kept.has(item) && /\d/.test(item);
@@ -336,7 +340,7 @@ function pairByClues(siblings: Siblings): void {
 
 /** Returns the text of the first heading. Except in a list's item, any first text can be one. */
 const getHeading = memoize((tree) => {
-  const headings = walk(tree.children).filter((one) => HEADING.test(getKind(one)));
+  const headings = walk(tree.children).filter((part) => HEADING.test(getKind(part)));
   return headings.map(getTitle).find(Boolean) ?? (ROW.test(tree.name) ? "" : getTitle(tree));
 });
 
@@ -364,7 +368,7 @@ function pairPanels(siblings: Siblings): void {
 /** Whether both are parts of a panel that only display something. */
 function isFigure(old: Tree, next: Tree): boolean {
   return (
-    !!next.inPanel && [old, next].every((one) => !getClues(one).size && !describeControls(one))
+    !!next.inPanel && [old, next].every((tree) => !getClues(tree).size && !describeControls(tree))
   );
 }
 
@@ -406,7 +410,8 @@ function pairLayout(siblings: Siblings, item?: Tree): void {
     if (isIgnored(old) && !ROW.test(next.name)) return true;
     if (ROW.test(next.name)) return false;
     if (CELL.test(next.name) || LIST.test(next.name)) {
-      const [before, after] = [indexClues(listOwnClues(old)), indexClues(listOwnClues(next))];
+      const before = indexClues(listOwnClues(old));
+      const after = indexClues(listOwnClues(next));
       return compareClues(before, after).conflicts.every(({ rank }) => rank === "data");
     }
     if (old.repeated || next.repeated) {
@@ -425,7 +430,7 @@ function pairLayout(siblings: Siblings, item?: Tree): void {
     const doubts = conflicts.filter(({ rank, renumbered, slot, value }) => {
       if (rank === "data") {
         // Below an unchanged title, a number elsewhere than on the row or a control is a quantity.
-        const isOwn = listOwnClues(old).some((one) => one.slot === slot && one.value === value);
+        const isOwn = listOwnClues(old).some((own) => own.slot === slot && own.value === value);
         const isKey = !sameTitle || isOwn || /^(a|button) /.test(slot);
         return !item && renumbered && isKey && !split(next).items.length;
       }

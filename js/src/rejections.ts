@@ -1,6 +1,6 @@
-// A form that a POST has sent back may have been rejected, and a GET would then erase its values and
-// messages. But a saved form shows the same values. So forms.ts holds it until a refresh shows them
-// too. live/submissions.py lists what the POST submitted.
+// Finds the forms that the server may have rejected. A refresh is a GET, and would erase their values
+// and error messages. A saved form can look the same as a rejected form, so forms.ts holds both
+// until a refresh shows the same values. live/submissions.py lists what the POST submitted.
 import { type Block, getSpan, isInBlock } from "./blocks.js";
 import { crc32 } from "./checksum.js";
 import {
@@ -18,6 +18,7 @@ import { contains, TOKEN_FIELD, type Tree, walk } from "./tree.js";
 const CHOICE = /checkbox|radio|select/;
 const NOT_SHOWN = /hidden|submit|button|reset|fieldset|output|password|file|image/;
 
+/** Replaced by `watchRejections`. */
 let onHold = () => {};
 
 /** Calls `listener` whenever a form is held, which only a refresh can end. */
@@ -34,7 +35,7 @@ export function protectRejectedForms(blocks: Block[], submitted: Set<number>): v
     blocks.some((block) => isInBlock(block, form) || contains(form, block.start)),
   );
   const scores = forms.map((form) => rateForm(form, submitted));
-  const best = Math.max(1, ...scores);
+  const best = Math.max(1, ...scores); // a score of 0 never wins
   forms.forEach((form, index) => {
     postedForms.set(form, scores[index] === best ? "echo" : "bystander");
   });
@@ -55,7 +56,8 @@ export function protectSwappedForms(block: Block, trees: Tree[]): void {
   const held = replaced.filter(({ live }) => mayBeRejected(live as HTMLFormElement));
   if (replaced.length) attach(trees, getSpan(block));
   for (const tree of replaced) {
-    if (isReplaced(tree)) continue; // by something other than a version of this form
+    // If `attach` has found no controls, the partial is not a version of this form.
+    if (isReplaced(tree)) continue;
     const form = tree.live as HTMLFormElement;
     const sent = describeValues(tree.source as HTMLFormElement, readDefault);
     const isUnchanged = describeValues(form, readDefault) === sent && !form.querySelector(ERRORS);
@@ -81,7 +83,8 @@ function rateForm(form: HTMLFormElement, submitted: Set<number>): number {
   const target = document.createElement("a");
   target.href = form.getAttribute("hx-post") ?? form.getAttribute("action") ?? "";
   const isTarget = isSubmitted(target.pathname);
-  if (!isKept || !(isTarget || target.pathname === location.pathname)) return 0;
+  const mayHaveSent = isTarget || target.pathname === location.pathname;
+  if (!isKept || !mayHaveSent) return 0;
   return controls.filter(isEchoed).length + (isTarget ? 1 : 0);
 }
 
@@ -89,5 +92,6 @@ function listValues(control: Control): string[] {
   if (control instanceof HTMLSelectElement) {
     return [...control.selectedOptions].map(({ value }) => value);
   }
-  return CHOICE.test(control.type) && !control.checked ? [] : [control.value ?? ""];
+  const isUnchecked = CHOICE.test(control.type) && !control.checked;
+  return isUnchecked ? [] : [control.value ?? ""];
 }

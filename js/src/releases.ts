@@ -25,6 +25,8 @@ export interface Verdict {
 
 export const SAME_RELEASE: Verdict = { release: "same", withheld: [] };
 
+/** The hash of the text of the block's template. */
+const readTextHash = (block: Block) => readHashes(block)[2];
 const hasTag = (blocks: Block[], { tag }: Block) => blocks.some((block) => block.tag === tag);
 const hasVersion = (blocks: Block[], wanted: Block) =>
   blocks.some((block) => block.tag === wanted.tag && readSource(block) === readSource(wanted));
@@ -59,8 +61,9 @@ function findTwin(next: Block, shown: Block[], fetched: Block[]): Block | undefi
   };
   const before = listPeers(shown);
   const after = listPeers(fetched);
-  if (before.length === after.length)
-    return before[after.findIndex((loop) => loop.includes(next))]?.[0];
+  if (before.length !== after.length) return;
+  const position = after.findIndex((loop) => loop.includes(next));
+  return before[position]?.[0];
 }
 
 /** By start marker: the hash of the template in which another release had the same block. */
@@ -75,7 +78,9 @@ const unchangedIn = new WeakMap<Comment, string | undefined>();
 function translateBlocks(shown: Block[], fetched: Block[], withholdsAll: boolean): Block[] {
   const twins = new Map(fetched.map((next) => [next, findTwin(next, shown, fetched)]));
 
+  /** The response's blocks on the same channel. Without any, the user has lost access. */
   const listAllowed = (block: Block) => fetched.filter(({ channel }) => channel === block.channel);
+  /** The response's unchanged version of a block of the document. */
   const findSame = (block: Block) =>
     listAllowed(block).find(
       (next) => twins.get(next)?.tag === block.tag && readSource(next) === readSource(block),
@@ -85,17 +90,16 @@ function translateBlocks(shown: Block[], fetched: Block[], withholdsAll: boolean
   const withheld = shown.filter((block) => {
     const same = findSame(block);
     if (same) {
-      unchangedIn.set(block.start, readHashes(same)[2]);
+      unchangedIn.set(block.start, readTextHash(same));
       return withholdsAll;
     }
     // An edited version is not another block's, and its template has not had this very block.
     const isEditedVersion = (next: Block) =>
       (next.tag === block.tag || !hasTag(missing, next)) &&
-      readHashes(next)[2] !== unchangedIn.get(block.start);
-    return listAllowed(block).some(
-      (next) =>
-        !twins.get(next) && (readSource(next) === readSource(block) || isEditedVersion(next)),
-    );
+      readTextHash(next) !== unchangedIn.get(block.start);
+    const mayBeSuccessor = (next: Block) =>
+      !twins.get(next) && (readSource(next) === readSource(block) || isEditedVersion(next));
+    return listAllowed(block).some(mayBeSuccessor);
   });
 
   for (const [next, twin] of twins) {
@@ -113,6 +117,7 @@ export function watchReleases(): (page: Document) => Verdict {
   let address = getAddress();
   /** A body in which the user has typed, or that a POST has sent. A Turbo visit replaces it. */
   let busyBody = findBlocks(document).every(isFromPage) ? null : document.body;
+  /** Set if a listener has cancelled `tidegate:outdated`, or the storage is full. */
   let isReloadPrevented = false;
   const root = document.documentElement;
   for (const type of ["beforeinput", "input"]) {

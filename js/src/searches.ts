@@ -36,14 +36,31 @@ interface Swap {
   isClick: boolean;
 }
 
-/** The URL that htmx has loaded, the address that the page had, and the id of the target. */
-let search: { url: string; address: string; id: string; isClick: boolean } | undefined;
+interface Search {
+  /** The URL that htmx has loaded. */
+  url: string;
+  /** The page's address at that time. The search does not apply at another address. */
+  address: string;
+  /** The id of the swap's target. */
+  id: string;
+  isClick: boolean;
+}
+
+/** A target with this share of a block's text holds the block's list. */
+const MIN_LIST_SHARE = 0.5;
+
+/** Set by a swap. Cleared when a swap changes the address, and by `abandonSearch`. */
+let search: Search | undefined;
 /** The rows that htmx has loaded since the last refresh. */
 let loadedRows: Element[] = [];
 
 /** Returns the URL that a refresh requests. */
 export function getRefreshUrl(): string {
   return search?.address === getAddress() ? search.url : getAddress();
+}
+
+function isSearching(): boolean {
+  return getRefreshUrl() !== getAddress();
 }
 
 /** Makes refreshes request the address again. */
@@ -55,7 +72,7 @@ export function abandonSearch(url = getRefreshUrl()): void {
 
 /** Call it if a refresh has written something. A link such as `?vote=1` must not be repeated. */
 export function abandonClick(): void {
-  if (search?.isClick && getRefreshUrl() !== getAddress()) abandonSearch();
+  if (search?.isClick && isSearching()) abandonSearch();
 }
 
 /**
@@ -84,9 +101,10 @@ function readSwap(detail: SwapDetail): Swap | undefined {
   if (!(target instanceof Element)) return;
   const trigger = ctx?.sourceElement ?? requestConfig?.elt ?? null;
   const blocks = findBlocks(document).filter((block) => measureShare(block, target));
-  const filled = blocks.filter((block) => measureShare(block, target) >= 0.5);
+  const filled = blocks.filter((block) => measureShare(block, target) >= MIN_LIST_SHARE);
   // A small element that replaces itself is a "Load more" button, or a panel that loads lazily.
-  if (!(contains(target, trigger) ? filled : blocks).length) return;
+  const affected = contains(target, trigger) ? filled : blocks;
+  if (!affected.length) return;
   const isGet = /get/i.test(`${ctx?.request.method ?? requestConfig?.verb}`);
   const url = (ctx?.response?.raw?.url ?? detail.xhr?.responseURL) as string;
   return {
@@ -101,17 +119,22 @@ function readSwap(detail: SwapDetail): Swap | undefined {
 
 /** Returns whether refreshes must restart. A change of address already restarts them. */
 function noteSwap({ target, children, address, url, replacesList, isClick }: Swap): boolean {
-  if (children.length && children.every((child) => contains(document, child))) return false;
+  const hasOnlyAdded = children.length && children.every((child) => contains(document, child));
+  if (hasOnlyAdded) return false;
   const hasMoved = address !== getAddress();
-  const wasSearching = getRefreshUrl() !== getAddress();
-  if (hasMoved) search = undefined;
-  else if (!url) {
+  const wasSearching = isSearching();
+  if (hasMoved) {
+    search = undefined; // the address now says what the page shows
+  } else if (!url) {
+    // The response to a POST may show the list without the search.
     if (!wasSearching) return false;
   } else if (stripQuery(url) === stripQuery(address)) {
-    // One URL cannot hold the searches of two lists.
-    if (wasSearching && url !== address && search?.id !== target.id) abandonSearch();
+    // A search of this page. One URL cannot hold the searches of two lists.
+    const isSecondList = wasSearching && url !== address && search?.id !== target.id;
+    if (isSecondList) abandonSearch();
     search = { url, address, id: target.id, isClick };
   } else {
+    // Another view has answered, and a refresh cannot request that view.
     if (replacesList) abandonSearch(url);
     return replacesList;
   }

@@ -8,6 +8,8 @@ import { backoff } from "./waits.js";
 
 /** Most replicas have caught up by then. */
 const USUAL_LAG_MS = 1500;
+/** Added to the lag that the server reports. */
+const LAG_MARGIN_MS = 1000;
 /** Stands in for the signature of a block that follows a route. */
 const ROUTE = "route";
 
@@ -45,7 +47,9 @@ export class Subscriptions {
   #unconfirmed = 0;
   /** The replica's lag, from the stream's headers; zero if absent. */
   #lagMs = 0;
+  /** The refreshes that follow the latest change, while a replica may be behind. */
   #lagTimers: Timer[] = [];
+  /** Runs during the backoff of `reopen`. */
   #startTimer: Timer;
 
   constructor(signatures: Signatures, subscriber: Subscriber) {
@@ -65,6 +69,7 @@ export class Subscriptions {
   openAll(): void {
     this.#closeAll();
     this.followed = this.#signatures.describeChannels();
+    // All signed channels get the empty route, and so share a stream.
     const routes = this.#signatures
       .listSigned()
       .map(([route, signature]) => (signature === ROUTE ? route : ""));
@@ -76,7 +81,7 @@ export class Subscriptions {
   reopen(): void {
     this.#closeAll();
     if (!this.#signatures.describeChannels()) return;
-    const delay = this.#refusals && backoff(this.#refusals - 1);
+    const delay = this.#refusals ? backoff(this.#refusals - 1) : 0;
     this.#startTimer = setTimeout(() => this.openAll(), delay);
   }
 
@@ -101,7 +106,7 @@ export class Subscriptions {
     requestLoad(isSideEffect);
     if (!this.#lagMs) return;
     this.#lagTimers.forEach(clearTimeout);
-    const delays = [USUAL_LAG_MS, this.#lagMs + 1000];
+    const delays = [USUAL_LAG_MS, this.#lagMs + LAG_MARGIN_MS];
     this.#lagTimers = delays.map((ms) => setTimeout(requestLoad, ms, isSideEffect));
   }
 
@@ -146,6 +151,7 @@ export class Subscriptions {
       return response;
     };
 
+    /** Whether this stream was quiet during the visit. The last such stream confirms the visit. */
     const isCurrent = () => {
       if (!this.visit || !quiet || !isQuiet(this.visit, quiet, this.#lagMs)) return false;
       this.#unconfirmed--;

@@ -20,7 +20,7 @@ const dropDigits = (text: string) => text.replace(/\d+/g, "");
 /** Equal for the rows of one loop. */
 const getLooks = memoize((tree) => getKind(tree) + dropDigits(describeControls(tree)));
 
-const listNames = (tree: Tree) => walk([tree]).flatMap((one) => one.attributes.get("name") ?? []);
+const listNames = (tree: Tree) => walk([tree]).flatMap((part) => part.attributes.get("name") ?? []);
 
 /** Returns the values of fields such as "id" and "form-0-id". */
 export function listRecords(trees: Tree[]): string[] {
@@ -34,27 +34,30 @@ export function listRecords(trees: Tree[]): string[] {
  * that has look-alikes among `others` needs two.
  */
 export function isSameRecord(old: Tree, next: Tree, others: Tree[] = []): boolean {
-  const [before, after] = [listRecords([old]), listRecords([next])];
+  const before = listRecords([old]);
+  const after = listRecords([next]);
   if (before.length === 1 && after.length === 1) return before[0] === after[0];
   const { shared, conflicts } = compareClues(getClues(old), getClues(next));
   const doubts = conflicts.filter(({ rank, renumbered }) => renumbered && rank !== "data");
   if (doubts.some(({ slot }) => /^form (?!.*vals)/.test(slot))) return false;
   if (isItem(old) && getKey(old) !== getKey(next)) return false;
   // Fields can carry the key in their names, as "qty-7" does.
-  const [oldNames, newNames] = [new Set(listNames(old)), listNames(next)];
-  const isRenamed = oldNames.size && newNames.length && !newNames.some((one) => oldNames.has(one));
+  const oldNames = new Set(listNames(old));
+  const newNames = listNames(next);
+  const isRenamed =
+    oldNames.size && newNames.length && !newNames.some((name) => oldNames.has(name));
   if (isRenamed && getTitle(old) !== getTitle(next)) return false;
-  const peers = others.filter((one) => one !== old && getLooks(one) === getLooks(old));
+  const peers = others.filter((other) => other !== old && getLooks(other) === getLooks(old));
   const hasTitle = (tree: Tree) => dropDigits(getTitle(tree)) === dropDigits(getTitle(old));
   const signs = [
     !doubts.length,
     peers.some(hasTitle)
-      ? [next, ...peers].every((one) => (getTitle(one) === getTitle(old)) === (one === next))
+      ? [next, ...peers].every((tree) => (getTitle(tree) === getTitle(old)) === (tree === next))
       : hasTitle(next),
     shared.some(
       (clue) =>
         (clue.rank === "data" ? clue.slot === "form id" : hasNumber(clue)) &&
-        !peers.some((one) => getClues(one).has(`${clue.slot}=${clue.value}`)),
+        !peers.some((peer) => getClues(peer).has(`${clue.slot}=${clue.value}`)),
     ),
   ];
   return signs.filter(Boolean).length > (peers.length ? 1 : 0);
@@ -81,7 +84,8 @@ function pairWrappers(olds: Tree[], news: Tree[], isWanted: (old: Tree) => boole
     if (!next) {
       const describe = old.repeated ? getLooks : getKind;
       const candidates = news.filter(
-        (one) => !one.previous && describe(one) === describe(old) && isSameRecord(old, one, olds),
+        (tree) =>
+          !tree.previous && describe(tree) === describe(old) && isSameRecord(old, tree, olds),
       );
       if (candidates.length !== 1) continue;
       next = candidates[0] as Tree;
@@ -93,12 +97,13 @@ function pairWrappers(olds: Tree[], news: Tree[], isWanted: (old: Tree) => boole
 
 /** Returns the successor of a form, and pairs their ancestors. */
 function pairForm(form: Element, oldRoots: Tree[], newRoots: Tree[]): Tree | undefined {
-  const [olds, news] = [walk(oldRoots), walk(newRoots)];
+  const olds = walk(oldRoots);
+  const news = walk(newRoots);
   const old = olds.find(({ live }) => live === form);
   const paired = news.find(({ previous }) => previous?.live === form);
   if (paired || !old) return paired;
 
-  const taken = new Set(news.flatMap((one) => (one.previous ? [one, one.previous] : [])));
+  const taken = new Set(news.flatMap((tree) => (tree.previous ? [tree, tree.previous] : [])));
   /** Returns a tree and its unpaired ancestors, from the inside out. */
   const listPath = (tree: Tree | undefined, all: Tree[]): Tree[] => {
     if (!tree || taken.has(tree)) return [];
@@ -106,23 +111,23 @@ function pairForm(form: Element, oldRoots: Tree[], newRoots: Tree[]): Tree | und
   };
   const path = listPath(old, olds);
   const hasPeers = (tree: Tree) =>
-    olds.some((one) => one !== tree && getLooks(one) === getLooks(tree) && one.repeated);
+    olds.some((other) => other !== tree && getLooks(other) === getLooks(tree) && other.repeated);
   // A lone <article> is usually the frame of a page.
   const row =
-    path.find((one) => isItem(one) && (one.name !== "article" || getKey(one))) ??
+    path.find((tree) => isItem(tree) && (tree.name !== "article" || getKey(tree))) ??
     path.find(hasPeers);
   const getTarget = (tree: Tree) => JSON.stringify(listOwnClues(tree));
   const isNamed = getKey(old) || listOwnClues(old).some(hasNumber);
-  const candidates = news.filter((one) => {
-    if (one.name !== "form" || one.previous) return false;
-    const nextPath = listPath(one, news);
+  const candidates = news.filter((candidate) => {
+    if (candidate.name !== "form" || candidate.previous) return false;
+    const nextPath = listPath(candidate, news);
     // Elsewhere in the block, a form without an id or a key in its action is another row's.
     const hasMoved = findParent(nextPath.at(-1), news)?.previous !== findParent(path.at(-1), olds);
-    if (hasMoved && !(isNamed && getTarget(one) === getTarget(old))) return false;
-    return !row || isSameRecord(row, nextPath[path.indexOf(row)] ?? one, olds);
+    if (hasMoved && !(isNamed && getTarget(candidate) === getTarget(old))) return false;
+    return !row || isSameRecord(row, nextPath[path.indexOf(row)] ?? candidate, olds);
   });
   for (const describe of [getTarget, getLooks, (tree: Tree) => getKey(tree) || tree]) {
-    const [next, rival] = candidates.filter((one) => describe(one) === describe(old));
+    const [next, rival] = candidates.filter((candidate) => describe(candidate) === describe(old));
     if (!next || rival) continue;
     // From the outside in. If the server has added a wrapper, the form moves into it.
     const nextPath = listPath(next, news);
@@ -139,7 +144,7 @@ function findParent(tree: Tree | undefined, all: Tree[]): Tree | undefined {
 }
 
 function relink(old: Tree, next: Tree, news: Tree[]): void {
-  for (const tree of walk(news.filter((one) => one === next || one.previous === old))) {
+  for (const tree of walk(news.filter((other) => other === next || other.previous === old))) {
     tree.previous = undefined;
   }
   link(old, next);

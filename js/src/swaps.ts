@@ -46,7 +46,7 @@ export function watchSwaps(onSwap: () => void): () => void {
     const gone = seen.filter(({ block, marker }) => markers.get(block.start) !== marker);
     const tags = new Set(blocks.map(({ tag }) => tag));
     const wasLost = [...lost, ...gone].filter(({ block }) => !block.nested && !tags.has(block.tag));
-    lost = wasLost.filter((one) => !restoreMarkers(one));
+    lost = wasLost.filter((entry) => !restoreMarkers(entry));
     const isRestored = lost.length < wasLost.length;
     const hasMoved = address !== getAddress();
     lost = lost.filter(({ parent }) => parent?.isConnected && !hasMoved);
@@ -91,7 +91,8 @@ function reviveMarkers(): void {
   // Nested blocks can end with two equal markers in a row.
   const revived = new Set<Comment>();
   for (const backup of document.querySelectorAll<HTMLElement>("template[data-tidegate]")) {
-    const [data, before] = [backup.dataset.tidegate, backup.previousSibling];
+    const data = backup.dataset.tidegate;
+    const before = backup.previousSibling;
     const hasSurvived = before instanceof Comment && before.data === data && !revived.has(before);
     const marker = hasSurvived ? before : new Comment(data);
     revived.add(marker);
@@ -105,7 +106,8 @@ function restoreMarkers({ block, parent, comment }: Seen): boolean {
   const container = parent?.isConnected ? parent : document.getElementById(parent?.id ?? "");
   if (!trees || !container || container === document.body) return false;
   const content = readTrees(container.childNodes);
-  const [before, after] = [trees.filter(isTag), content.filter(isTag)];
+  const before = trees.filter(isTag);
+  const after = content.filter(isTag);
   const kinds = new Set(before.map(getKind));
   const isRow = (tree: Tree) =>
     /^(li|tr)$/.test(tree.name) || (tree.attributes.has("class") && kinds.has(getKind(tree)));

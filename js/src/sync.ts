@@ -14,8 +14,9 @@ export class QuerySync {
   #queued: Batch | undefined;
   /** The calls that every request asks for, until the server has answered. */
   #sent: Batch | undefined;
-  /** How many requests have asked for `#sent`, and the parameter with which they continue. */
+  /** How many requests have asked for `#sent`. */
   #requests = 0;
+  /** The media type's parameter with which those requests continue. */
   #since = "";
   /** Whether the current response has shown that the server knows the protocol. */
   #isPending = false;
@@ -53,7 +54,9 @@ export class QuerySync {
     if (data.status === "pending") {
       this.#isPending = true;
       this.#since = `;since=${data.since}`;
-    } else this.finish(data.status === "done");
+    } else {
+      this.finish(data.status === "done");
+    }
     return true;
   }
 

@@ -28,8 +28,8 @@ export function readTrees(nodes: Iterable<Node>, decode = (text: string) => text
     let name = node.nodeName;
     if (isElement(node)) {
       // In a form, a field named "attributes" would hide the property.
-      for (const one of Reflect.get(Element.prototype, "attributes", node)) {
-        attributes.set(decode(one.name), decode(one.value));
+      for (const attribute of Reflect.get(Element.prototype, "attributes", node)) {
+        attributes.set(decode(attribute.name), decode(attribute.value));
       }
       name = attributes.get(MASK_ATTRIBUTE) ?? decode(node.localName);
       if (name === "script" && attributes.has("data-tidegate")) continue;
@@ -130,8 +130,8 @@ const TOKEN_CHARACTERS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ01
 export function unmaskTokens(text: string): string {
   const unnamed = text.replace(/(csrf\w*["']?\s*[:=]\s*["']?)\w+/gi, "$1");
   return unnamed.replace(/\b([a-z\d]{32})([a-z\d]{32})\b/gi, (_, mask: string, cipher: string) =>
-    cipher.replace(/./g, (one, at) => {
-      const shift = TOKEN_CHARACTERS.indexOf(one) - TOKEN_CHARACTERS.indexOf(mask.charAt(at));
+    cipher.replace(/./g, (character, at) => {
+      const shift = TOKEN_CHARACTERS.indexOf(character) - TOKEN_CHARACTERS.indexOf(mask.charAt(at));
       return TOKEN_CHARACTERS.at(shift) as string;
     }),
   );

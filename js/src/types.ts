@@ -1,6 +1,4 @@
 import type { TidegateError } from "./errors.js";
-import type { ResultText } from "./results.js";
-import type { QuerySync } from "./sync.js";
 
 /** An application event or a control frame. Only events have an `id`. */
 export interface StreamEvent {
@@ -71,20 +69,4 @@ export interface Options {
   onControl?: (frame: StreamEvent) => void;
   onStatus?: (status: Status) => void;
   onError?: (error: TidegateError) => void;
-}
-
-/** Not public. */
-export interface ConnectionOptions extends Options {
-  /** Called when a request opens, unless it has the previous login and channels, and no gap. */
-  onRestart?: (sameChannels: boolean) => void;
-  /** Called before that, with each large audience's size by channel. The request updates the map. */
-  onAudiences?: (sizes: Map<string, number>) => void;
-  /** Whether to ask for polls if a proxy holds the stream back. */
-  avoidsBuffering?: boolean;
-  /** Asks for the differences between a query's results, and applies them. */
-  results?: ResultText;
-  /** Lets `sync()` replace the current request. */
-  sync?: QuerySync;
-  /** Replaces `fetch`. */
-  send?: (url: URL, init: RequestInit) => Promise<Response>;
 }

@@ -108,14 +108,14 @@ function findSources(blocks: Block[], fetched: Block[]): Map<Block, Block> {
     for (const [block, source] of pairByRows(group, unused.get(name) ?? [])) {
       settled.add(block);
       if (source) sources.set(block, source);
-      unused.set(name, unused.get(name)?.filter((one) => one !== source) ?? []);
+      unused.set(name, unused.get(name)?.filter((other) => other !== source) ?? []);
     }
   }
   for (const block of new Set([...own, ...blocks])) {
     if (settled.has(block)) continue;
     // The only block of a tag may change its channel, as after a login.
     const isOnly =
-      own.has(block) && [before, after].every((one) => one?.get(block.tag)?.length === 1);
+      own.has(block) && [before, after].every((byTag) => byTag?.get(block.tag)?.length === 1);
     const name = getName(isOnly ? (after?.get(block.tag)?.[0] as Block) : block);
     const source = unused.get(name)?.shift();
     if (source) sources.set(block, source);
@@ -130,7 +130,8 @@ function findSources(blocks: Block[], fetched: Block[]): Map<Block, Block> {
 function pairByRows(blocks: Block[], fetched: Block[]): [Block, Block | undefined][] {
   const [first, second] = blocks.length > 1 ? blocks : fetched;
   if (!first || !second || first.nested) return [];
-  const depth = listAncestors(first.start).findIndex((one) => contains(one, second.start)) - 1;
+  const depth =
+    listAncestors(first.start).findIndex((ancestor) => contains(ancestor, second.start)) - 1;
   const readRows = (all: Block[]) => {
     const rows = all.map(({ start }) => listAncestors(start)[depth] ?? start);
     const isLoop = rows.every((row) => row.parentNode === rows[0]?.parentNode);
@@ -138,12 +139,13 @@ function pairByRows(blocks: Block[], fetched: Block[]): [Block, Block | undefine
     const content = new Set(all.flatMap(listContent));
     for (const tree of walk(trees)) {
       tree.children = tree.children.filter(
-        (one) => one.name !== "#comment" && !content.has(one.source),
+        (child) => child.name !== "#comment" && !content.has(child.source),
       );
     }
     return trees;
   };
-  const [olds, news] = [readRows(blocks), readRows(fetched)];
+  const olds = readRows(blocks);
+  const news = readRows(fetched);
   if (olds.length < blocks.length || news.length < fetched.length) return [];
   const pairs = pairElements(olds, news);
   const places = new Map(news.map((next, index) => [pairs.get(next), index]));

@@ -42,7 +42,8 @@ export function readVisit(): Visit | undefined {
 export function isQuiet({ stamp }: Visit, header: string, lagMs: number): boolean {
   const [now = Number.NaN, quietMs = 0] = header.split(" ").map(Number);
   // The first is too short if the rendering host's clock is ahead, and the second for a cached page.
-  const [ageMs, elapsedMs] = [now - stamp, performance.now()];
+  const ageMs = now - stamp;
+  const elapsedMs = performance.now();
   const isCached = ageMs > elapsedMs + MARGIN_MS;
   return !isCached && quietMs > Math.max(ageMs, elapsedMs) + MARGIN_MS + lagMs;
 }

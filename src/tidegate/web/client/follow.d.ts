@@ -1,7 +1,8 @@
 // Tidegate client, Apache-2.0. Generated from js/src by `make js`.
+import { type ConnectionOptions } from "./connection.js";
 import { type Loader, type LoadOptions } from "./loader.js";
 import { type Stream } from "./stream.js";
-import type { Address, ConnectionOptions, Options } from "./types.js";
+import type { Address, Options } from "./types.js";
 /** Without `load`, the data is the result of the query that the route returns. */
 export interface FollowOptions<T> extends Omit<Options, "load">, Partial<LoadOptions<T>> {
 }
