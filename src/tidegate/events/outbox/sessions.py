@@ -8,8 +8,10 @@ order of their numbers, which is that of the application's calls.
 
 from __future__ import annotations
 
+import logging
 import re
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import count, groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 
 before_numbering: Final[set[Callable[[Session], None]]] = set()
 """Functions that number a session's changes so far, which then precede the next number."""
+
+_LOG: Final = logging.getLogger("tidegate.events")
 
 _numbers: Final = count()
 _CONNECTIONS: Final = "tidegate.connections"
@@ -109,7 +113,7 @@ def run_after_flush(
             sa.event.listen(connection, name, _before_commit)
         sa.event.listen(connection, "before_cursor_execute", _before_statement)
         # A listener cannot be added while its event is dispatched.
-        if session is not None and not getattr(session, "_flushing", False):
+        if session is not None and not _may_be_flushing(session):
             sa.event.listen(session, "after_flush_postexec", _after_flush)
     write_if_flushed(connection)
 
@@ -163,6 +167,25 @@ def write_delayed(connection: sa.Connection) -> None:
 
 def _listens_everywhere() -> bool:
     return sa.event.contains(Session, "after_flush_postexec", _after_flush)
+
+
+def _may_be_flushing(session: Session) -> bool:
+    """Read SQLAlchemy's private flag. Without it, delayed rows wait for the commit at most."""
+    flushing = getattr(session, "_flushing", None)
+    if flushing is None:
+        _warn_about_flushing()
+        return True
+    return bool(flushing)
+
+
+@cache
+def _warn_about_flushing() -> None:
+    _LOG.warning(
+        "SQLAlchemy %s no longer has Session._flushing. An event that is published before a flush "
+        "may now be inserted as late as the commit. No event is lost. Upgrade Tidegate, or use an "
+        "earlier SQLAlchemy.",
+        sa.__version__,
+    )
 
 
 def _is_held(connection: sa.Connection) -> bool:
