@@ -146,7 +146,8 @@ class Channel:
         """Identifies this channel's id sequence. Ids from another epoch are not comparable."""
         if self._epoch_pid is not None and self._epoch_pid != os.getpid():
             # After a fork, parent and child assign the same ids to different events.
-            self._epoch, self._epoch_pid = secrets.token_hex(8), os.getpid()
+            self._epoch = secrets.token_hex(8)
+            self._epoch_pid = os.getpid()
         return self._epoch
 
     @property

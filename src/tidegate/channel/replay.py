@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
+class ReplayedFrames:
     """The frames that a resuming subscriber receives before live events.
 
     Attributes:
@@ -34,7 +34,7 @@ def plan_replay(
     last_event_id: int,
     budget: int,
     now_ms: int,
-) -> Replay:
+) -> ReplayedFrames:
     """Select the frames to send after `last_event_id`.
 
     `ours` is the channel's epoch and `theirs` the cursor's, if known. `budget` limits the replay in
@@ -74,7 +74,7 @@ def plan_replay(
         replayed += 1
         last_replayed = event.id
     frames.append(replay_complete(now_ms, replayed=replayed, last_replayed_id=last_replayed))
-    return Replay(frames, stopped)
+    return ReplayedFrames(frames, stopped)
 
 
 def _check_cursor(

@@ -281,7 +281,8 @@ class Consumer:
                 if counted:
                     await message.source.record_attempt(message.id, message.attempts)
                 raise verdict.error from None
-            message.attempts, message.may_have_crashed = attempt, False
+            message.attempts = attempt
+            message.may_have_crashed = False
             self.outcomes["failed"] += 1
             if (delay := verdict.delay) is not None:
                 message.due = monotonic() + delay
@@ -308,7 +309,9 @@ class Consumer:
             raise TimeoutError(problem) from error
 
     async def _dead_letter(self, frame: Frame, message: Message, error: BaseException) -> None:
-        attempts, group, now = message.attempts, self._spec.group, datetime.now(UTC)
+        attempts = message.attempts
+        group = self._spec.group
+        now = datetime.now(UTC)
         letter = dead_letter(frame.envelope, error, attempts=attempts, group=group, now=now)
         notification = None if letter is None else Frame(letter, frame.body)
         await message.source.dead_letter(message.id, describe_error(error), attempts, notification)

@@ -246,7 +246,8 @@ class Dispatcher:
     def _spawn_worker(self) -> None:
         """Start a worker if the concurrency limit allows."""
         if len(self._running) < self._concurrency:
-            loop, context = asyncio.get_running_loop(), self._context.copy()
+            loop = asyncio.get_running_loop()
+            context = self._context.copy()
             # Bypass the loop's task factory: an eager one would run the worker right here.
             task = asyncio.Task(self._work(), loop=loop, name=self.name, context=context)
             self._running[task] = None
@@ -277,7 +278,9 @@ class Dispatcher:
 
     async def _handle_some(self, task: asyncio.Task[None]) -> bool:
         """Handle a burst of frames. Return whether this worker should continue."""
-        deliver, running, context = self._deliver, self._running, self._context
+        deliver = self._deliver
+        running = self._running
+        context = self._context
         for _ in range(_BURST):
             job = self._next()
             if job is None:
@@ -353,7 +356,8 @@ class Dispatcher:
             try:
                 delay = self._retry.delay(error, attempt, random.random())  # noqa: S311
             except Exception as problem:  # noqa: BLE001 - Retry may be subclassed
-                delay, error = None, problem
+                delay = None
+                error = problem
             if delay is not None and loop.time() + delay <= self._deadline:
                 if frame.envelope.key is not None:
                     self._held.setdefault(frame.envelope.key, deque())

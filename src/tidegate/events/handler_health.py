@@ -29,7 +29,8 @@ class HandlerHealth:
         self.calls: dict[object, float] = {}
         self._name = name
         self._limit = timeout + _STUCK_SECONDS
-        self._own, self._inbox = RecentError(), RecentError()
+        self._own = RecentError()
+        self._inbox = RecentError()
         self._warn_at = 0.0
 
     def warn(self, error: BaseException) -> None:
@@ -43,7 +44,9 @@ class HandlerHealth:
 
     def find_problems(self) -> Problems:
         """Return the state of the handler, and of the inbox if that is failing."""
-        now, problem, inbox = monotonic(), self._own.problem, self._inbox.problem
+        now = monotonic()
+        problem = self._own.problem
+        inbox = self._inbox.problem
         if (seconds := now - min(self.calls.copy().values(), default=now)) > self._limit:
             problem = problem or f"A call has been stuck for {seconds:.0f} s."
         return {f"handler {self._name}": problem} | ({"inbox": inbox} if inbox else {})

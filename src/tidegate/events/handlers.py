@@ -162,7 +162,8 @@ def _arguments(handler: Handler, *, with_tx: bool) -> tuple[list[str], dict[str,
     hints = _hints(handler)
     skipped = False
     for parameter in _read_signature(handler).parameters.values():
-        name, kind = parameter.name, parameter.kind
+        name = parameter.name
+        kind = parameter.kind
         optional = parameter.default is not parameter.empty
         taken = {*positional, *keywords.values()}
         if kind is parameter.VAR_KEYWORD or (kind is parameter.VAR_POSITIONAL and taken):

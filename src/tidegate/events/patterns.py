@@ -94,7 +94,8 @@ class Pattern:
         if other._of_dlq != self._of_dlq:
             return False
         # Positions reachable in `other` for some string that matches the consumed tokens.
-        ends, everywhere = 1, (2 << len(other._tokens)) - 1
+        ends = 1
+        everywhere = (2 << len(other._tokens)) - 1
         for token in self._tokens:
             if token is None:
                 ends = everywhere & -(ends & -ends)  # all positions from the lowest set bit
@@ -145,7 +146,8 @@ def _parse(text: str) -> list[_Token]:
                 tokens.append(None)
             continue
         if char == "?":
-            allowed, at = _ALPHABET, at + 1
+            allowed = _ALPHABET
+            at = at + 1
         elif char == "[":
             allowed, at = _parse_class(text, at + 1)
         else:

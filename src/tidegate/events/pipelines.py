@@ -82,8 +82,11 @@ class Pipelines:
 
     async def build(self, subscription: HandlerSubscription, name: str) -> Deliver:
         """Return the function that the transport ``name`` calls with each frame."""
-        transport, group, url = self._transports[name], subscription.group, self._url
-        middlewares, call = self._middlewares, None
+        transport = self._transports[name]
+        group = subscription.group
+        url = self._url
+        middlewares = self._middlewares
+        call = None
         if url and group and self._is_transactional(subscription):
             inbox = await self._open_inbox(url, subscription, transport)
             call = await inbox.transactional.wrap(subscription.handler, group)
@@ -102,7 +105,8 @@ class Pipelines:
 
     async def close(self) -> None:
         """Stop the inbox. The next `build` starts a new one."""
-        inbox, self._inbox = self._inbox, None
+        inbox = self._inbox
+        self._inbox = None
         if inbox is not None:
             await inbox.stop()
 
@@ -147,7 +151,9 @@ def deliver_to(
     replaces the direct handler call.
     """
     call = call or build_caller(subscription.handler, threads)
-    decode, name, group = subscription.decode, subscription.name, subscription.group
+    decode = subscription.decode
+    name = subscription.name
+    group = subscription.group
 
     handle = handle_through(middlewares, lambda delivery: call(delivery.envelope))
 

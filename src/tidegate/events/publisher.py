@@ -290,10 +290,13 @@ class Preparer:
             ValueError: another option is invalid.
         """
         if type(event) is RawEvent:
-            event_type, key, sure = event.type, None, False
+            event_type = event.type
+            key = None
+            sure = False
         else:
             declaration = declaration_of(type(event))
-            event_type, key_of = declaration.type, declaration.key_of
+            event_type = declaration.type
+            key_of = declaration.key_of
             key = key_of(event)
             # Among the generated fields, only the key can be invalid.
             sure = key is None or (len(key) <= MAX_KEY_BYTES and key.isascii())

@@ -136,8 +136,10 @@ async def stop_all(some: Sequence[Stoppable], timeout: float) -> list[Exception]
                 # The component awaited a task that it had cancelled itself.
                 problem = "raised CancelledError; catch it when awaiting cancelled tasks"
                 problems.append(EventBusError(f"the stop of {stoppable.name} {problem}"))
-            elif isinstance(error := task.exception(), Exception):
-                problems.append(error)
+            else:
+                error = task.exception()
+                if isinstance(error, Exception):
+                    problems.append(error)
     finally:
         late = [task for task in tasks if not task.done()]
         for task in late:

@@ -144,7 +144,8 @@ class Attachments:
             if error is not None and not task.cancelled():
                 _LOG.error("%s could not be subscribed", subscription.name, exc_info=error)
 
-        loop, context = asyncio.get_running_loop(), self._context.copy()
+        loop = asyncio.get_running_loop()
+        context = self._context.copy()
         task = loop.create_task(self._attach(subscription), context=context)
         self.pending.add(task)
         task.add_done_callback(settle)
@@ -182,7 +183,8 @@ class Attachments:
 
     def _names(self, subscription: HandlerSubscription) -> tuple[str, ...]:
         """Return the names of the transports that deliver a subscription's events."""
-        asked, pattern = subscription.transport, subscription.pattern
+        asked = subscription.transport
+        pattern = subscription.pattern
         if asked is None:
             return self._router.for_subscribe(pattern)
         if asked not in self._transports:

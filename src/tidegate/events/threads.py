@@ -123,7 +123,8 @@ class DaemonThreads:
                         self._idle.remove(jobs)
                         return
                 continue  # just claimed by `_take`, so a job is coming
-            value, error = None, None
+            value = None
+            error = None
             try:
                 value = context.run(call)
             except BaseException as raised:  # noqa: BLE001 - re-raised in the caller

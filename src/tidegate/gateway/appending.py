@@ -284,7 +284,8 @@ class _Progress(Generic[_Item]):
 
     def record(self, sent: Append[_Item], errors: Sequence[PublishError | None]) -> None:
         self.only_checkpoint = False
-        done, self.waiting = self.waiting[: len(sent.items)], self.waiting[len(sent.items) :]
+        done = self.waiting[: len(sent.items)]
+        self.waiting = self.waiting[len(sent.items) :]
         failed: dict[str, PublishError] = {}
         for (index, item), error in zip(done, errors, strict=True):
             if error is not None:

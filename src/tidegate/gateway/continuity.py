@@ -164,7 +164,8 @@ class Chain(Generic[E]):
 
     def _append(self, item: E) -> None:
         if self._index is _NO_INDEX:
-            self._items, self._index = [], {}
+            self._items = []
+            self._index = {}
         last = len(self._items)
         self._index[item.position] = self._offset + last
         self._items.append(item)

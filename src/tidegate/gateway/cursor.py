@@ -142,7 +142,8 @@ def parse_cursor(text: object) -> ParsedCursor | None:
     check = 0
     for at in range(_HEAD_LENGTH, end, SLOT_LENGTH):
         slot = text[at : at + SLOT_LENGTH]
-        name, position = slot[:HASH_LENGTH], slot[2 * HASH_LENGTH :]
+        name = slot[:HASH_LENGTH]
+        position = slot[2 * HASH_LENGTH :]
         location = slot[HASH_LENGTH : 2 * HASH_LENGTH], NONE if position == ZERO else position
         if location in (others := locations.setdefault(name, {})):
             return None
@@ -156,5 +157,7 @@ def parse_cursor(text: object) -> ParsedCursor | None:
 def encode_cursor(check: int, slots: bytes) -> bytes:
     """Return the cursor with a checksum and the text of its slots."""
     # Five digits of 6 bits: two pairs, and the second half of a third.
-    first, second, last = _PAIRS[check >> 18], _PAIRS[check >> 6 & 4095], _PAIRS[check & 63][1]
+    first = _PAIRS[check >> 18]
+    second = _PAIRS[check >> 6 & 4095]
+    last = _PAIRS[check & 63][1]
     return b"%b%b%b%c.%b" % (_VERSION, first, second, last, slots)

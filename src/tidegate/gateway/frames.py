@@ -93,7 +93,8 @@ class EventFrame(msgspec.Struct, eq=False, gc=False):
         """The SSE frame without the ``id:`` line, which differs per stream."""
         if self._sse is None:
             # Splice instead of re-encoding: names, types and positions need no escaping.
-            kind, payload = self.publication.type, self.publication.payload
+            kind = self.publication.type
+            payload = self.publication.payload
             start = (
                 f'event: {kind}\ndata: {{"id":"{self.position}","v":1,"type":"{kind}",'
                 f'"channel":"{self.channel}","epoch":{_quote(self.epoch)},"prev":"{self.prev}",'
@@ -132,24 +133,16 @@ class EventFrame(msgspec.Struct, eq=False, gc=False):
 
 def build_frames(channel: str, prefix: str, events: Iterable[Publication]) -> list[EventFrame]:
     """Wrap events of one epoch. ``prefix`` is as in `build_location`."""
-    return [
-        EventFrame(
-            channel,
-            event,
-            event.position,
-            event.prev,
-            event.epoch,
-            len(event.payload) + ENVELOPE_BYTES,
-            # `build_location`, inlined because it runs for every event.
-            ChannelLocation(
-                text := (prefix + event.position).encode(),
-                crc32(text) ** 2 % PRIME,
-                event.epoch,
-                event.position,
-            ),
+    frames = []
+    for event in events:
+        # `build_location`, inlined because it runs for every event.
+        text = (prefix + event.position).encode()
+        location = ChannelLocation(text, crc32(text) ** 2 % PRIME, event.epoch, event.position)
+        size = len(event.payload) + ENVELOPE_BYTES
+        frames.append(
+            EventFrame(channel, event, event.position, event.prev, event.epoch, size, location)
         )
-        for event in events
-    ]
+    return frames
 
 
 class ControlFrame:

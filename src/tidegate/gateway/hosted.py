@@ -90,7 +90,8 @@ class HostedGateway(Gateway):
         super().__init__(*args, **options)
         self.node.is_hosted = True
         self.sync = SyncGateway(self)
-        self.start_host, self.host_readings = start_host, host_readings
+        self.start_host = start_host
+        self.host_readings = host_readings
         self.start_elsewhere: Callable[[Operation[Any]], Future[Any]] | None = None
         self.run_closers: set[Callable[[], Awaitable[None]]] | None = None
         # Where it was last entered.
@@ -99,7 +100,8 @@ class HostedGateway(Gateway):
 
     async def __aenter__(self) -> Self:
         if not self._entered:
-            self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
+            self._loop = asyncio.get_running_loop()
+            self._pid = os.getpid()
         return await super().__aenter__()
 
     presence = _forwarded(Gateway.presence)
@@ -139,7 +141,8 @@ class HostedGateway(Gateway):
 
     async def close_runs(self) -> None:
         """Refuse new runs, and give those in progress their ``shutdown_timeout``."""
-        closers, self.run_closers = self.run_closers or (), None
+        closers = self.run_closers or ()
+        self.run_closers = None
         await asyncio.gather(*(close() for close in closers))
 
     async def run(self, operation: Operation[_T]) -> _T:

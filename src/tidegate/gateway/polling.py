@@ -25,7 +25,7 @@ from tidegate.gateway.cursor import (
 from tidegate.gateway.frames import ControlFrame, poll_open, replay_complete
 from tidegate.gateway.node.local import LocalChannel
 from tidegate.gateway.node.ring import UNKNOWN_EPOCH
-from tidegate.gateway.subscription.follower import ChannelFollower, Replay, StartMode
+from tidegate.gateway.subscription.follower import ChannelFollower, ReplayForecast, StartMode
 from tidegate.gateway.subscription.subscription import Subscription
 from tidegate.sse.encoder import append_id
 
@@ -89,7 +89,7 @@ class _Poll(Subscription):
 
     def _open(self) -> ControlFrame:
         self.opened_at = self.cursor
-        self._has_loss = self.predict_replay() is Replay.LOSSY
+        self._has_loss = self.predict_replay() is ReplayForecast.LOSSY
         return poll_open(super()._open().data, self.now_ms())
 
     def take_entry(self) -> Entry[ChannelFollower] | None:

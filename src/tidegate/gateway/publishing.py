@@ -168,11 +168,14 @@ async def publish_all(
     """
     pacer = Pacer() if pacer is None else pacer
     results: list[PublishResult | PublishError] = []
-    start, limit, total = 0, TURN_EVENTS, len(requests)
+    start = 0
+    limit = TURN_EVENTS
+    total = len(requests)
     if total > limit and getattr(broker.capabilities, "paced", False):
         limit = total  # each chunk would wait for a commit
     while start < total:
-        end, size = start, 0
+        end = start
+        size = 0
         for request in requests[start : start + limit]:
             size += len(request.payload)
             end += 1

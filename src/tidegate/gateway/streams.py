@@ -9,7 +9,7 @@ import msgspec
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.cursor import AFTER_LOSS
-from tidegate.gateway.subscription.follower import Replay
+from tidegate.gateway.subscription.follower import ReplayForecast
 from tidegate.gateway.subscription.iteration import GatewaySubscription
 from tidegate.gateway.subscription.subscription import Subscription, build_share_key
 from tidegate.stream.engine import engine_of_loop
@@ -160,9 +160,9 @@ def build_start_headers(stream: Subscription, request: StreamRequest) -> Mapping
     if request.cursor is None:
         return {"last-event-id": stream.start_cursor}
     replay = stream.predict_replay()
-    if replay is Replay.UNKNOWN:
+    if replay is ReplayForecast.UNKNOWN:
         return {}
-    if replay is Replay.LOSSY:
+    if replay is ReplayForecast.LOSSY:
         return {"last-event-id": AFTER_LOSS}
     return {"last-event-id": request.cursor if stream.honoured else stream.start_cursor}
 

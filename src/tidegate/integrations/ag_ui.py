@@ -105,7 +105,7 @@ async def stream(
     except _InvalidBody as error:
         return error_response(400, "invalid_body", str(error))
     response = run.stream(request, protocol=PROTOCOL, **options)
-    return response if run.created else RewrittenStream(response, _Replay(run).rewrite)
+    return response if run.created else RewrittenStream(response, _ReplayRewriter(run).rewrite)
 
 
 @handle_unavailable
@@ -115,7 +115,9 @@ async def resume(
     """Replay a run from its start, or return 404. An ended run has no ``TOOL_CALL_*`` events."""
     if (run := await runs.get(_key(thread_id, run_id), user=user)) is None:
         return error_response(404, "unknown_run", "the run has not started, or has expired")
-    return RewrittenStream(run.stream(request, protocol=PROTOCOL, **options), _Replay(run).rewrite)
+    return RewrittenStream(
+        run.stream(request, protocol=PROTOCOL, **options), _ReplayRewriter(run).rewrite
+    )
 
 
 @handle_unavailable
@@ -244,7 +246,8 @@ async def _convert(body: Chunk, source: AsyncIterator[Any]) -> Items:
         if text_id is not None:
             yield "message", {"type": "TEXT_MESSAGE_END", "messageId": text_id}
             text_id = None
-        kind = read_type(event := to_chunk(item))
+        event = to_chunk(item)
+        kind = read_type(event)
         if kind == "RUN_ERROR":
             raise build_failure(event.get("message"), event.get("code"))
         if kind == "RUN_FINISHED":
@@ -349,13 +352,14 @@ def _find(entities: list[Chunk], entity_id: str) -> Chunk:
     return next((entity for entity in reversed(entities) if entity.get("id") == entity_id), {})
 
 
-class _Replay:
+class _ReplayRewriter:
     """Rewrites a run's events for a client that may have received some of them before."""
 
     def __init__(self, run: Run) -> None:
         self._ended = run.status != "running"
-        self._thread = _Thread([])
-        self._outdated = self._reasoning = False
+        self._thread = _Thread([])  # What the client should have by now.
+        self._outdated = False  # Tool calls were withheld, so the client needs a snapshot.
+        self._reasoning = False  # The client's earlier reasoning has been removed.
 
     def rewrite(self, event: Chunk) -> Iterator[Chunk]:
         kind = str(event.get("type"))
@@ -391,7 +395,7 @@ class _ThreadEncoder:
     async def encode(self, later: AsyncGenerator[Run, None]) -> AsyncGenerator[bytes, None]:
         async with aclosing(later):
             async for run in later:
-                replay = _Replay(run)
+                replay = _ReplayRewriter(run)
                 try:
                     async with aclosing(run.events()) as events:
                         async for event in events:

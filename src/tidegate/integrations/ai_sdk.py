@@ -204,7 +204,7 @@ def _respond(run: Run, request: AnyRequest, body: Any, options: dict[str, Any]) 
     if run.status == "running":
         return response
     # Another tab has received this answer, and has executed its tool calls.
-    return RewrittenStream(response, _Replay(None, ended=True).rewrite)
+    return RewrittenStream(response, _ReplayRewriter(None, ended=True).rewrite)
 
 
 @handle_unavailable
@@ -255,7 +255,7 @@ async def resume(
     if has_open_call:
         # No chunk restores such a call without executing it, so the saved message must stay.
         return Response(status_code=204)
-    replay = _Replay(earlier, ended=run.status != "running")
+    replay = _ReplayRewriter(earlier, ended=run.status != "running")
     return RewrittenStream(run.stream(request, protocol=PROTOCOL, **options), replay.rewrite)
 
 
@@ -315,11 +315,12 @@ def _list_approvals(message: Chunk | None) -> list[str]:
     if message is None:
         return []
     approvals: list[str] = []
-    is_new_step = False
+    is_new_step = False  # A step has started since the last entry of `approvals`.
     # Some models number their calls, so an id can repeat in another message or a later step.
     uses: Counter[str] = Counter()
     for part in message["parts"]:
-        is_new_step |= part["type"] == "step-start"
+        if part["type"] == "step-start":
+            is_new_step = True
         if not isinstance(part.get("approval"), dict):
             continue
         approval_id = str(part["approval"].get("id"))
@@ -390,7 +391,8 @@ async def _convert(message_id: str, meta: Chunk, source: AsyncIterator[Any]) -> 
         if text_id is not None:
             yield "message", {"type": "text-end", "id": text_id}
             text_id = None
-        match read_type(chunk := to_chunk(item)):
+        chunk = to_chunk(item)
+        match read_type(chunk):
             case "error":
                 raise build_failure(chunk.get("errorText"))
             case "abort":
@@ -408,18 +410,19 @@ async def _convert(message_id: str, meta: Chunk, source: AsyncIterator[Any]) -> 
     yield "message", finish
 
 
-class _Replay:
+class _ReplayRewriter:
     """Rewrites a stream for a resuming client, which clears the message at the start chunk."""
 
     def __init__(self, earlier: Chunk | None, *, ended: bool) -> None:
-        self._earlier = earlier
-        self._ended = ended
-        self._has_tools = False
-        self._calls: dict[str, Chunk] = {}
+        self._earlier = earlier  # The message that the run continues.
+        self._ended = ended  # The run's tool calls must not be executed again.
+        self._has_tools = False  # A chunk of a tool call has passed.
+        self._calls: dict[str, Chunk] = {}  # The original chunks of the disarmed calls, by id.
 
     def rewrite(self, chunk: Chunk) -> Iterator[Chunk]:
         kind = chunk.get("type")
-        self._has_tools |= "toolCallId" in chunk
+        if "toolCallId" in chunk:
+            self._has_tools = True
         if kind == "abort" and (self._has_tools or self._earlier):
             yield _INTERRUPTED
         yield from self._disarm(chunk) if self._ended else [chunk]
@@ -429,7 +432,8 @@ class _Replay:
 
     def _disarm(self, chunk: Chunk) -> Iterator[Chunk]:
         """Yield chunks with the same effect on the message that do not call ``onToolCall``."""
-        kind, call_id = chunk.get("type"), str(chunk.get("toolCallId"))
+        kind = chunk.get("type")
+        call_id = str(chunk.get("toolCallId"))
         if _is_executable(chunk):
             self._calls[call_id] = chunk
             fields = {name: value for name, value in chunk.items() if name != "input"}

@@ -75,7 +75,8 @@ def to_chunk(item: Any) -> Chunk:
 
 def read_type(chunk: Chunk) -> str:
     """Return the type of an AI SDK or AG-UI chunk."""
-    if not isinstance(kind := chunk.get("type"), str):
+    kind = chunk.get("type")
+    if not isinstance(kind, str):
         raise TypeError(
             f"a chunk with the fields {sorted(chunk)} has no type. Yield the protocol's chunks, or "
             f"a model's text deltas as strings."
@@ -130,7 +131,8 @@ def build_merge(fields: dict[str, str]) -> Merge:
         if (field := fields.get(chunk["type"])) is None or not isinstance(previous, tuple):
             return None
         first = previous[1]
-        text, more = first.get(field), chunk.get(field)
+        text = first.get(field)
+        more = chunk.get(field)
         if not (text and isinstance(text, str) and isinstance(more, str)):
             return None
         merged = {**chunk, field: text}

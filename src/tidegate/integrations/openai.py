@@ -142,7 +142,8 @@ async def _convert(base: Chunk, source: AsyncIterator[Any]) -> Items:
             role = {}
         elif item is not None:
             chunk = to_chunk(item)
-            if isinstance(error := chunk.get("error"), dict):
+            error = chunk.get("error")
+            if isinstance(error, dict):
                 raise build_failure(error.get("message"), error.get("code"))
             if error:
                 raise build_failure(error)
@@ -156,9 +157,11 @@ async def _convert(base: Chunk, source: AsyncIterator[Any]) -> Items:
 
 
 def _merge(previous: tuple[str, Chunk], item: tuple[str, Chunk]) -> tuple[str, Chunk] | None:
-    first, second = previous[1], item[1]
+    first = previous[1]
+    second = item[1]
     try:
-        (choice,), (next_choice,) = first["choices"], second["choices"]
+        (choice,) = first["choices"]
+        (next_choice,) = second["choices"]
         delta = _merge_deltas(choice["delta"], next_choice["delta"])
     except (AttributeError, KeyError, TypeError, ValueError):
         return None
@@ -180,7 +183,8 @@ def _merge(previous: tuple[str, Chunk], item: tuple[str, Chunk]) -> tuple[str, C
 def _merge_deltas(first: Chunk, second: Chunk) -> Chunk | None:
     if first.keys() != second.keys():
         return None
-    merged, started = dict(first), False
+    merged = dict(first)
+    started = False
     for name, more in second.items():
         value = first[name]
         if name in _TEXT_FIELDS and isinstance(more, str):
@@ -188,7 +192,8 @@ def _merge_deltas(first: Chunk, second: Chunk) -> Chunk | None:
                 return None
             merged[name] = value + more
         elif name == "tool_calls" and more:
-            (call,), (next_call,) = value, more
+            (call,) = value
+            (next_call,) = more
             if not _continue_same_call(call, next_call):
                 return None
             arguments = call["function"]["arguments"] + next_call["function"]["arguments"]

@@ -55,7 +55,8 @@ def build_message(message: Chunk, chunks: Iterable[Chunk]) -> Chunk:
 
 
 def _apply(message: Chunk, texts: dict[tuple[str, Any], Chunk], chunk: Chunk) -> None:
-    parts, kind = message["parts"], chunk["type"]
+    parts = message["parts"]
+    kind = chunk["type"]
     family, _, phase = kind.partition("-")
     if kind in _WHOLE_PARTS:
         parts.append(dict(chunk))
@@ -154,7 +155,8 @@ def _omit_nulls(part: Chunk) -> Chunk:
 
 
 def _split_tool(part: Chunk) -> Iterator[Chunk]:
-    state, call_id = part.get("state"), pick(part, "toolCallId")
+    state = part.get("state")
+    call_id = pick(part, "toolCallId")
     call = pick(part, *_CALL_FIELDS) | {"toolName": part["type"].removeprefix("tool-")}
     if part["type"] == "dynamic-tool":
         call |= pick(part, "toolName") | {"dynamic": True}

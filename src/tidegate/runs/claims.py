@@ -80,7 +80,7 @@ class Claim:
         self._log = log
         self._channel = channel
         self.pointer = pointer
-        self._records = pointer.locate(channel)
+        self._records = pointer.locate(channel)  # the channel of the new run's events
         self._rules = rules
         self._approvals = [hash_request_id(approval) for approval in rules.approvals]
         self._thread_channel = thread_channel
@@ -111,6 +111,7 @@ class Claim:
         return existing
 
     async def _acquire_key(self, *, replace: bool) -> StoredRun | None:
+        """Point the key at the new run, or return an existing run. Retries after a lost race."""
         log = self._log
         while True:
             latest, revision = await log.read_pointer(self._channel)
@@ -125,21 +126,16 @@ class Claim:
             self._check_capacity()
             stops = self._split_stops(latest)
             self.stopped = bool(stops.own)
-            pointer = replace_fields(
-                pointer,
-                early_stops=stops.others,
-                overtaken=tuple(name for name, _ in stops.others if name is not None),
-                discarded=latest.discarded,
-                previous_id=latest.id or latest.discarded or None,
-            )
+            pointer = _inherit(pointer, latest, stops)
             is_running = previous is not None and previous.state.status == "running"
+            # The user stopped this question, and then asked the question that is running.
             is_overtaken = is_running and any(name in latest.overtaken for name in stops.own)
             if previous is not None and is_running and not is_overtaken:
                 await self._stop(previous.channel)
             # Write record 0 first, so that the pointer never leads to an empty channel.
             await log.append(log.encode(self._records, 0, HEARTBEAT))
             if is_overtaken:
-                return None  # The user stopped this question, and then asked the running one.
+                return None  # The running question stays the key's latest run.
             try:
                 if await log.swap_pointer(self._channel, revision, pointer):
                     self.pointer = replace_fields(self.pointer, previous_id=pointer.previous_id)
@@ -150,6 +146,7 @@ class Claim:
                 raise
 
     async def _acquire_thread(self, thread: str) -> StoredRun | None:
+        """Point the thread at the new run, or return the run that has one of its approvals."""
         log = self._log
         key_id = hash_request_id(self._channel)
         while True:
@@ -188,6 +185,7 @@ class Claim:
         return _Stops(own, tuple(others))
 
     async def _may_restart(self, previous: StoredRun) -> bool:
+        """Return whether the key's run died with its process, and may safely be repeated."""
         if not self._rules.restart or previous.state.code not in _PROCESS_FAILURES:
             return False
         if self._approvals:
@@ -195,7 +193,8 @@ class Claim:
         if self._thread_channel is None:
             return True
         latest, _ = await self._log.read_pointer(self._thread_channel)
-        return not latest.id or latest.id == previous.pointer.id
+        has_thread_moved_on = bool(latest.id) and latest.id != previous.pointer.id
+        return not has_thread_moved_on
 
     async def _is_repeated(self, latest: Pointer, key_id: str) -> bool:
         """Return whether the thread had a run of this key, which has since expired."""
@@ -222,7 +221,8 @@ class Claim:
 
     def _remember(self, pointer: Pointer, latest: Pointer, names: Collection[str]) -> Pointer:
         added = [Remembered(name, self._channel, pointer.id) for name in names]
-        return replace_fields(pointer, remembered=(*latest.remembered, *added)[-_MAX_REMEMBERED:])
+        remembered = (*latest.remembered, *added)
+        return replace_fields(pointer, remembered=remembered[-_MAX_REMEMBERED:])
 
     async def _redirect_key(self, existing: StoredRun) -> None:
         """Let the client resume and stop the existing run under the key that it chose."""
@@ -235,13 +235,30 @@ class Claim:
         self._log.gateway.node.start_task(self._withdraw, "run withdrawal")
 
     async def _withdraw(self) -> None:
+        """End the new run, which will get no producer. Lookups then ignore it."""
         with suppress(BrokerUnavailable):
             async with broker_timeout():
                 await self._log.end(self._records, RunFailed("refused", "the run did not start"))
 
 
 class _Stops(NamedTuple):
-    """A key's unexpired early stops: the request ids of the new run's, and all others."""
+    """A key's unexpired early stops.
+
+    Attributes:
+        own: the request ids of the stops that apply to the new run. ``None`` applies to any run.
+        others: the remaining stops, as in `Pointer.early_stops`.
+    """
 
     own: list[str | None]
     others: tuple[tuple[str | None, int], ...]
+
+
+def _inherit(pointer: Pointer, latest: Pointer, stops: _Stops) -> Pointer:
+    """Return the new run's pointer with what it must carry over from the key's latest pointer."""
+    return replace_fields(
+        pointer,
+        early_stops=stops.others,
+        overtaken=tuple(name for name, _ in stops.others if name is not None),
+        discarded=latest.discarded,
+        previous_id=latest.id or latest.discarded or None,
+    )

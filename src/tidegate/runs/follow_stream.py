@@ -85,8 +85,8 @@ class _FollowFeed:
         self._follower = follower
         self._protocol = protocol
         self._queue: list[bytes] = []
-        self._has_room = asyncio.Event()
-        self._armed = False
+        self._has_room = asyncio.Event()  # Wakes `_fill` when the queue is taken.
+        self._armed = False  # The next frame calls `on_ready`.
         self._ended = False  # Nothing more will be queued.
         self._next_ping: asyncio.TimerHandle | None = None
         self._task = node.start_task(lambda: self._fill(frames), "follower of runs")
@@ -124,8 +124,10 @@ class _FollowFeed:
             self.on_ready()
 
     def _finish(self, _: object) -> None:
-        if not self._ended and (last := self._encode_closing()):
-            self._queue.append(last)
+        if not self._ended:
+            closing_frames = self._encode_closing()
+            if closing_frames:
+                self._queue.append(closing_frames)
         self._end()
 
     def _end(self) -> None:
@@ -171,7 +173,9 @@ class _FollowFeed:
     def adapt_closing(self, frame: bytes) -> bytes:
         if self._protocol.encode_closing is None:
             return frame
-        return b"" if frame and self.done else self._encode_closing()
+        if frame and self.done:
+            return b""  # `_finish` has already queued the closing frames.
+        return self._encode_closing()
 
     def eviction_frames(self) -> list[bytes]:
         last = b"" if self.done else self._encode_closing()

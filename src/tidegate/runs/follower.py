@@ -32,7 +32,7 @@ class Follower:
         self._drain = drain
         self._log = log
         self._channel = channel
-        self._subscription: Subscription | None = None
+        self._subscription: Subscription | None = None  # Set by `join`, again after an eviction.
         self._changed = asyncio.Event()
         self.closed = False
         self._head: Head | None = None  # Of the last read.
@@ -78,6 +78,7 @@ class Follower:
                     yield run
 
     async def _read_pointers(self) -> list[Pointer]:
+        """Return the pointers since the last read, oldest first. At first, only the latest."""
         if self.closed:
             return []
         broker = self._log.gateway.node.broker

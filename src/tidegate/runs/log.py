@@ -214,7 +214,9 @@ class RunLog:
             if version != outcome["last"] or not await self.is_complete(channel, first):
                 status = "failed"
                 code = "history_lost"
-        return RunState(status, version, code, saved, bool(marks), "discarded" in outcome)
+        return RunState(
+            status, version, code, saved, settled=bool(marks), discarded="discarded" in outcome
+        )
 
     async def was_withdrawn(self, channel: str) -> bool:
         """Return whether a run is known to have been refused a producer."""
@@ -238,7 +240,8 @@ class RunLog:
 
     async def is_complete(self, channel: str, last: int) -> bool:
         """Return whether all records up to a version are stored."""
-        count, after = 0, None
+        count = 0
+        after = None
         while True:
             limit = min(last + 1 - count, HISTORY_LIMIT)
             page = await self.gateway.node.broker.history(channel, after=after, limit=limit)

@@ -66,12 +66,14 @@ class MergeTimer:
             if (elapsed := loop.time() - self._measured_at) >= _MAX_DELAY:
                 load = min(1, self.items / elapsed / _FULL_LOAD)
                 self._delay = max(_MIN_DELAY, _MAX_DELAY * load)
-                self.items, self._measured_at = 0, loop.time()
+                self.items = 0
+                self._measured_at = loop.time()
             loop.call_later(self._delay, self._fire)
         self._due.append(flush)
 
     def _fire(self) -> None:
-        due, self._due = self._due, []
+        due = self._due
+        self._due = []
         for flush in due:
             flush()
 
@@ -276,7 +278,8 @@ class Producer:
                 batch.pop()
             elif not await self._log.is_complete(self._channel, self._stored_version):
                 return history_lost()
-        position, linked = self._position, True
+        position = self._position
+        linked = True
         for result in await self._log.gateway.publish_encoded(batch):
             if not isinstance(result, PublishError):
                 linked &= not result.suppressed and position in {None, result.prev}
@@ -352,7 +355,8 @@ class Producer:
         return _internal_failure()
 
     async def _queue_all(self, source: ClosableIterator) -> None:
-        merge, timer = self._merge, self._timer
+        merge = self._merge
+        timer = self._timer
         async for item in source:
             if self._ended:
                 return
@@ -367,7 +371,8 @@ class Producer:
                     self._queue_held()
             else:
                 # It continues an item that is already queued, so it is not a first token.
-                self._latest, self._held = item, 1
+                self._latest = item
+                self._held = 1
                 timer.schedule(self._flush)
             while len(self._pending) >= _MAX_PENDING:
                 self._has_room.clear()

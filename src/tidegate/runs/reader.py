@@ -69,12 +69,13 @@ class Reader:
         self.ended = False
         self.failure: RunFailed | None = None
         parts = _CURSOR.fullmatch(cursor or "")
-        self._version = self._checked_version = int(parts[1]) if parts else -1
+        self._version = int(parts[1]) if parts else -1  # Of the last record that was taken.
+        self._checked_version = self._version  # As it was at `_progress_at`.
         self._progress_at = asyncio.get_running_loop().time()
         self._request = StreamRequest(
             channels=(channel,), cursor=parts[2] if parts else None, from_beginning=True
         )
-        self._has_joined = False
+        self._has_joined = False  # Set by the first record.
         self._may_join_again = False  # A blocked loop may have made the join time out.
         self.subscription = self._subscribe()
         readers.add(self)
@@ -134,7 +135,8 @@ class Reader:
         elif data["last"] != self._version:
             self.failure = history_lost()
         self._final_taken = True
-        self._checked_version, self._progress_at = self._version, asyncio.get_running_loop().time()
+        self._checked_version = self._version
+        self._progress_at = asyncio.get_running_loop().time()
         if not self._saves or data.get("code") == "producer_lost" or data.get("discarded"):
             self.end(self.failure)
 
@@ -158,7 +160,8 @@ class Reader:
         silent = self._version == self._checked_version
         if silent and now - self._progress_at < producer_timeout:
             return False
-        self._checked_version, self._progress_at = self._version, now
+        self._checked_version = self._version
+        self._progress_at = now
         return silent
 
     async def probe(self) -> None:

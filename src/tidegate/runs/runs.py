@@ -44,7 +44,7 @@ from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.signals import chain_of_loop
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterable
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 
     from starlette.types import Scope
 
@@ -129,8 +129,9 @@ class Runs:
         self._producers: dict[str, Producer] = {}
         self._readers: set[Reader] = set()
         self._host = gateway if isinstance(gateway, HostedGateway) else None
+        # From `_open` until `_close`. On the gateway of `Live`, the first use opens it.
         self._is_open = False
-        self._is_entered = False
+        self._is_entered = False  # Inside ``async with``.
         self._shutdown: Shutdown  # Replaced by each `_open`.
         self._next_tick: asyncio.TimerHandle | None = None  # Set while there is work to watch.
 
@@ -235,6 +236,7 @@ class Runs:
         """
         items = to_async(source)
         ids = (request_ids,) if isinstance(request_ids, str) else request_ids
+        # `unused` cleans up on every path that starts no producer.
         async with AsyncExitStack() as unused:
             unused.push_async_callback(close_source, items)
             channel = _locate(key, user)
@@ -242,13 +244,14 @@ class Runs:
                 await self._fail_if_abandoned(key, user)
             async with broker_timeout():
                 await self._prepare()
-                unused.enter_context(awake := ExitStack())
+                awake = ExitStack()
+                unused.enter_context(awake)
                 awake.enter_context(self._log.gateway.node.keep_awake())
                 pointer = Pointer(
-                    secrets.token_hex(12),
-                    metadata,
-                    on_end is not None,
-                    (*map(hash_request_id, ids),),
+                    id=secrets.token_hex(12),
+                    metadata=metadata,
+                    saves=on_end is not None,
+                    request_ids=tuple(map(hash_request_id, ids)),
                 )
                 claim = Claim(
                     self._log,
@@ -272,11 +275,6 @@ class Runs:
                     await self._log.end(run._channel, RunFailed("refused", str(error)))
                     raise
             unused.pop_all()
-        wait_for_turn = None
-        if claim.predecessor is not None:
-            # Two heartbeats, by which a producer on another node has noticed its stop.
-            seconds = self._producer_timeout / 5
-            wait_for_turn = partial(self._log.wait_until_settled, claim.predecessor, seconds)
         producer = Producer(
             self._log,
             run._channel,
@@ -286,7 +284,7 @@ class Runs:
             timer=self._timer,
             on_end=on_end,
             on_end_timeout=self._on_end_timeout,
-            wait_for_turn=wait_for_turn,
+            wait_for_turn=self._build_wait(claim.predecessor),
             marks_stop=rules.thread is not None,
         )
         self._shutdown.notice_producer(producer)
@@ -297,6 +295,14 @@ class Runs:
             producer.end(stop_failure())
         self._watch()
         return run
+
+    def _build_wait(self, predecessor: str | None) -> Callable[[], Awaitable[None]] | None:
+        """Return a function that waits until the thread's previous run has stopped writing."""
+        if predecessor is None:
+            return None
+        # Two heartbeats, by which a producer on another node has noticed its stop.
+        seconds = self._producer_timeout / 5
+        return partial(self._log.wait_until_settled, predecessor, seconds)
 
     async def _fail_if_abandoned(self, key: str, user: User) -> None:
         """Wait for the next heartbeat of a key's run, and fail the run if none comes."""
@@ -410,10 +416,12 @@ class Runs:
             while True:
                 pointer, revision = await self._log.read_pointer(channel)
                 is_meant = wanted is None or wanted in pointer.request_ids
-                if is_meant and (run := await self._find(channel, pointer, verify=False)):
+                run = await self._find(channel, pointer, verify=False) if is_meant else None
+                if run is not None:
                     return await run.stop()
-                stop = wanted, self._log.gateway.node.now_ms() + int(1000 * seconds)
-                stops = (*pointer.early_stops, stop)[-_MAX_EARLY_STOPS:]
+                # The run has not started. Leave the stop in the pointer, where `Claim` finds it.
+                expiry = self._log.gateway.node.now_ms() + int(1000 * seconds)
+                stops = (*pointer.early_stops, (wanted, expiry))[-_MAX_EARLY_STOPS:]
                 pointer = replace_fields(pointer, early_stops=stops)
                 if await self._log.swap_pointer(channel, revision, pointer):
                     return False

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 FLUSH_SECONDS: Final = 1.0
 """How long a run's last records may take to reach the broker, or to be read back."""
 
+_FLUSH_CHECKS: Final = 20
+
 
 class Shutdown:
     """The `Background` work of one `Runs`, from its opening to its closing.
@@ -65,7 +67,7 @@ class Shutdown:
         self._deadline: float | None = None  # In loop time, once the shutdown has begun.
         self._tasks: list[asyncio.Task[None]] = []  # Started by the signal.
         self.refusing = False
-        self._has_produced = False
+        self._has_produced = False  # Otherwise `drain` has no final records to wait for.
         self.streams = Drain(linger_seconds=timeout)
         self.followers = Drain(linger_seconds=0, alone=False)
 
@@ -126,13 +128,14 @@ class Shutdown:
         if self._producers:
             await self._end_producers(self._deadline)
         # Let the final records travel back from the broker to this node's readers.
-        for _ in range(20):
+        for _ in range(_FLUSH_CHECKS):
             if self._readers and self._has_produced:
-                await asyncio.sleep(FLUSH_SECONDS / 20)
+                await asyncio.sleep(FLUSH_SECONDS / _FLUSH_CHECKS)
         await self.streams.drain()
         self._interrupt_readers()
 
     async def _end_producers(self, deadline: float) -> None:
+        """Wait for the runs until the deadline, then fail them, abandon them and cancel them."""
         producers = list(self._producers.values())
         tasks = [producer.task for producer in producers]
         try:
@@ -143,8 +146,10 @@ class Shutdown:
             for producer in producers:
                 producer.abandon()
         saving = any(producer.unsaved for producer in producers)
-        extra = CLEANUP_SECONDS + self._on_end_timeout if saving else 0
-        await asyncio.wait(tasks, timeout=extra + FLUSH_SECONDS)
+        timeout = FLUSH_SECONDS
+        if saving:
+            timeout += CLEANUP_SECONDS + self._on_end_timeout
+        await asyncio.wait(tasks, timeout=timeout)
         for task in tasks:
             task.cancel()
 

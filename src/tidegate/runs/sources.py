@@ -73,7 +73,10 @@ async def close_source(source: ClosableIterator) -> None:
 
 async def _call_close(source: object) -> None:
     close = getattr(source, "aclose", None) or getattr(source, "close", None)
-    if close is not None and inspect.isawaitable(result := close()):
+    if close is None:
+        return
+    result = close()
+    if inspect.isawaitable(result):
         await result
 
 
@@ -91,7 +94,8 @@ class _AsyncSource:
         return anext(aiter(self))
 
     async def aclose(self) -> None:
-        source, self._source = self._source, None
+        source = self._source
+        self._source = None
         try:
             if source is not None and self._iterator is not source:
                 await _call_close(self._iterator)
@@ -182,7 +186,8 @@ def _resolve(future: asyncio.Future[Any], item: object, error: BaseException | N
         not isinstance(error, Exception) or isinstance(error, StopIteration | StopAsyncIteration)
     ):
         # These would stop the event loop, or pass for the end of the source.
-        cause, error = error, RuntimeError(f"the source raised {type(error).__name__}")
+        cause = error
+        error = RuntimeError(f"the source raised {type(error).__name__}")
         error.__cause__ = cause
 
     def resolve() -> None:
@@ -212,7 +217,8 @@ async def leave_request() -> AsyncIterator[None]:
     if sync is None:
         yield
         return
-    context, threads = sync.ThreadSensitiveContext(), sync.SyncToAsync.context_to_thread_executor
+    context = sync.ThreadSensitiveContext()
+    threads = sync.SyncToAsync.context_to_thread_executor
     sync.AsyncToSync.executors.current = None
     sync.SyncToAsync.thread_sensitive_context.set(context)
     try:

@@ -65,7 +65,8 @@ class RunStream(EventStream):
             return
         self.keep_for = None  # A slow client must not keep the producer's output in memory.
         released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        saving, requests = producer.saving, producer.requests
+        saving = producer.saving
+        requests = producer.requests
         del producer
         requests.add(released)
         # The stream gets the new task, because a dependency must exit in the task that entered it.
@@ -145,10 +146,12 @@ class _RunFeed:
         return self._reader.subscription.waiting_bytes + sum(map(len, self._unsent))
 
     def _take(self) -> list[bytes]:
-        frames, self._unsent = self._unsent, []
+        frames = self._unsent
+        self._unsent = []
         if frames or self._end_taken:
             return frames
-        reader, size = self._reader, 0
+        reader = self._reader
+        size = 0
         while size < _BATCH_BYTES and (event := reader.take()) is not None:
             frame = append_id(event.raw, reader.cursor.encode()) if self._raw else event.raw
             frames.append(frame)
@@ -195,7 +198,8 @@ class _RunFeed:
         self._reader.subscription.evict(reason)
 
     def abort(self) -> None:
-        self._unsent, self._end_taken = [], True
+        self._unsent = []
+        self._end_taken = True
         self._reader.end(interruption())
 
     def statistics(self) -> object:

@@ -281,7 +281,8 @@ class AsgiWriter:
             self.disconnect()
             return
         now = self._loop.time()
-        heartbeat, write_timeout = self._options.heartbeat, self._options.write_timeout
+        heartbeat = self._options.heartbeat
+        write_timeout = self._options.write_timeout
         if self._transport is not None and self._transport["vanished"](write_timeout):
             self.disconnect()
             return

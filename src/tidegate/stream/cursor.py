@@ -87,7 +87,8 @@ def parse_cursor(
     given = given_cursor(header, query)
     if given is None:
         return Cursor()
-    digits, epoch = given, None
+    digits = given
+    epoch = None
     if "-" in given:
         epoch, _, digits = given.rpartition("-")
         if not is_epoch(epoch):

@@ -294,7 +294,8 @@ class EventStream(Response):
 
     async def open_later(self, scope: Scope) -> Opened | None:
         """Like `open_now`, but wait for the source. Return ``None`` if the client is refused."""
-        admitted, self._admitted = self._admitted, False
+        admitted = self._admitted
+        self._admitted = False
         if not (admitted or self._admit(scope)):
             return None
         opened = None

@@ -14,7 +14,7 @@ import socket
 import threading
 from functools import partial
 from multiprocessing import parent_process
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary, ref
 
 from tidegate._internal.clock import monotonic
@@ -64,6 +64,13 @@ class Background(Protocol):
         """Abort the remaining work immediately."""
 
 
+class _Handlers(NamedTuple):
+    """The handler that a chain has installed for a signal, and the handler that it replaced."""
+
+    own: Any
+    former: Any
+
+
 class SignalChain:
     """Handles SIGTERM and SIGINT for one event loop, ahead of the previous handlers.
 
@@ -75,15 +82,16 @@ class SignalChain:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         # Weak, so that the entry in _chains does not keep its loop alive.
         self._loop_ref = ref(loop)
+        # Both are ordered sets.
         self._drains: dict[Drainable, None] = {}
         self._background: dict[Background, None] = {}
-        self._forwarded = asyncio.Event()
-        self._chained: dict[int, tuple[Any, Any]] = {}
-        self._wakeups: _Wakeups | None = None
-        self._task: asyncio.Task[None] | None = None
-        self._signalled_at: float | None = None
-        self._over = False
-        self._forced = False
+        self._forwarded = asyncio.Event()  # see `Background.notice_signal`
+        self._chained: dict[int, _Handlers] = {}  # by signal number
+        self._wakeups: _Wakeups | None = None  # set by `guard`, if the loop handles the signals
+        self._task: asyncio.Task[None] | None = None  # drains after the first signal
+        self._signalled_at: float | None = None  # the monotonic time of the first signal
+        self._over = False  # the last member has left, so signals are only forwarded
+        self._forced = False  # a second signal has come, and has been forwarded
 
     def add(self, drain: Drainable) -> None:
         """Register a drain to run on a signal."""
@@ -131,8 +139,7 @@ class SignalChain:
     def keep_server_waiting(self, task: asyncio.Task[None]) -> None:
         """Ask the server not to leave its lifespan before `task` is done. Only uvicorn can."""
         if signal.SIGTERM in self._chained:
-            _, former = self._chained[signal.SIGTERM]
-            postpone_lifespan_shutdown(former, task)
+            postpone_lifespan_shutdown(self._chained[signal.SIGTERM].former, task)
 
     async def settled(self) -> None:
         """Wait for any signal-triggered drain to finish."""
@@ -148,7 +155,7 @@ class SignalChain:
         loop = self._loop_ref()
         if loop is None or self._over or self._signalled_at is not None:
             return
-        if not any(_is_loop_handler(former, loop) for _, former in self._chained.values()):
+        if not any(_is_loop_handler(handlers.former, loop) for handlers in self._chained.values()):
             return
         if self._wakeups is None or not self._wakeups.in_place:
             self._wakeups = _Wakeups(loop, self._chained)
@@ -165,7 +172,7 @@ class SignalChain:
         def handler(number: int, frame: FrameType | None) -> None:
             self._on_signal(number, frame)
 
-        self._chained[number] = (handler, former)
+        self._chained[number] = _Handlers(handler, former)
         signal.signal(number, handler)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
@@ -184,7 +191,7 @@ class SignalChain:
         if number == signal.SIGTERM and self._background and _is_gunicorn():
             return  # After a HUP, it may repeat the signal every second until the worker exits.
         self._forced = True
-        loop.call_soon_threadsafe(self._cut)
+        loop.call_soon_threadsafe(self._disconnect_all)
         self._forward(number, frame)
 
     def _begin(self, number: int, frame: FrameType | None) -> None:
@@ -206,18 +213,24 @@ class SignalChain:
         try:
             await asyncio.gather(*(drain.drain() for drain in self._drains))
             if self._background and not self._forced:
-                _, former = self._chained[number]
-                if _is_fatal(former) or not all(work.survives_signal for work in self._background):
+                if self._would_kill_background(number):
                     await self._finish_background()
                 else:
+                    # Forward now, so that the server stops listening while the work continues.
                     last_step = None
-                    if (exit_request := self._try_forward(number, frame)) is not None:
+                    exit_request = self._try_forward(number, frame)
+                    if exit_request is not None:
                         last_step = partial(_raise, exit_request)
                         await self._finish_background()
         finally:
             self._forwarded.set()
             if last_step is not None and not self._forced:
                 asyncio.get_running_loop().call_soon(last_step)
+
+    def _would_kill_background(self, number: int) -> bool:
+        if _is_fatal(self._chained[number].former):
+            return True
+        return not all(work.survives_signal for work in self._background)
 
     def _try_forward(self, number: int, frame: FrameType | None) -> BaseException | None:
         """Forward the signal. Return the exception with which its handler tried to exit, if any.
@@ -233,14 +246,14 @@ class SignalChain:
     async def _finish_background(self) -> None:
         await asyncio.gather(*(work.finish() for work in self._background))
 
-    def _cut(self) -> None:
+    def _disconnect_all(self) -> None:
         for drain in list(self._drains):
             drain.disconnect()
         for work in list(self._background):
             work.disconnect()
 
     def _forward(self, number: int, frame: FrameType | None) -> None:
-        _, former = self._chained[number]
+        former = self._chained[number].former
         loop = self._loop_ref()
         if loop is not None and _is_loop_handler(former, loop):
             if self._wakeups is None or not self._wakeups.in_place:
@@ -264,12 +277,14 @@ class _Wakeups:
     def __init__(self, loop: asyncio.AbstractEventLoop, kept: Container[int]) -> None:
         self._loop = loop
         self._kept = kept
-        self._ours, self._pythons = socket.socketpair()
-        self._ours.setblocking(False)
-        self._pythons.setblocking(False)
-        self._fd = self._pythons.fileno()
-        loop.add_reader(self._ours.fileno(), self._read)
-        self._loops = signal.set_wakeup_fd(self._fd, warn_on_full_buffer=False)
+        # Python writes each signal's number to the sender.
+        self._receiver, self._sender = socket.socketpair()
+        self._receiver.setblocking(False)
+        self._sender.setblocking(False)
+        self._fd = self._sender.fileno()  # -1 after `release`
+        loop.add_reader(self._receiver.fileno(), self._read)
+        # The loop's own wakeup descriptor, which receives the other signals.
+        self._loop_fd = signal.set_wakeup_fd(self._fd, warn_on_full_buffer=False)
 
     @property
     def in_place(self) -> bool:
@@ -285,7 +300,7 @@ class _Wakeups:
         if self._fd < 0:
             return
         if self.in_place:
-            signal.set_wakeup_fd(self._loops, warn_on_full_buffer=False)
+            signal.set_wakeup_fd(self._loop_fd, warn_on_full_buffer=False)
         self._fd = -1
         if self._loop.is_closed():
             self._close()
@@ -294,14 +309,14 @@ class _Wakeups:
 
     def _close(self) -> None:
         if not self._loop.is_closed():
-            self._loop.remove_reader(self._ours.fileno())
-        self._ours.close()
-        self._pythons.close()
+            self._loop.remove_reader(self._receiver.fileno())
+        self._receiver.close()
+        self._sender.close()
 
     def _read(self) -> None:
-        others = bytes(number for number in self._ours.recv(4096) if number not in self._kept)
-        if others and self._loops >= 0:
-            os.write(self._loops, others)
+        others = bytes(number for number in self._receiver.recv(4096) if number not in self._kept)
+        if others and self._loop_fd >= 0:
+            os.write(self._loop_fd, others)
 
 
 _chains: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, SignalChain]] = WeakKeyDictionary()

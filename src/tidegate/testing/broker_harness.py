@@ -72,7 +72,8 @@ class BrokerHarness:
 
     async def cancel_tasks(self) -> None:
         """Cancel the tasks that a failed check left, and discard their further errors."""
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         for task in tasks:
             task.cancel()
             task.add_done_callback(lambda done: done.cancelled() or done.exception())

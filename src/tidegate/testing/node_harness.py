@@ -117,7 +117,8 @@ class NodeHarness:
             return [f"the broker is unavailable: {error}"]
         behind: list[str] = []
         for name in names:
-            held, head = watch.held.get(name), heads[name]
+            held = watch.held.get(name)
+            head = heads[name]
             if held != (head.epoch, head.position):
                 behind.append(f"a client is at {held} of {name}, whose head is {head}")
         return behind

@@ -73,7 +73,8 @@ class RecordingBus(EventBus):
         self._timeout = timeout
         self._memory = _Memory()
         self._recorder = _Recorder(self.published)
-        here, config = EventsConfig(), resolve_config(config)
+        here = EventsConfig()
+        config = resolve_config(config)
         self._production: EventBus | None = None
         if config.routing:
             with contextlib.suppress(TidegateError):  # it may need a custom transport or an extra

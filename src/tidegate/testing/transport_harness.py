@@ -63,7 +63,8 @@ class FrameReader:
 
     async def __call__(self, frame: Frame, attempt: int = 1) -> None:
         """Handle a frame."""
-        payload, key = msgspec.json.decode(frame.body), frame.envelope.key
+        payload = msgspec.json.decode(frame.body)
+        key = frame.envelope.key
         self.attempts.append((payload, attempt))
         if key is not None and key in self.running:
             self.overlaps.add(key)

@@ -64,7 +64,8 @@ class LeaseInbox(Middleware):
 
     async def around_handle(self, delivery: Delivery, handle: Handle) -> None:
         """Call the handler unless the group has handled the event."""
-        event_id, receipt = storable(deduplication_id(delivery.envelope)), delivery.receipt
+        event_id = storable(deduplication_id(delivery.envelope))
+        receipt = delivery.receipt
         if event_id in self._running:
             raise InboxInProgress(event_id, self.group)
         if event_id not in self._completing:
@@ -134,10 +135,13 @@ class LeaseInbox(Middleware):
                     self._releasing.add(event_id)
 
     async def _flush(self) -> bool:
-        wanted, self._wanted = self._wanted, {}
-        released, self._releasing = self._releasing, set()  # if this write fails, they expire
+        wanted = self._wanted
+        self._wanted = {}
+        released = self._releasing
+        self._releasing = set()  # if this write fails, they expire
         completed = list(self._completing)
-        reclaimed, self._reclaimed = self._reclaimed, set()
+        reclaimed = self._reclaimed
+        self._reclaimed = set()
         queued = {
             storable(deduplication_id(frame.envelope)): frame.receipt
             for upcoming in self._lookahead
@@ -165,7 +169,8 @@ class LeaseInbox(Middleware):
     async def _write(
         self, released: set[str], completed: list[str], claimed: set[str], reclaimed: set[str]
     ) -> dict[str, Claim]:
-        store, owner = self._store, (self.group, self.lock)
+        store = self._store
+        owner = (self.group, self.lock)
         async with self._database.begin() as connection:
             if released:
                 await connection.run_sync(store.release, *owner, released)

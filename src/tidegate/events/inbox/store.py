@@ -43,8 +43,10 @@ class InboxStore:
         # An expiry reveals the last renewal only if the owner has the same lease duration.
         self._lock_prefix = f"{crc32(b'%f' % lease):08x}"
         self.table = table = Tables(sa.MetaData(schema=database.schema)).inbox
-        group, lock = sa.bindparam("group", type_=sa.String), sa.bindparam("lock", type_=sa.String)
-        now, expiry = database.now(), database.now(lease)
+        group = sa.bindparam("group", type_=sa.String)
+        lock = sa.bindparam("lock", type_=sa.String)
+        now = database.now()
+        expiry = database.now(lease)
         values: dict[str, Any] = {
             "group_name": group,
             "status": sa.literal("processing"),
@@ -69,7 +71,8 @@ class InboxStore:
             self._insert = database.insert_new(table).values(values)
         self._insert = self._insert.execution_options(preserve_rowcount=True)
         chosen &= table.c.group_name == group
-        owned, processing = table.c.lock_id == lock, table.c.status == "processing"
+        owned = table.c.lock_id == lock
+        processing = table.c.status == "processing"
         available = processing & (owned | (table.c.expires_at <= now))
         update = table.update().where(chosen)
         self._take_over = update.where(available).values(lock_id=lock, expires_at=expiry)

@@ -81,7 +81,8 @@ class TransactionalInbox:
 
     async def wrap(self, handler: Handler, group: str) -> Callable[[Envelope], Awaitable[None]]:
         """Check the session factory, and return a function that delivers to ``handler``."""
-        call, group = bind_arguments(handler, with_tx=True), storable(group)
+        call = bind_arguments(handler, with_tx=True)
+        group = storable(group)
         factory = self._choose_factory(AsyncSession if is_async(handler) else Session)
         async with asyncio.timeout(TIMEOUT):
             if is_async(handler):
@@ -138,7 +139,8 @@ class TransactionalInbox:
         return self._claim_once(self._connect(session), group, lock, event_id)
 
     def _connect(self, session: Session) -> sa.Connection:
-        connection, database = borrow_connection(session), self._database
+        connection = borrow_connection(session)
+        database = self._database
         url = connection.engine.url
         if url.username not in (None, database.url.username):  # users see only their own sessions
             if url not in self._accounts:
@@ -196,7 +198,8 @@ class TransactionalInbox:
         try:
             yield
         except Exception as error:
-            cause, reason = getattr(error, "orig", None), describe_failure(error)
+            cause = getattr(error, "orig", None)
+            reason = describe_failure(error)
             state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
             if reason != SILENT and state != "57P01":
                 full = state == "53100" or (cause and cause.args[:1] in ((1021,), (1114,)))

@@ -129,7 +129,8 @@ class PrometheusRecorder:
             )
             _FAMILIES[registry] = published, handled
         published, handled = _FAMILIES[registry]
-        self._published, self._handled = cache(published.labels), cache(handled.labels)
+        self._published = cache(published.labels)
+        self._handled = cache(handled.labels)
 
     def published(self, event_type: str, transport: str, outcome: Outcome, seconds: float) -> None:
         """Observe a publish."""

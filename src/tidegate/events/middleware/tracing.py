@@ -195,7 +195,8 @@ class _Spans:
 
     def handle(self, delivery: Delivery, came: TraceContext | None) -> Any:
         """Return a context manager that makes a handler's span the current one."""
-        trace, publisher = self._trace, self._remote(came)
+        trace = self._trace
+        publisher = self._remote(came)
         if self._is_idle():
             # Keep the handler's calls through other libraries in the trace.
             return trace.use_span(publisher)

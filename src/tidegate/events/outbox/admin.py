@@ -137,7 +137,8 @@ class OutboxAdmin:
     @unit_of_work
     async def status(self) -> OutboxStatus:
         """Count the rows, and list the relays and the subscriptions."""
-        outbox, job = self._tables.outbox, self._tables.job
+        outbox = self._tables.outbox
+        job = self._tables.job
         upgraded = await self.is_upgraded()
         # One statement, because events move between the two tables.
         counts = [_count(outbox.c.status)]
@@ -364,7 +365,8 @@ class OutboxAdmin:
 
     async def _archive_accepted(self, connection: AsyncConnection, ids: Sequence[int]) -> None:
         """Keep the place of dead rows for a replay to the targets that have accepted them."""
-        outbox, groups = self._tables.outbox, defaultdict(list)
+        outbox = self._tables.outbox
+        groups = defaultdict(list)
         query = sa.select(*outbox.c["id", "targets", "delivered"]).where(outbox.c.id.in_(ids))
         for row in await connection.execute(query):
             if accepted := accepted_targets(row.targets, row.delivered):
@@ -377,7 +379,9 @@ class OutboxAdmin:
             await connection.execute(insert.from_select([*names, "targets", "completed_at"], rows))
 
     async def _list_relays(self, connection: AsyncConnection) -> list[RelayInfo]:
-        relay, slot, claim = self._tables.relay, self._tables.slot, self._tables.claim
+        relay = self._tables.relay
+        slot = self._tables.slot
+        claim = self._tables.claim
         slots = sa.select(sa.func.count()).where(slot.c.owner == relay.c.id).scalar_subquery()
         query = sa.select(relay, slots.label("slots")).where(
             relay.c.expires_at > self._database.now()
@@ -405,9 +409,11 @@ class OutboxAdmin:
         """Return the table that has the rows with a status, and the conditions for them."""
         conditions: list[Any]
         if status in _JOBS:
-            table, conditions = self._tables.job, [has_job_status(self._tables, status)]
+            table = self._tables.job
+            conditions = [has_job_status(self._tables, status)]
         elif status == "completed":
-            table, conditions = self._tables.history, []
+            table = self._tables.history
+            conditions = []
         else:
             table = self._tables.outbox
             conditions = [] if status is None else [table.c.status == status]
@@ -452,7 +458,9 @@ def _find_owner(row: sa.RowMapping) -> str | None:
 
 def _build_record(row: sa.RowMapping, default_status: str, handler: Any) -> OutboxRecord:
     """Convert a row of the outbox, the history or the job table, which differ in their columns."""
-    key, last_error, due_at = row["event_key"], row.get("last_error"), row.get("due_at")
+    key = row["event_key"]
+    last_error = row.get("last_error")
+    due_at = row.get("due_at")
     return OutboxRecord(
         id=row["id"],
         event_id=row["event_id"],
@@ -500,11 +508,13 @@ class OutboxDeadLetters:
     async def scan(self, after: str | None) -> AsyncIterator[DeadLetter]:
         """Yield dead rows in id order."""
         # The count ends the scan even if requeued rows keep dying.
-        left, last = (await self._admin.status()).dead, _row_id(after or "")
+        left = (await self._admin.status()).dead
+        last = _row_id(after or "")
         while rows := await self._admin.records("dead", after=last, limit=min(left, _PAGE)):
             for row in rows:
                 yield _letter(row)
-            left, last = left - len(rows), rows[-1].id
+            left = left - len(rows)
+            last = rows[-1].id
 
     async def get(self, letter_id: str) -> tuple[DeadLetter, bytes] | None:
         """Return a dead row and its event."""

@@ -36,7 +36,7 @@ _CUTOFF: Final = {
 }
 # The comments are the timeouts of MariaDB and of MySQL.
 _FIND_OVERDUE: Final = """/*M! SET STATEMENT max_statement_time = 0.25 FOR */
-SELECT /*+ MAX_EXECUTION_TIME(250) */ 1 FROM (SELECT 1) one
+SELECT /*+ MAX_EXECUTION_TIME(250) */ 1 FROM (SELECT 1) single_row
 WHERE (SELECT created_at FROM {table} WHERE status = 'pending' ORDER BY id LIMIT 1) < {cutoff}
 OR (SELECT due_at FROM {table} WHERE due_at IS NOT NULL AND status <> 'dead'
     ORDER BY due_at LIMIT 1) < {cutoff}"""
@@ -76,8 +76,9 @@ class BacklogCheck:
         self._start_relay = start_relay
         self._label = label
         self._command = command
-        self._due_at = math.inf if name == ":memory:" else -math.inf  # monotonic
-        self._lock = threading.Lock()
+        # The monotonic time of the next check. A database in memory is never checked.
+        self._due_at = math.inf if name == ":memory:" else -math.inf
+        self._lock = threading.Lock()  # lets only one thread advance `_due_at`
 
     def is_due(self) -> bool:
         """Return whether `run` would check now."""
@@ -100,7 +101,8 @@ class BacklogCheck:
     def run(self, schema: str, connection: Any) -> None:
         """Check if that is due, on a DBAPI connection whose transaction has ended."""
         with self._lock:
-            if (now := monotonic()) < self._due_at:
+            now = monotonic()
+            if now < self._due_at:
                 return
             self._due_at = now + self._interval
         try:
@@ -119,7 +121,9 @@ class BacklogCheck:
                 "with every write. A server process with a shared broker starts a relay when it "
                 "writes. If none does, run `%s` hourly, for example from cron; it needs "
                 "tidegate[cli].",
-                *(self._label, _OVERDUE_SECONDS // 60, self._command),
+                self._label,
+                _OVERDUE_SECONDS // 60,
+                self._command,
             )
 
     def _has_older_row(self, schema: str, connection: Any, seconds: int) -> bool:
@@ -129,6 +133,7 @@ class BacklogCheck:
         query = _FIND_OVERDUE.format(table=table, cutoff=cutoff)
         if dialect == "sqlite":
             return self._check_sqlite(connection, query, _FIND_OVERDUE_IN_LOG.format(cutoff=cutoff))
+        # SET LOCAL needs a transaction, which a driver in autocommit mode does not begin.
         begins = dialect == "postgresql" and connection.autocommit
         with closing(connection.cursor()) as cursor:
             try:

@@ -52,7 +52,8 @@ class OutboxDatabase(BackgroundDatabase):
 
     async def close(self) -> None:
         """Also stop sharing."""
-        shared, self.shared = self.shared, None
+        shared = self.shared
+        self.shared = None
         self._compiled.clear()
         try:
             if shared is not None:

@@ -147,7 +147,8 @@ class LogWriter:
     """Maintains the log in the transactions that add to it, which already have the write lock."""
 
     def __init__(self, log: Log, completed_ttl: float) -> None:
-        self._source, self._history = log.source, os.fsencode(log.relative_history)
+        self._source = log.source
+        self._history = os.fsencode(log.relative_history)
         self._age = f"-{max(completed_ttl, MIN_RETENTION):.3f} seconds"
 
     def finish_insert(self, execute: Execute, count: int, find_first: Callable[[int], int]) -> None:

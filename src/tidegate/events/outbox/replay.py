@@ -49,7 +49,9 @@ class Replay:
 
     async def select(self, since: datetime, event_type: str | None, transport: str | None) -> None:
         """Find the events that were delivered since a time."""
-        outbox, history, plan = self._tables.outbox, self._tables.history, self._plan
+        outbox = self._tables.outbox
+        history = self._tables.history
+        plan = self._plan
         start = since  # the earliest publish time of a selected event
 
         def want(row: ReplayRow, targets: Sequence[str]) -> None:
@@ -84,7 +86,8 @@ class Replay:
         ordered = plan.read()
         while page := list(islice(ordered, _PAGE)):
             found = await self._load([planned for planned in page if plan.is_wanted(planned)])
-            rows, finished = [], 0
+            rows = []
+            finished = 0
             for planned in page:
                 # A row that was moved or purged since `select` leaves the turn to the next one.
                 if planned in found and (targets := plan.take_targets(planned)):
@@ -98,7 +101,8 @@ class Replay:
 
     async def _load(self, page: list[ReplayRow]) -> dict[ReplayRow, Any]:
         """Return the stored row, with its payload, for each planned row that still exists."""
-        outbox, history = self._tables.outbox, self._tables.history
+        outbox = self._tables.outbox
+        history = self._tables.history
         unfinished = [planned for planned in page if not planned.completed]
         completed = [planned for planned in page if planned.completed]
         found: dict[ReplayRow, Any] = {}
@@ -134,7 +138,8 @@ class Replay:
 
     async def _load_sent(self, target: str, since: datetime) -> None:
         """Give the plan the ids of the rows that the journal has for a target since a time."""
-        journal, after = self._tables.journal, 0
+        journal = self._tables.journal
+        after = 0
         query = sa.select(journal).where(journal.c.target == target, journal.c.sent_at >= since)
         query = query.order_by(journal.c.batch).limit(_PAGE)
         while self._journaled and (rows := await self._fetch(query.where(journal.c.batch > after))):

@@ -76,7 +76,8 @@ class Row(msgspec.Struct, gc=False):
 
     def accepted_channels(self, target: str) -> list[str]:
         """Return the channels that have the event although ``target`` has not finished it."""
-        words, prefix = (self.delivered or "").split(), f"{target}>"
+        words = (self.delivered or "").split()
+        prefix = f"{target}>"
         return [word.removeprefix(prefix) for word in words if word.startswith(prefix)]
 
     def changed(self, target: str, state: State, channels: list[str]) -> dict[str, Any] | None:

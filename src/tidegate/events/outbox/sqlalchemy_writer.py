@@ -70,13 +70,17 @@ class Writer(DbapiWriter):
         names = QUEUED_COLUMNS
         values = {name: sa.bindparam(name, type_=table.c[name].type) for name in names}
         if database.dialect == "postgresql":
-            self.insert = self._insert_from(sa.select(*(values[n].label(n) for n in names)))
+            row = sa.select(*(values[name].label(name) for name in names))
+            self.insert = self._insert_from(row)
         else:  # INSERT ... SELECT would take InnoDB's table-wide AUTO-INC lock
             self.insert = table.insert().inline().values(**values, created_at=database.now())
         # Callers' inserts name the schema, because their connection may default to a tenant's.
-        self._schema = {"mysql": database.name, "sqlite": "main"}.get(
-            database.dialect, table.schema
-        )
+        # On PostgreSQL it is ``None`` until the first write, unless it is configured.
+        self._schema: str | None = table.schema
+        if database.dialect == "mysql":
+            self._schema = database.name
+        elif database.dialect == "sqlite":
+            self._schema = "main"
 
     def copy(self, source: sa.Table, ids: Sequence[int], *order: Any, **values: Any) -> sa.Insert:
         """Return a statement that appends copies of rows to the queue, with new ids."""
@@ -152,7 +156,8 @@ class Writer(DbapiWriter):
 
     @cached_property
     def _insert_logged(self) -> sa.Insert:
-        table, now = Tables(sa.MetaData()).history, self._database.now()
+        table = Tables(sa.MetaData()).history
+        now = self._database.now()
         values = {name: sa.bindparam(name, type_=table.c[name].type) for name in EVENT_COLUMNS}
         return table.insert().inline().values(**values, created_at=now, completed_at=now)
 
@@ -223,7 +228,8 @@ class Writer(DbapiWriter):
         binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
         if binds and (bind is None or not self._is_own(bind.engine.url)):
             own = {engine for engine in binds.values() if self._is_own(engine.engine.url)}
-            bind = own.pop() if len(own) == 1 else bind
+            if len(own) == 1:
+                bind = own.pop()
         if bind is None:
             raise TxRequired(
                 rows[0]["event_type"],
@@ -233,7 +239,8 @@ class Writer(DbapiWriter):
         return session.connection(bind_arguments={"bind": bind})
 
     def _is_own(self, url: sa.URL) -> bool:
-        dialect, name = DIALECTS.get(url.get_backend_name()), url.database or ""
+        dialect = DIALECTS.get(url.get_backend_name())
+        name = url.database or ""
         if dialect == "sqlite":
             name = str(Path(name.removeprefix("file:")).resolve())
         return (dialect, name) == (self._database.dialect, self._database.name)
@@ -268,7 +275,8 @@ class Writer(DbapiWriter):
         if dialect == "sqlite" and name != database.name:
             name = str(Path(name).resolve()) if name else ":memory:"
         # Hosts are not compared: the application may connect through a pooler or a socket.
-        if dialect != database.dialect or (name and database.name and name != database.name):
+        has_other_name = name and database.name and name != database.name
+        if dialect != database.dialect or has_other_name:
             raise TxRequired(
                 rows[0]["event_type"],
                 f"tx is connected to the {dialect} database {name!r}, but the relay reads "

@@ -116,7 +116,8 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._relay: Relay | None = None  # from `_register_relay` until `_stop_relay`
         self._log: Log | None = None  # see `use_log`
         self._reader: LogReader | None = None  # on SQLite, if the broker is the log's history file
-        self._jobs, self._upkeep = Jobs(_LOG), Jobs(_LOG)  # the second pauses during sleep
+        self._jobs = Jobs(_LOG)
+        self._upkeep = Jobs(_LOG)  # pauses during sleep
 
         # What `readings` reports.
         self._counts: Counter[tuple[str, str]] = Counter()  # by metric name and target
@@ -147,7 +148,8 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     def use_log(self, log: Log) -> None:
         """Before `start`, on SQLite: write to the log, and run the relay only on demand."""
-        self._log, self._writer.log = log, LogWriter(log, self._config.completed_ttl)
+        self._log = log
+        self._writer.log = LogWriter(log, self._config.completed_ttl)
 
     def bind(self, context: BusContext) -> None:
         """Attach the transport to its bus."""
@@ -162,8 +164,11 @@ class OutboxTransport(PreparesRelay, Monitored):
         except BaseException:
             await self._database.close()
             raise
-        self._running, self._status = True, None
-        self._jobs, self._upkeep = Jobs(_LOG), Jobs(_LOG)  # this may be another event loop
+        self._running = True
+        self._status = None
+        # This may be another event loop.
+        self._jobs = Jobs(_LOG)
+        self._upkeep = Jobs(_LOG)
         if self.runs_relay and (context := self._context) is not None:
             parts = self._database, self._tables, self._writer, self._registry, context.router
             self._queue = queue = HandlerQueue(*parts)
@@ -298,7 +303,9 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     def find_problems(self) -> Problems:
         """Return the state of the database, the relay's lanes and the durable handlers."""
-        relay, queue, reader = self._relay, self._queue, self._reader
+        relay = self._relay
+        queue = self._queue
+        reader = self._reader
         found = {**relay.find_problems(), **queue.find_problems()} if relay and queue else {}
         if reader is not None:
             name = f"relay to {TARGET}"
@@ -308,7 +315,8 @@ class OutboxTransport(PreparesRelay, Monitored):
     def readings(self) -> dict[str, Any]:
         """Return the backlog and repair metrics, for ``gateway.metrics(outbox.readings)``."""
         self._status_wanted = True
-        status, relay = self._status, self._relay
+        status = self._status
+        relay = self._relay
         lanes = set() if relay is None else set(relay.lanes.copy())
         if self._reader is not None:
             lanes.add(TARGET)
@@ -404,7 +412,8 @@ class OutboxTransport(PreparesRelay, Monitored):
                 self._jobs.repeat("The outbox handler queue", poll, partial(on_the_second, 1))
 
     async def _stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
-        relay, self._relay = self._relay, None
+        relay = self._relay
+        self._relay = None
         if relay is None:
             return
         share = timeout / 4
@@ -450,7 +459,8 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     async def _refresh_status(self) -> None:
         """Count the rows for `readings`. An application that never calls it gets one count."""
-        clock, relay = asyncio.get_running_loop().time, self._relay
+        clock = asyncio.get_running_loop().time
+        relay = self._relay
         hosts_gateway = self._is_on_demand or (relay is not None and relay.hosts_gateway)
         unwanted = hosts_gateway and not (self.standalone or self._status_wanted)
         started = clock()

@@ -36,7 +36,13 @@ SLOTS: Final = 64
 """Part of the stored format: changing it would move keys between slots and reorder them."""
 
 EVENT_COLUMNS: Final = (
-    *("slot", "event_id", "event_type", "event_key", "frame", "targets", "channels"),
+    "slot",
+    "event_id",
+    "event_type",
+    "event_key",
+    "frame",
+    "targets",
+    "channels",
 )
 QUEUED_COLUMNS: Final = (*EVENT_COLUMNS, "status", "due_at")
 """The keys of `build_row`."""
@@ -90,7 +96,9 @@ def build_row(frame: Frame, targets: Sequence[str]) -> dict[str, Any]:
 def build_arrays(rows: list[dict[str, Any]]) -> dict[str, list[Any]]:
     """Return undelayed rows as one PostgreSQL array per column."""
     arrays = {name: [row[name] for row in rows] for name in ARRAY_COLUMNS}
-    return arrays | {name: [*map(_encode_base64, arrays[name])] for name in BINARY_COLUMNS}
+    for name in BINARY_COLUMNS:
+        arrays[name] = [_encode_base64(value) for value in arrays[name]]
+    return arrays
 
 
 def split_rows(rows: list[dict[str, Any]], limit: int) -> Iterator[list[dict[str, Any]]]:
@@ -156,9 +164,10 @@ class DbapiWriter:
         """Return the rows for the log, with its columns, and those for the outbox."""
         if self.log is None:
             return [], rows
-        logged, queued = [], []
+        logged = []
+        queued = []
         for row in rows:
-            if (row["status"], row["targets"]) == ("pending", TARGET):
+            if row["status"] == "pending" and row["targets"] == TARGET:
                 columns = {name: row[name] for name in EVENT_COLUMNS}
                 logged.append(columns | {"targets": LOGGED_TARGETS})
             else:
@@ -202,7 +211,12 @@ def _execute_all(tx: Any, statements: Iterator[_Statement]) -> None:
     is_qmark = isinstance(tx, sqlite3.Connection)
     with closing(tx.cursor()) as cursor:
         for sql, values in statements:
-            cursor.execute(sql.replace("%s", "?").replace("%%", "%") if is_qmark else sql, values)
+            cursor.execute(_to_qmark(sql) if is_qmark else sql, values)
+
+
+def _to_qmark(sql: str) -> str:
+    """Convert placeholders to the style of sqlite3."""
+    return sql.replace("%s", "?").replace("%%", "%")
 
 
 def _list_queue_inserts(

@@ -44,11 +44,13 @@ class BackgroundDatabase(Database):
 
     async def close(self) -> None:
         """Close the pool and stop the thread."""
-        loop, self._loop = self._loop, None
+        loop = self._loop
+        self._loop = None
         if loop is None:
             await super().close()
             return
-        engine, self._engine = self._engine, None
+        engine = self._engine
+        self._engine = None
 
         async def dispose() -> None:
             if unfinished := asyncio.all_tasks() - {asyncio.current_task()}:

@@ -82,7 +82,8 @@ def rounds_by_key(frames: Sequence[Frame]) -> list[list[int]]:
     rounds: list[list[int]] = []
     seen: dict[str, int] = {}
     for index, frame in enumerate(frames):
-        number, key = 0, frame.envelope.key
+        number = 0
+        key = frame.envelope.key
         if key is not None:
             number = seen[key] = seen.get(key, -1) + 1
         if number == len(rounds):

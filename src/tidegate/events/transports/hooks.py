@@ -58,7 +58,8 @@ def find_problems(transport: Transport) -> Problems:
     """Return the state of a transport's parts."""
     if isinstance(transport, Monitored):
         return transport.find_problems()
-    if _is_monitored(transport) and isinstance(healthy := _get(transport, "healthy"), bool):
+    healthy = _get(transport, "healthy") if _is_monitored(transport) else None
+    if isinstance(healthy, bool):
         return {transport.name: None if healthy else "The transport is unavailable."}
     return {}
 

@@ -119,7 +119,8 @@ class LiveTransport(RelayTarget):
 
         The route's ``templates`` apply if the event class declares no channel.
         """
-        event, event_type = frame.envelope.payload, frame.envelope.type
+        event = frame.envelope.payload
+        event_type = frame.envelope.type
         if (problem := event_type_problem(event_type)) is not None:
             raise InvalidEvent(*problem)
         channels = [] if type(event) is RawEvent else declaration_of(type(event)).channels_of(event)
@@ -236,7 +237,8 @@ class LiveTransport(RelayTarget):
 
         if is_broker_url(url):
             config = Config() if self._context is None else self._context.config
-            broker, limit = broker_from_url(url), config.gateway.max_event_bytes
+            broker = broker_from_url(url)
+            limit = config.gateway.max_event_bytes
             publisher = Publisher(
                 broker=broker, namespaces=config.namespaces, max_event_bytes=limit, retries=False
             )
@@ -392,7 +394,8 @@ def _convert_entry(entry: Entry) -> RelayedEvent:
 
 def _convert_frame(channel: str, frame: Frame) -> RelayedEvent:
     key, data = _key_and_data(frame)
-    type_, headers = frame.envelope.type, frame.envelope.headers
+    type_ = frame.envelope.type
+    headers = frame.envelope.headers
     return RelayedEvent(channel, key, type_, data, REAUTHORIZE in headers, read_mark(headers))
 
 

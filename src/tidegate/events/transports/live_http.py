@@ -72,10 +72,12 @@ class HttpAppender:
         try:
             return await self._post("append", {"source": source, "appends": chunk}, Errors)
         except ClientError as error:
-            code, problem = UNAVAILABLE, str(error)
+            code = UNAVAILABLE
+            problem = str(error)
         except PublishRefused as error:
             rejected = error.status == 413 or error.code == "invalid_json"
-            code, problem = "invalid_event" if rejected else UNAVAILABLE, str(error)
+            code = "invalid_event" if rejected else UNAVAILABLE
+            problem = str(error)
         count = sum(len(append.items) for append in chunk)
         if code != UNAVAILABLE and len(chunk) > 1:
             half = len(chunk) // 2

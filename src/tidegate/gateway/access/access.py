@@ -295,7 +295,8 @@ async def _call_authorize(authorize: Authorize, request: Request, channels: Sequ
 
 
 def _convert_refusal(refusal: HTTPException) -> AccessDenied:
-    status, detail = refusal.status_code, str(refusal.detail)
+    status = refusal.status_code
+    detail = str(refusal.detail)
     if status >= 500:
         return AccessDenied(503, "access_unavailable", UNAVAILABLE)
     if status == 401 or status < 400:  # a redirect leads to a login page, which no stream can use

@@ -56,7 +56,8 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
         msgspec.structs.force_setattr(self, "token_id", id_to_text(self.token_id))
         for right in ("subscribe", "publish", "presence"):
             # ("room:*") without a comma would be read as characters, and "*" grants too much.
-            if isinstance(patterns := getattr(self, right), str):
+            patterns = getattr(self, right)
+            if isinstance(patterns, str):
                 msgspec.structs.force_setattr(self, right, (patterns,))
 
     @classmethod

@@ -138,7 +138,8 @@ def parse_key_forms(text: str) -> list[Key]:
 
     A secret read from a file often ends in a line break, which the issuer may or may not strip.
     """
-    key, stripped = parse_key(text), text.strip()
+    key = parse_key(text)
+    stripped = text.strip()
     if is_pem(text) or stripped == text or len(stripped) < MIN_SECRET:
         return [key]
     return [parse_key(stripped), key]
@@ -369,7 +370,8 @@ def _parse_jwks(body: bytes) -> dict[str | None, list[Key]]:
         raise FetchFailed("the response is not a JWKS") from None
     keys: dict[str | None, list[Key]] = {}
     for jwk in document.keys[:_MAX_KEYS]:
-        key, key_id = parse_jwk(jwk), jwk.get("kid")
+        key = parse_jwk(jwk)
+        key_id = jwk.get("kid")
         if key is not None and (key_id is None or isinstance(key_id, str)):
             keys.setdefault(key_id, []).append(key)
     if not keys:

@@ -70,7 +70,8 @@ class Revocations:
 
     def merge(self, entries: Iterable[Revocation]) -> bool:
         """Add entries and return whether anything changed."""
-        now, changed = self._clock(), False
+        now = self._clock()
+        changed = False
         for entry in entries:
             if entry.until > now:
                 known = self._entries.get(entry[:2])

@@ -62,7 +62,8 @@ class Webhook:
             _log.warning("the request to access.webhook failed: %s", error)
             raise AccessDenied(503, "access_unavailable", UNAVAILABLE) from None
         now = self._clock()
-        key, until = _cache_key(scope, channels), now + self._ttl
+        key = _cache_key(scope, channels)
+        until = now + self._ttl
         if claims is None:
             self._cache.put(key, status, until)
             return _raise_denial(status)

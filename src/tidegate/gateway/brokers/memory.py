@@ -297,7 +297,8 @@ class MemoryStore:
         found = self._used(channel, now)
         found.expire(now)
         entries = found.entries
-        low, high = found.first, len(entries)
+        low = found.first
+        high = len(entries)
         if after is not None:
             if newest_first:
                 high = bisect_left(entries, after, low, high, key=_position)

@@ -30,5 +30,7 @@ class ControlQueue:
         """Wait for messages, and remove them all."""
         await self._ready.wait()
         self._ready.clear()
-        messages, self._messages, self._size = self._messages, [], 0
+        messages = self._messages
+        self._messages = []
+        self._size = 0
         return messages

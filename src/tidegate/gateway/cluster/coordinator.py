@@ -67,7 +67,8 @@ def open_stores(broker: Broker) -> AbstractAsyncContextManager[ClusterStores]:
         except TypeError:
             pass  # an unrelated method of a custom broker
         else:
-            if isinstance(stores := open_own(), AbstractAsyncContextManager):
+            stores = open_own()
+            if isinstance(stores, AbstractAsyncContextManager):
                 return stores
     revocations = broker if isinstance(broker, RevocationStore) else None
     return nullcontext(ClusterStores(MemoryController(), MemoryPresence(), revocations))
@@ -160,7 +161,8 @@ class Coordinator(Sleeper):
 
     async def sleep(self) -> None:
         """Leave the cluster. Credentials are then not checked until revocations are reloaded."""
-        self._asleep, self._access.prepare = True, self._node.wake
+        self._asleep = True
+        self._access.prepare = self._node.wake
         await self._timers.pause()
         await self.stores.controller.leave(self._id)
 
@@ -171,7 +173,8 @@ class Coordinator(Sleeper):
             wake_others = getattr(self.stores.controller, "wake_others", None)
             if wake_others is not None and self._tracker.reports_departures:
                 await wake_others()  # they remove this node's streams if it crashes
-            self._asleep, self._access.prepare = False, None
+            self._asleep = False
+            self._access.prepare = None
             self._timers.resume()
             self._node.losses.suspect()
 
@@ -258,7 +261,8 @@ class Coordinator(Sleeper):
 
     async def _join(self) -> None:
         # Register first: a concurrent revocation is then either loaded or sent to this node.
-        self._nodes, self._unaudited = await self._register(), False
+        self._nodes = await self._register()
+        self._unaudited = False
         self._tracker.schedule_audit({node.id for node in self._nodes})
         await self._share_secret()
         if self._revocations is not None:
@@ -282,7 +286,8 @@ class Coordinator(Sleeper):
         if self._unaudited:
             self._unaudited = False
             self._tracker.schedule_audit({node.id for node in self._nodes})
-        self._nodes, self._unaudited = await self._register(), True
+        self._nodes = await self._register()
+        self._unaudited = True
 
     async def _share_secret(self) -> None:
         tickets = self._access.tickets

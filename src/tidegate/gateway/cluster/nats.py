@@ -81,7 +81,8 @@ class NatsController:
     async def heartbeat(self, node: NodeInfo, ttl: float) -> list[NodeInfo]:
         """See `Controller.heartbeat`."""
         await self._connection.subscribe(f"{self._prefix}.{node.id}.>", self._on_part)
-        prefix, info = f"{self._bucket.root}.node", msgspec.json.encode(node)
+        prefix = f"{self._bucket.root}.node"
+        info = msgspec.json.encode(node)
         await self._bucket.write(Outgoing(f"{prefix}.{node.id}", info, expire_after(ttl)))
         rows = {row.subject: row.data async for row in self._bucket.scan(f"{prefix}.*")}
         rows[f"{prefix}.{node.id}"] = info
@@ -93,7 +94,8 @@ class NatsController:
 
     async def send(self, node_ids: Sequence[str], message: bytes) -> None:
         """See `Controller.send`."""
-        size, message_id = self._connection.max_data, secrets.token_hex(8)
+        size = self._connection.max_data
+        message_id = secrets.token_hex(8)
         starts = range(0, len(message), size)
         for node_id in node_ids:
             subject = f"{self._prefix}.{escape(node_id)}.{message_id}.{len(starts)}"
@@ -104,7 +106,8 @@ class NatsController:
         """See `Controller.receive`."""
         await self._arrived.wait()
         self._arrived.clear()
-        messages, self._messages = self._messages, []
+        messages = self._messages
+        self._messages = []
         self._bytes -= sum(map(len, messages))
         return messages
 
@@ -120,7 +123,9 @@ class NatsController:
 
     async def _on_part(self, part: Incoming) -> None:
         if self._bytes > _INBOX_BYTES:
-            self._messages, self._parts, self._bytes = [], {}, 0
+            self._messages = []
+            self._parts = {}
+            self._bytes = 0
         _, message_id, count = bytes(part.subject).rsplit(b".", 2)
         self._parts.setdefault(message_id, []).append(part.data)
         self._bytes += len(part.data)
@@ -163,7 +168,8 @@ class NatsRevocations:
         """See `SharedRevocationStore.poll_revocations`."""
         seen = self._seen
         if not self._polled or (seen and await self._bucket.get(seq=seen.seq) != seen):
-            self._seen, self._polled = await self._bucket.get(last_by_subj=self._pattern), True
+            self._seen = await self._bucket.get(last_by_subj=self._pattern)
+            self._polled = True
             return None
         rows = [row async for row in self._bucket.scan(self._pattern, seen.seq if seen else 0)]
         self._seen = rows[-1] if rows else seen
@@ -186,7 +192,8 @@ class NatsPresence:
         self, owner: str, entries: Sequence[Membership], *, present: bool
     ) -> list[int]:
         """See `PresenceStore.update`."""
-        bucket, sizes = self._bucket, [0] * len(entries)
+        bucket = self._bucket
+        sizes = [0] * len(entries)
         groups: dict[str, list[int]] = defaultdict(list)
         for index, entry in enumerate(entries):
             groups[entry.group].append(index)
@@ -198,7 +205,8 @@ class NatsPresence:
             return await bucket.purge(subject)
 
         async def measure(group: str) -> None:
-            indexes, size = groups[group], await bucket.count_subjects(self._subject(group))
+            indexes = groups[group]
+            size = await bucket.count_subjects(self._subject(group))
             for later, index in enumerate(reversed(indexes)):
                 sizes[index] = max(1, size - later) if present else size + later
             if present and size > len(indexes):
@@ -237,7 +245,8 @@ class NatsPresence:
         rows = self._bucket.scan(f"{self._bucket.root}.owner.*")
         nonces = {row.subject.rpartition(".")[2]: row.data async for row in rows}
         intact = owner not in self._damaged and nonces.get(owner) == self._nonces.get(owner)
-        self._nonces, self._damaged = nonces, set()
+        self._nonces = nonces
+        self._damaged = set()
         return intact, set(nonces)
 
     def _subject(self, group: str = "", owner: str = "", member: str = "") -> str:

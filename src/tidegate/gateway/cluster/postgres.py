@@ -49,7 +49,8 @@ class PostgresController:
     async def heartbeat(self, node: NodeInfo, ttl: float) -> list[NodeInfo]:
         """See `Controller.heartbeat`."""
         self._open_inbox(node.id)
-        started, body = monotonic(), msgspec.json.encode(node)
+        started = monotonic()
+        body = msgspec.json.encode(node)
         rows = await self._pool.call("heartbeat", node.id, body, ttl, check=True)
         if not node.relay and monotonic() >= self._registered_until:
             # Its streams depend on the relays of other nodes, which may be sleeping.
@@ -172,7 +173,8 @@ class PostgresPresence:
         """See `PresenceStore.audit`."""
         nonces = dict(await self._pool.fetch("SELECT id, nonce FROM @owner", check=True))
         self._track_nonce(owner, nonces.get(owner), nonces.get(owner))
-        damaged, self._damaged = self._damaged, set()
+        damaged = self._damaged
+        self._damaged = set()
         return owner not in damaged, set(nonces)
 
     def _track_nonce(self, owner: str, old: object, new: object) -> None:

@@ -134,7 +134,8 @@ class PresenceTracker:
         self._wake.clear()
         try:
             await self._flush()
-            live, self._live = self._live, None
+            live = self._live
+            self._live = None
             if live is not None and not self._closing:
                 await self._audit(live)
                 await self._flush()
@@ -150,7 +151,8 @@ class PresenceTracker:
         callback, name = await self._callbacks.get()
         try:
             async with asyncio.timeout(_CALLBACK_SECONDS):
-                if inspect.isawaitable(result := callback(name)):
+                result = callback(name)
+                if inspect.isawaitable(result):
                     await result
         except (Exception, asyncio.CancelledError):
             if (task := asyncio.current_task()) is not None and task.cancelling():
@@ -195,7 +197,8 @@ class PresenceTracker:
         # Joins go first, so that a quick reconnect does not vacate its channel.
         self._enqueue(self._id, list(self._joined), present=True)
         self._enqueue(self._id, list(self._left), present=False)
-        self._joined, self._left = {}, {}
+        self._joined = {}
+        self._left = {}
         await self._write_batches()
 
     async def _write_batches(self) -> None:

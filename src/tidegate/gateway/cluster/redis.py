@@ -237,7 +237,8 @@ class RedisRevocations:
     async def poll_revocations(self) -> list[Revocation] | None:
         """See `SharedRevocationStore.poll_revocations`."""
         rows = await self._run(_POLL, self._seen)
-        seen, self._seen = self._seen, rows[0]
+        seen = self._seen
+        self._seen = rows[0]
         if rows[-1] != seen:
             return None
         return [_parse_revocation(row.partition(b" ")[2]) for row in rows[:-1]]
@@ -325,7 +326,8 @@ class RedisPresence:
             versions = {row.decode().split(",")[1]: row async for row in self._scan(key, "v")}
             self._track_version(key, owner, versions.get(owner), versions.get(owner))
             owners.update(versions)
-        damaged, self._damaged = self._damaged, set()
+        damaged = self._damaged
+        self._damaged = set()
         return owner not in damaged, owners
 
     async def _scan(self, key: str, prefix: str) -> AsyncIterator[bytes]:

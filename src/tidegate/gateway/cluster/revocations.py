@@ -36,8 +36,10 @@ class RevocationSync:
 
     async def sync(self) -> None:
         """Exchange changes with the store and close the streams they revoke."""
-        stale, self._stale = self._stale, False
-        expected, self._unconfirmed = self._unconfirmed, set()
+        stale = self._stale
+        self._stale = False
+        expected = self._unconfirmed
+        self._unconfirmed = set()
         try:
             added = [] if self._poll is None else await self._poll()
             if stale or added is None or not expected.issubset(added):

@@ -41,7 +41,9 @@ class SqliteController:
         write: _Transaction[SharedStore],
         receivers: dict[str, Callable[[bytes], None]],
     ) -> None:
-        self._read, self._write, self._receivers = read, write, receivers
+        self._read = read
+        self._write = write
+        self._receivers = receivers
         # An inbox outlasts `leave`, because a sleeping node keeps waiting on it.
         self._inboxes: dict[str, ControlQueue] = {}
 
@@ -102,7 +104,8 @@ class SqliteRevocations:
     """A `SharedRevocationStore`. Any change leads to a full load, which is a local read."""
 
     def __init__(self, read: _Transaction[Connection], broker: RevocationStore) -> None:
-        self.add_revocation, self.load_revocations = broker.add_revocation, broker.load_revocations
+        self.add_revocation = broker.add_revocation
+        self.load_revocations = broker.load_revocations
         self._read = read
         self._version: bytes | None = None  # at the last poll
 
@@ -117,7 +120,8 @@ class SqlitePresence:
     """A `PresenceStore`. `audit` finds lost updates by counting a node's entries."""
 
     def __init__(self, read: _Transaction[Connection], write: _Transaction[SharedStore]) -> None:
-        self._read, self._write = read, write
+        self._read = read
+        self._write = write
         self._expected: Counter[str] = Counter()  # by owner: the last audit, plus updates since
 
     async def update(
@@ -126,9 +130,11 @@ class SqlitePresence:
         """See `PresenceStore.update`."""
 
         def apply(store: SharedStore, _: float) -> tuple[list[int], int]:
-            execute, groups = store.connection.execute, {entry.group for entry in entries}
+            execute = store.connection.execute
+            groups = {entry.group for entry in entries}
             counts = {group: _count_members(store.connection, group) for group in groups}
-            sizes, before = [], sum(counts.values())
+            sizes = []
+            before = sum(counts.values())
             for group, member in entries:
                 if present:
                     insert = "INSERT OR IGNORE INTO members_v1 VALUES (?, ?, ?, ?)"
@@ -173,7 +179,8 @@ class SqlitePresence:
         """See `PresenceStore.audit`."""
         query = "SELECT owner, count(*) FROM members_v1 GROUP BY owner"
         found = Counter[str](await self._read(lambda file, _: dict(file.execute(query))))
-        expected, self._expected = self._expected, found
+        expected = self._expected
+        self._expected = found
         return found[owner] == expected[owner], set(found)
 
 

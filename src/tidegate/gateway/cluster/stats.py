@@ -45,7 +45,8 @@ def read_stats(
     node: Node, node_id: str, *, since: float, streams: int, draining: bool
 ) -> NodeStats:
     """Read a node's counters without visiting its streams."""
-    counts, channels = node.counts, node.channels()
+    counts = node.counts
+    channels = node.channels()
     largest = heapq.nlargest(TOP_CHANNELS, channels, key=attrgetter("streams"))
     return NodeStats(
         id=node_id,

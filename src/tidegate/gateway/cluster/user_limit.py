@@ -58,7 +58,8 @@ class UserLimit:
         """Wait for scheduled recounts and run them."""
         await self._wake.wait()
         self._wake.clear()
-        pending, self._pending = self._pending, {}
+        pending = self._pending
+        self._pending = {}
         try:
             if crossed := [user for user, announce in pending.items() if announce]:
                 await self._announce(crossed)

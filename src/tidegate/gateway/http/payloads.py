@@ -274,7 +274,8 @@ def parse_history_query(query: QueryParams) -> tuple[str | None, int]:
 
 def parse_presence_query(query: QueryParams) -> tuple[str, int]:
     """Return the cursor and size of a presence page. ``?count=1`` makes the size 0."""
-    count, limit = one_of(query, "count"), page_limit(query)
+    count = one_of(query, "count")
+    limit = page_limit(query)
     if count not in {None, "0", "1", "true", "false"}:
         raise BadInput("invalid_count", f"count must be 1 or 0, not {shown(count or '')}")
     return one_of(query, "after") or "", 0 if count in {"1", "true"} else limit

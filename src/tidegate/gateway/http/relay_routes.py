@@ -71,7 +71,8 @@ class RelayRoutes:
         _check_appends(body.appends)
         names = list(dict.fromkeys(item.channel for part in body.appends for item in part.items))
         if grant is None:
-            _check_grant(grant := await self._policy.grant(request, names))
+            grant = await self._policy.grant(request, names)
+            _check_grant(grant)
         denied = self._policy.denied(grant, "publish", names)
         errors = await gateway.appender.append(body.source, body.appends, denied, self._check_event)
         return json_response(errors)

@@ -289,7 +289,8 @@ class GatewayRoutes:
         return json_response(PublishAnswer([*map(outcome, results)]))
 
     def _encode(self, items: Sequence[PublishBody]) -> list[PublishRequest]:
-        namespaces, now_ms = self._gateway.namespaces, self._gateway.node.now_ms()
+        namespaces = self._gateway.namespaces
+        now_ms = self._gateway.node.now_ms()
         limit = self._max_event_bytes
         requests: list[PublishRequest] = []
         for number, item in enumerate(items):

@@ -115,7 +115,8 @@ class LocalChannel(ChannelRing):
 
     def _announce_audience(self) -> None:
         if (size := round_audience(self.streams, self.audience)) != self.audience:
-            self.audience, frame = size, AudienceFrame(self.name, size)
+            self.audience = size
+            frame = AudienceFrame(self.name, size)
             for follower in tuple(self._followers):
                 follower.subscription.announce(frame)
 

@@ -133,7 +133,8 @@ class LossMonitor:
 
     async def store_marks(self) -> None:
         """Try once to store each queued mark."""
-        gaps, now_ms = iter(list(self._gaps.items())), int(self._clock() * 1000)
+        gaps = iter(list(self._gaps.items()))
+        now_ms = int(self._clock() * 1000)
         while batch := list(islice(gaps, _BATCH)):
             requests = [encode_gap(name, key, self._namespaces, now_ms) for name, key in batch]
             try:
@@ -147,13 +148,16 @@ class LossMonitor:
             self.record(requests, results)
 
     def _watch(self, result: PublishResult, policy: HistoryPolicy, now: float) -> None:
-        name, position, prev = result.channel, result.position, result.prev
+        name = result.channel
+        position = result.position
+        prev = result.prev
         watched = self._watched.get(name)
         if watched is None:
             self._watched[name] = _Watched(result.epoch, [position], policy, now)
             return
         self._watched.move_to_end(name)
-        watched.published, positions = now, watched.positions
+        watched.published = now
+        positions = watched.positions
         if prev == positions[-1]:
             positions[-1] = position
         elif prev < positions[-1] < position and (prev or result.epoch == watched.epoch):
@@ -202,7 +206,8 @@ class LossMonitor:
 
     def _select(self) -> list[str]:
         """Return the channels to check, starting with those most likely to have lost events."""
-        unchecked, self._unchecked = self._unchecked, set()
+        unchecked = self._unchecked
+        self._unchecked = set()
         if self._sweeps:
             self._sweeps -= 1
             return list(reversed(self._watched))
@@ -229,7 +234,8 @@ class LossMonitor:
                 heads = await self._broker.heads(copies)
         except Exception as error:  # noqa: BLE001 - other shards may still respond
             _log.debug("cannot check for lost events: %r", error)
-        todo, lost = iter(copies.items()), []
+        todo = iter(copies.items())
+        lost = []
         self._unchecked.update(copies)
 
         async def read() -> None:
@@ -237,7 +243,8 @@ class LossMonitor:
                 if await self._is_lost(name, watched, positions, heads.get(name)):
                     lost.append(name)
                 elif self._watched.get(name) is watched:
-                    proven, before = set(positions[:-1]), len(watched.positions)
+                    proven = set(positions[:-1])
+                    before = len(watched.positions)
                     watched.positions = [
                         position for position in watched.positions if position not in proven
                     ]

@@ -147,7 +147,8 @@ class Node:
         """
         if self._named_in_pid not in {None, os.getpid()}:
             # Workers forked from a preloaded application must not share a generated name.
-            self.name, self._named_in_pid = secrets.token_hex(4), os.getpid()
+            self.name = secrets.token_hex(4)
+            self._named_in_pid = os.getpid()
         if self._stopped:
             self._hub = self._create_hub()
             self._has_moved = asyncio.Event()
@@ -236,7 +237,8 @@ class Node:
 
     def stand_by(self, reason: str | None) -> None:
         """End and refuse streams because events go to another broker. ``None`` resumes service."""
-        before, self.standby = self.standby, reason
+        before = self.standby
+        self.standby = reason
         if before is not None:
             self._serving_since = self._monotonic()
         if reason is None or before is not None:
@@ -498,7 +500,8 @@ class Node:
 
     def on_disconnected(self) -> None:
         """Mark the broker as unavailable."""
-        self._available, self.interrupted_at = False, self._monotonic()
+        self._available = False
+        self.interrupted_at = self._monotonic()
 
     def on_reconnected(self) -> None:
         """Mark the broker as available and check every channel for missed events."""
@@ -596,7 +599,8 @@ class Node:
             except Exception as error:  # noqa: BLE001 - any error means the broker is unavailable
                 if self._available:
                     _log.warning("node %s: the broker is unavailable: %r", self.name, error)
-                self._available, self._outage = False, describe_problem(error)
+                self._available = False
+                self._outage = describe_problem(error)
                 return False
             self._mark_available()
             self._compare(batch, sent, heads)
@@ -604,7 +608,8 @@ class Node:
 
     def _mark_available(self) -> None:
         if not self._available:
-            self._available, self._outage = True, None
+            self._available = True
+            self._outage = None
             self.counts.reconnects += 1
             self.losses.suspect()
 

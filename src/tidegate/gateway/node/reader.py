@@ -243,14 +243,18 @@ class ChannelReader:
 
     async def _read_fresh(self) -> None:
         """Advance the ring to the broker's head, filling or reporting any gap."""
-        ring, chain = self._ring, self._ring.chain
+        ring = self._ring
+        chain = self._ring.chain
         waiting = self._list_waiting(PendingRead.FRESH)
         ring.is_refreshing = ring.stale
         # This read covers what has arrived so far. What arrives during it sets these again.
-        received, ring.unlinked = ring.unlinked, ()
-        was_stale, ring.needs_refresh = ring.needs_refresh, False
+        received = ring.unlinked
+        ring.unlinked = ()
+        was_stale = ring.needs_refresh
+        ring.needs_refresh = False
         self._healing = False
-        after, generation = chain.head, chain.generation
+        after = chain.head
+        generation = chain.generation
         try:
             page = await self._fetch_page(after=after)
             since = self._find_reread_start(page, after, received)

@@ -243,7 +243,8 @@ class ChannelRing:
             self.switch_all_to_pull()
         has_advanced = True
         while has_advanced and self.unlinked:  # each appended message may let another one link
-            messages, self.unlinked = self.unlinked, ()
+            messages = self.unlinked
+            self.unlinked = ()
             still_unlinked = []
             for message in messages:
                 if not self.ingest(message):

@@ -94,7 +94,8 @@ def strip_line_breaks(state: bytes) -> bytes:
 
 
 def _build_snapshot(computed: Any, head: Head) -> Snapshot:
-    state, position = computed, head.position
+    state = computed
+    position = head.position
     if isinstance(computed, tuple):
         if len(computed) not in {1, 2}:
             raise TypeError(

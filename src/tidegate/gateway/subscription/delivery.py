@@ -50,7 +50,7 @@ from tidegate.gateway.frames import (
     stream_open,
 )
 from tidegate.gateway.subscription.backlog import Entry, StreamBacklog
-from tidegate.gateway.subscription.follower import Replay
+from tidegate.gateway.subscription.follower import ReplayForecast
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -325,14 +325,14 @@ class BaseSubscription(Generic[_Host]):
         """Whether every channel resumes from the request's cursor without a gap."""
         return self._request_honoured and all(map(_recovered, self._followers))
 
-    def predict_replay(self) -> Replay:
+    def predict_replay(self) -> ReplayForecast:
         """Return the worst of the channels' predictions. Call it between joining and opening."""
         replays = [follower.predict_replay() for follower in self._followers]
-        if Replay.LOSSY in replays:
-            return Replay.LOSSY
-        if Replay.UNKNOWN in replays or self.backlog.closed:
-            return Replay.UNKNOWN
-        return Replay.COMPLETE
+        if ReplayForecast.LOSSY in replays:
+            return ReplayForecast.LOSSY
+        if ReplayForecast.UNKNOWN in replays or self.backlog.closed:
+            return ReplayForecast.UNKNOWN
+        return ReplayForecast.COMPLETE
 
     @property
     def start_cursor(self) -> str:
@@ -512,7 +512,8 @@ class BaseSubscription(Generic[_Host]):
             assert entry.location is not None  # noqa: S101 - gap markers have a position
             entry = follower.frames_dropped(entry.location)
         if follower is not None and entry.location is not None:
-            entry.before, follower.location = follower.location, entry.location
+            entry.before = follower.location
+            follower.location = entry.location
             if self._cursor is not None:
                 self._set_location(follower, entry.location)
         frame = entry.frame
@@ -728,7 +729,8 @@ class BaseSubscription(Generic[_Host]):
         self.add_subscribers(-self._sharing)
         if self._followers and self._followers[0].location is not None:
             self._cursor = self._writer()  # the backlog is drained after the followers have left
-        followers, self._followers = self._followers, ()
+        followers = self._followers
+        self._followers = ()
         self._pulling = ()
         self._parked = None
         for follower in followers:

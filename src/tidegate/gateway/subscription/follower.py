@@ -83,7 +83,7 @@ class StartMode(enum.Enum):
     INVALID = "invalid"
 
 
-class Replay(enum.Enum):
+class ReplayForecast(enum.Enum):
     """What is known about the events since a client's cursor, before they are sent."""
 
     COMPLETE = "complete"
@@ -298,7 +298,9 @@ class ChannelFollower:
     def clone(self, subscription: FollowerSink) -> ChannelFollower:
         """Copy this follower's position and mode for another stream."""
         clone = ChannelFollower(subscription, self.channel, self.index, StartMode.LIVE)
-        clone.location, clone.start, clone.recovered = self.location, self.start, self.recovered
+        clone.location = self.location
+        clone.start = self.start
+        clone.recovered = self.recovered
         clone._seen = self._seen
         clone._decided = True
         if self in self.channel.followers:
@@ -369,10 +371,15 @@ class ChannelFollower:
 
     def _find_cached_replay(self, position: str) -> tuple[Sequence[EventFrame], int] | None:
         """Return a cached page that leads from `position` to the ring, within `history_size`."""
-        chain, cached = self.channel.chain, self.channel.cached_page(position)
-        if cached is None or not chain.holds(last := cached[0][-1].position):
+        chain = self.channel.chain
+        cached = self.channel.cached_page(position)
+        if cached is None:
             return None
-        missed = len(cached[0]) - cached[1] + chain.count_after(last)
+        frames, start = cached
+        last = frames[-1].position
+        if not chain.holds(last):
+            return None
+        missed = len(frames) - start + chain.count_after(last)
         return cached if missed <= self.channel.options.history_size else None
 
     def _start_at(self, location: ChannelLocation, *, recovered: bool) -> None:
@@ -406,29 +413,30 @@ class ChannelFollower:
                 self.subscription.resumed(lost)
             self.subscription.decided()
 
-    def predict_replay(self) -> Replay:
+    def predict_replay(self) -> ReplayForecast:
         """Look for a loss between the cursor and the head. Call it before the first `pull`."""
         if self._start_mode is not StartMode.RESUME:
-            return Replay.COMPLETE
+            return ReplayForecast.COMPLETE
         if not self.recovered:
-            return Replay.LOSSY
+            return ReplayForecast.LOSSY
         assert self._seen is not None  # noqa: S101 - recovered
-        position, chain = self._seen.position, self.channel.chain
+        position = self._seen.position
+        chain = self.channel.chain
         for paged in self._page[self._page_next : self._page_end]:
             if paged.prev != position or paged.publication.type == GAP:
-                return Replay.LOSSY
+                return ReplayForecast.LOSSY
             position = paged.position
         if self._seen.epoch != chain.epoch or self.channel.stale:
-            return Replay.UNKNOWN
+            return ReplayForecast.UNKNOWN
         if position >= chain.head:
-            return Replay.COMPLETE
+            return ReplayForecast.COMPLETE
         if not chain.holds(position):
-            return Replay.UNKNOWN
+            return ReplayForecast.UNKNOWN
         while (cached := chain.next_after(position)) is not None:
             if cached.publication.type == GAP:
-                return Replay.LOSSY
+                return ReplayForecast.LOSSY
             position = cached.position
-        return Replay.COMPLETE
+        return ReplayForecast.COMPLETE
 
     # -- pull mode -------------------------------------------------------------------------
 
@@ -441,7 +449,8 @@ class ChannelFollower:
             frame = self._page[self._page_next] if self._page_next < self._page_end else None
             if frame is not None and self._seen is not None and frame.prev == self._seen.position:
                 self._page_next += 1
-                self._seen, self.catching_up = frame.location, True
+                self._seen = frame.location
+                self.catching_up = True
             elif (frame := self._next()) is None:
                 continue
             if frame.publication.type == GAP:
@@ -511,7 +520,8 @@ class ChannelFollower:
 
         The search ends at a gap mark.
         """
-        chain, wants = self.channel.chain, self.subscription.wants
+        chain = self.channel.chain
+        wants = self.subscription.wants
         later = chain.next_after(frame.position)
         while later is not None and GAP not in (frame.publication.type, later.publication.type):
             if wants(later) or not wants(frame):
@@ -574,7 +584,8 @@ class ChannelFollower:
 
     def on_refreshed(self) -> None:
         """Continue after the ring has reached the broker's head."""
-        chain, seen = self.channel.chain, self._seen
+        chain = self.channel.chain
+        seen = self._seen
         self._finish_read()
         self._fresh = True
         if seen is None:  # the cursor has yet to be looked up
@@ -640,7 +651,8 @@ class ChannelFollower:
         prev = frames[0].prev if frames else page.head.position
         start = self.channel.locate(prev, page.epoch)
         if self._reason is not None:
-            reason, self._reason = self._reason, None
+            reason = self._reason
+            self._reason = None
             self._resync(reason, start, frames, 0)
         else:
             self._start_at(start, recovered=False)
@@ -699,8 +711,13 @@ class ChannelFollower:
             self.subscription.release_page(self._page_bytes)
         size = sum(map(_size, frames)) if frames else 0
         if size and not self.subscription.claim_page(self, size):
-            frames, index, size, self._parked = (), 0, 0, True
-        self._page, self._page_next, self._page_bytes = frames, index, size
+            frames = ()
+            index = 0
+            size = 0
+            self._parked = True
+        self._page = frames
+        self._page_next = index
+        self._page_bytes = size
         self._page_end = len(frames)
 
     def unpark(self) -> None:
@@ -782,10 +799,12 @@ class ChannelFollower:
         The client treats a snapshot as the end of its resync, so a gap after it would go unnoticed.
         """
         self._finish_read()
-        seen, chain = self._seen, self.channel.chain
+        seen = self._seen
+        chain = self.channel.chain
         assert seen is not None  # noqa: S101 - resynced
         self.subscription.wake()
-        at_gap, self._at_gap = self._at_gap, False
+        at_gap = self._at_gap
+        self._at_gap = False
         if snapshot is None or snapshot.epoch != seen.epoch:
             return
         if at_gap and snapshot.position < seen.position:

@@ -69,15 +69,15 @@ class Opening:
         self._schedule = schedule
         self._started = request.started
         self.is_cold = not self._service.is_started  # the request has to wait for the start
-        self._answer: Future[Answer | None] = Future()
-        self._is_handed_over = False
+        self._answer: Future[Answer | None] = Future()  # the loop sets it, and `wait` returns it
+        self._is_handed_over = False  # the request's thread has given the socket away
         # The loop's state, which `_respond` and its callbacks change.
         self._wants_socket = False  # a refusal never asks for it
-        self._head: Message = {}
-        self._body = b""
-        self._arrived = asyncio.Event()
+        self._head: Message = {}  # the ``http.response.start`` message
+        self._body = b""  # of a refusal
+        self._arrived = asyncio.Event()  # set together with `_socket`
         self._socket: PacedSocket | None = None  # from its arrival until `_take` returns it
-        self._is_over = False
+        self._is_over = False  # `_respond` has ended, so nothing would take a late socket
         self._running = runtime.submit(self._respond(request))
 
     def wait(self, seconds: float) -> Answer | None:
@@ -196,7 +196,7 @@ class _Turn:
 def _build_scope(request: StreamRequest) -> Scope:
     environ = request.environ
     headers = [
-        (name[5:].lower().replace("_", "-").encode("latin-1", "replace"), _encode(value))
+        (_encode(name.removeprefix("HTTP_").lower().replace("_", "-")), _encode(value))
         for name, value in environ.items()
         if name.startswith("HTTP_")
     ]

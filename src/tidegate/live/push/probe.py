@@ -39,7 +39,8 @@ def check_probe(written: bytes) -> Head:
         fields[name] = value.strip()
         if name not in HOP_BY_HOP:
             kept.append(line)
-    if status_line.split()[1:2] != [b"200"] or b"content-length" in fields:
+    is_ok = status_line.split()[1:2] == [b"200"]
+    if not is_ok or b"content-length" in fields:
         raise CannotPush("a middleware sets the response's status or length. Exempt this path")
     chunked = fields.get(b"transfer-encoding") == b"chunked"
     if body != framed(PROBE, chunked=chunked):

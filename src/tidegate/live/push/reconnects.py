@@ -39,7 +39,7 @@ class ReconnectSchedule:
     def __init__(self, rng: Callable[[], float] = random.random) -> None:
         self._rng = rng
         self._work = [0.0] * _MAX_DELAY  # the reserved cost in each second after a crash
-        self._last_opened = -math.inf
+        self._last_opened = -math.inf  # `measure` has counted the time until then
         self._busy_until = -math.inf  # with the reconnects of the streams that have ended
 
     def measure(self, started: float, opened: float, *, is_cold: bool) -> float:

@@ -67,6 +67,7 @@ class Interception:
         self._was_inheritable = os.get_inheritable(server_fd)
         self._client_fd = _duplicate(server_fd)
         try:
+            # The server writes to the substitute from now on, and `read` gets that data.
             substitute, self._capture = socket.socketpair()
         except OSError:
             close_client(self._client_fd)

@@ -398,7 +398,8 @@ class Connection:
         `closing_frame` the close is graceful and the client may read slowly. It recovers the
         dropped events by cursor.
         """
-        feed, blocked = self.feed, self.blocked
+        feed = self.feed
+        blocked = self.blocked
         assert feed is not None  # noqa: S101 - callers handle a finished feed
         assert blocked is not None  # noqa: S101 - checked by callers
         frames = [framed(frame, chunked=self.chunked) for frame in feed.eviction_frames()]
@@ -476,7 +477,8 @@ class Connection:
 
     def close(self) -> None:
         """Close the descriptor and release all resources. Other group members are unaffected."""
-        fd, self.fd = self.fd, -1
+        fd = self.fd
+        self.fd = -1
         if fd < 0:
             return
         # Close first, so that a failure below cannot leak the descriptor.
@@ -502,7 +504,8 @@ class Connection:
             _log.debug("no SO_LINGER on %d", self.fd)
 
     def _close_feed(self) -> None:
-        feed, self.feed = self.feed, None
+        feed = self.feed
+        self.feed = None
         if feed is not None:
             self.engine.unshare(self)
             feed.on_ready = None
@@ -510,13 +513,16 @@ class Connection:
 
     def _over(self) -> None:
         """Leave the drain, release the admission slot and run the end callback, once each."""
-        drain, self._drain = self._drain, None
+        drain = self._drain
+        self._drain = None
         if drain is not None:
             drain.discard(self)
-        slot, self._slot = self._slot, None
+        slot = self._slot
+        self._slot = None
         if slot is not None:
             self._notify(slot.ended)
-        on_end, self._on_end = self._on_end, None
+        on_end = self._on_end
+        self._on_end = None
         if on_end is not None:
             _log.debug("stream %s closed", self.name)
             self._notify(on_end)
@@ -551,7 +557,8 @@ class Connection:
         """Handle due deadlines and heartbeats. Return the next due time, or ``None`` if closed."""
         if self.fd < 0:
             return None
-        ending, blocked = self.ending, self.blocked
+        ending = self.ending
+        blocked = self.blocked
         if ending is not None:
             if now < ending.deadline:
                 return ending.deadline

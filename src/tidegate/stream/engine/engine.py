@@ -332,7 +332,8 @@ class Engine:
 
     def unshare(self, connection: Member) -> None:
         """Withdraw a stream from grouping because it is no longer caught up."""
-        key, connection.key = connection.key, None
+        key = connection.key
+        connection.key = None
         if key is None:
             return
         found = self._shared.get(key)
@@ -526,7 +527,8 @@ class _TimerBatch:
 
     def work(self, until: float) -> bool:
         """Run timers until the slice ends. Return whether all are done."""
-        engine, due = self._engine, self._due
+        engine = self._engine
+        due = self._due
         while self._at < len(due):
             now = engine.now()
             if now >= until and self._at:

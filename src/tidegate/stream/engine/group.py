@@ -340,7 +340,8 @@ class Group(Generic[M]):
         self._data = b"".join(frames)
         if 2 * self.live < len(self._records):
             self._compact()
-        self._at, self._stop = 0, len(self._records)
+        self._at = 0
+        self._stop = len(self._records)
         self.swept_at = self.engine.now()
         self.engine.sweeps += 1
         self._admit()

@@ -92,13 +92,15 @@ class SharedFeed:
     def chunk(self) -> bytes:
         """See `ReadFeed.chunk`."""
         if self._given or self.feed is None:
-            given, self._given = self._given, b""
+            given = self._given
+            self._given = b""
             return given
         return self.feed.chunk()
 
     def rest(self) -> bytes:
         """See `ReadFeed.rest`. This must be the last read."""
-        given, self._given = self._given, b""
+        given = self._given
+        self._given = b""
         if self.group is not None:
             self.group.dismiss(self)
         return given if self.feed is None else given + self.feed.rest()
@@ -149,7 +151,8 @@ class SharedFeed:
         self.waits = False
         if self.group is not None:
             self.group.leave(self)
-        feed, self.feed = self.feed, None
+        feed = self.feed
+        self.feed = None
         if feed is not None:
             self.engine.unshare(self)
             feed.on_ready = None

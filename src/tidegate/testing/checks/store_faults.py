@@ -102,7 +102,8 @@ async def a_lost_tail_is_told_to_those_who_saw_it(harness: BrokerHarness) -> Non
     _need(harness, "checkpoint", "lose_tail")
     faults = harness.faults
     channel, other = harness.channels(2)
-    ahead, behind = StreamWatch(), StreamWatch()
+    ahead = StreamWatch()
+    behind = StreamWatch()
 
     async with NodeHarness(harness) as node:
         await node.open_all((channel, other), ahead, behind)
@@ -175,7 +176,8 @@ async def a_trimmed_history_is_told_to_those_who_missed_it(harness: BrokerHarnes
     """A client that missed trimmed events gets a resync, then the retained events."""
     _need(harness, "trim")
     channel = harness.channel()
-    away, whole = StreamWatch(), StreamWatch()
+    away = StreamWatch()
+    whole = StreamWatch()
     # The first node caches the events, so a second one is needed to read from the store.
     async with NodeHarness(harness) as node:
         await node.open_all([channel], away, whole)
@@ -203,7 +205,8 @@ async def a_forgotten_channel_is_a_new_epoch(harness: BrokerHarness) -> None:
     _need(harness, "forget")
     async with NodeHarness(harness) as node:
         channel = harness.channel()
-        there, away = StreamWatch(), StreamWatch()
+        there = StreamWatch()
+        away = StreamWatch()
         await node.open_all([channel], there, away)
         await node.publish(channel, range(5))
         await node.until_at_heads(there, away)

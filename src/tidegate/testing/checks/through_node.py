@@ -114,7 +114,8 @@ async def streams_are_told_of_a_new_epoch(harness: BrokerHarness) -> None:
     """After remove_history open streams and returning clients get one resync, epoch_reset."""
     async with NodeHarness(harness) as node:
         channel, other = harness.channels(2)
-        there, away = StreamWatch(), StreamWatch()
+        there = StreamWatch()
+        away = StreamWatch()
         await node.open_all((channel, other), there, away)
         await node.publish(channel, range(5))
         await node.publish(other, range(5))

@@ -47,7 +47,8 @@ async def an_event_arrives_as_it_was_published(harness: TransportHarness) -> Non
             other = came[original.envelope.id]
             assert original.body == other.body, "a body has changed"
             for field in original.envelope.__struct_fields__:
-                was, now = getattr(original.envelope, field), getattr(other.envelope, field)
+                was = getattr(original.envelope, field)
+                now = getattr(other.envelope, field)
                 assert field == "payload" or was == now, f"{field} was {was!a} and is {now!a}"
 
 
@@ -253,7 +254,8 @@ async def a_transactional_transport_answers_for_each_event(harness: TransportHar
     async with harness.started() as transport:
         publish_tx = getattr(transport, "publish_tx", None)
         assert callable(publish_tx), "the transport has no publish_tx"
-        tx, event_type = object(), harness.new_type()
+        tx = object()
+        event_type = harness.new_type()
         frames = [harness.frame(event_type, number) for number in range(3)]
         inspect.signature(publish_tx).bind(tx, frames)
         try:

@@ -67,7 +67,9 @@ class JobStore:
 
         The second result is the number of seconds until the next retry.
         """
-        job, failed, clock = self._job, self._job.alias(), self._database.now()
+        job = self._job
+        failed = self._job.alias()
+        clock = self._database.now()
         now = sa.bindparam("now", type_=job.c.due_at.type)  # SQLite's clock moves between rows
         key = job.c.event_key
         # A job that waits for its retry holds back the other jobs of its key.

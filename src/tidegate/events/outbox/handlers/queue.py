@@ -183,7 +183,8 @@ class HandlerQueue:
     async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
         """Cancel running handlers, and store the outcomes within ``timeout`` seconds."""
         self.close()
-        running, self._running = list(self._running.values()), {}
+        running = list(self._running.values())
+        self._running = {}
         try:
             await finish([worker.dispatcher for worker, _ in running], 0)
             if running:
@@ -251,7 +252,8 @@ def _stable_name(name: str) -> str:
     module, _, rest = name.partition(".")
     if module in ("__main__", "__mp_main__"):
         main = sys.modules.get(module)
-        spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+        spec = getattr(main, "__spec__", None)
+        path = getattr(main, "__file__", None)
         # `python -m` gives the main module a spec. A script has only its path.
         importable = spec.name if spec else Path(path or "__main__").stem
         return f"{importable}.{rest}"

@@ -115,7 +115,8 @@ class Registry:
     @unit_of_work
     async def retry_now(self, *conditions: sa.ColumnElement[bool]) -> int:
         """End the retry delay of jobs, and return their number."""
-        job, now = self._job, self._database.now()
+        job = self._job
+        now = self._database.now()
         async with self._database.begin() as connection:
             handlers = await self._lock(connection)
             update = job.update().where(job.c.due_at > now, *conditions).values(due_at=now)
@@ -166,7 +167,8 @@ class Registry:
 
     async def running(self, connection: AsyncConnection, except_lease: str = "") -> set[str]:
         """Return the names of the claims that live processes have joined."""
-        claim, relay = self._tables.claim, self._tables.relay
+        claim = self._tables.claim
+        relay = self._tables.relay
         query = sa.select(claim.c.name).join(relay, relay.c.id == claim.c.relay)
         live = relay.c.expires_at > self._database.now(), relay.c.id != except_lease
         return set(await connection.scalars(query.where(*live)))
@@ -191,7 +193,8 @@ class Registry:
                     )
                     if not rows:
                         break
-                    last, moved = rows[-1].id, set()
+                    last = rows[-1].id
+                    moved = set()
                     for handler in current:
                         moved |= await self._copy(connection, rows, handler)
                     await connection.execute(job.delete().where(unclaimed, job.c.id.in_(moved)))
@@ -213,7 +216,9 @@ class Registry:
     @unit_of_work
     async def expire(self) -> None:
         """End subscriptions that were absent for the retention, and delete old unclaimed jobs."""
-        handler, job, outbox = self._handler, self._job, self._tables.outbox
+        handler = self._handler
+        job = self._job
+        outbox = self._tables.outbox
         async with self._database.connect() as connection:
             now = (await connection.execute(sa.select(self._database.now()))).scalar_one()
             limit = now - timedelta(seconds=self._ttl)
@@ -242,7 +247,8 @@ class Registry:
     @unit_of_work
     async def purge(self, *conditions: sa.ColumnElement[bool]) -> int:
         """Delete jobs and return their number."""
-        job, total = self._job, 0
+        job = self._job
+        total = 0
         while True:
             async with self._database.connect() as connection:
                 rows = await self._chunk(connection, *conditions)
@@ -257,7 +263,8 @@ class Registry:
 
     async def _inherit_chunk(self, old_id: str, heirs: Sequence[Any]) -> bool:
         """Copy some jobs to the heirs, or else record the succession. Return whether to go on."""
-        job, newest = self._job, max(heir.created_at for heir in heirs)
+        job = self._job
+        newest = max(heir.created_at for heir in heirs)
         async with self._database.begin() as connection:
             old = (await self._lock(connection)).get(old_id)
             if old is None or not _succeeds(heirs[0], old):
@@ -294,7 +301,8 @@ class Registry:
 
     async def _copy(self, connection: AsyncConnection, rows: Sequence[Any], to: Any) -> set[int]:
         """Copy the matching jobs of one owner to a subscription, and return their ids."""
-        job, names = self._job, ("id", *EVENT_COLUMNS, "created_at")
+        job = self._job
+        names = ("id", *EVENT_COLUMNS, "created_at")
         ids = {row.id for row in rows if matching([to], row.targets, row.event_type)}
         if ids:
             source = sa.select(*job.c[names], sa.literal(to.id))
@@ -318,7 +326,8 @@ class Registry:
         self, connection: AsyncConnection, known: Collection[str], local: Collection[Identity]
     ) -> dict[str, Any]:
         """Store subscriptions as active, and return all by id. The caller holds the lock."""
-        handler, ids = self._handler, [identity.id for identity in local]
+        handler = self._handler
+        ids = [identity.id for identity in local]
         for identity in local:
             if identity.id not in known:
                 await self._insert(connection, identity)

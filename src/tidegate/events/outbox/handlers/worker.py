@@ -127,7 +127,8 @@ class Worker:
     def leave(self) -> None:
         """Leave the slots to other processes."""
         if self._joined is not None:
-            (lease, claim), self._joined = self._joined, None
+            (lease, claim) = self._joined
+            self._joined = None
             lease.leave(claim)
 
     def unsubscribe(self) -> None:
@@ -251,7 +252,8 @@ class Worker:
         if skipped_keys is None:
             return False
 
-        owned_before, rescans_before = self._owned, self._rescans
+        owned_before = self._owned
+        rescans_before = self._rescans
         found, retry_delay = await self._store.scan(
             owned_before.slots, list(self._held), skipped_keys, _WINDOW
         )
@@ -290,7 +292,8 @@ class Worker:
     def _choose_jobs(self, found: list[Job], usage: _Usage) -> list[Job]:
         """Return the jobs that fit into the window, and beyond it one for each idle call."""
         chosen: list[Job] = []
-        sequences, total_bytes = set(usage.sequences), usage.size
+        sequences = set(usage.sequences)
+        total_bytes = usage.size
         for job in found:
             sequence = _get_sequence(job)
             has_room = len(self._held) + len(chosen) < _WINDOW and total_bytes < _WINDOW_BYTES
@@ -307,7 +310,8 @@ class Worker:
             envelope = decode(event)
         except UnknownPayload as error:
             _LOG.error("Job %d is unreadable and was marked dead: %s", job.id, error)
-            job.state, job.error = "dead", describe_error(error)
+            job.state = "dead"
+            job.error = describe_error(error)
             self._finished.append(job)
             return
         frame = Frame(envelope, bytes(envelope.payload))
@@ -398,13 +402,16 @@ class Worker:
         retry = self._spec.retry or _ONCE
         error, counts, delay = judge_failure(retry, error, job.attempts + 1)
         if counts:
-            job.attempts, job.crashes = job.attempts + 1, 0
+            job.attempts = job.attempts + 1
+            job.crashes = 0
         else:
             # The error says nothing about the event, so it costs no attempt.
             self.health.warn(error)
             delay = _PAUSE
         if delay is not None:
-            job.state, job.delay, job.error = "failed", delay, describe_error(error)
+            job.state = "failed"
+            job.delay = delay
+            job.error = describe_error(error)
             return
         self._give_up(job, frame, error)
         if retry is _ONCE and Retry().delay(error, 1, 0) is not None:  # a retry might have helped
@@ -416,9 +423,11 @@ class Worker:
             )
 
     def _give_up(self, job: Job, frame: Frame, error: BaseException) -> None:
-        group, now = self._spec.group, datetime.now(UTC)
+        group = self._spec.group
+        now = datetime.now(UTC)
         letter = dead_letter(frame.envelope, error, attempts=job.attempts, group=group, now=now)
-        job.state, job.error = "dead", describe_error(error)
+        job.state = "dead"
+        job.error = describe_error(error)
         job.notice = None if letter is None else Frame(letter, frame.body)
         self._spec.gave_up(error, frame)
 

@@ -147,11 +147,14 @@ class CheckpointSender(Sender):
 
     async def verify(self) -> None:
         """Compare the checkpoints with the journal after a failure and every second."""
-        started, journal = monotonic(), self._journal
+        started = monotonic()
+        journal = self._journal
         if journal is None or (started < self._verify_at and not self._partitions.failed):
             return
         was_verified = self._verified
-        self._verified, self._verify_at = False, 0.0  # they stay so if anything below raises
+        # Both stay so if anything below raises.
+        self._verified = False
+        self._verify_at = 0.0
         if not was_verified or await self._partitions.read() != self._partitions.checkpoints:
             await self._load(journal)
             if behind := await self._compare(journal):
@@ -163,7 +166,8 @@ class CheckpointSender(Sender):
                 await self._note_absence(journal, first)
             elif first.absence:
                 await self._mark_absence(journal, first)
-        self._verified, self._partitions.failed = True, False
+        self._verified = True
+        self._partitions.failed = False
         now = monotonic()  # a silent partition makes each read slow
         self._verify_at = now + _VERIFY_INTERVAL + min(2 * (now - started), self._timeout)
 
@@ -209,7 +213,8 @@ class CheckpointSender(Sender):
 
     def take_effect(self) -> Effect | None:
         """Return the journal entry for what was accepted."""
-        progress, batch = self._progress, self._partitions.batch
+        progress = self._progress
+        batch = self._partitions.batch
         if self._journal is None or not batch.entries:
             return None
         self._partitions.batch = Batch()
@@ -217,7 +222,8 @@ class CheckpointSender(Sender):
         for index in batch.entries:
             partition = progress.partitions[index]
             batch.previous[index] = partition.batch
-            partition.batch, partition.digest = progress.batch, self._partitions.digests[index]
+            partition.batch = progress.batch
+            partition.digest = self._partitions.digests[index]
         return self._journal.write(progress, batch)
 
     def drained(self) -> None:
@@ -279,7 +285,8 @@ class CheckpointSender(Sender):
 
     async def _load(self, journal: Journal) -> None:
         """Read `Progress` from the database, and forget what was known about the target."""
-        progress, claim = await journal.load(self._lease_id), self._claim
+        progress = await journal.load(self._lease_id)
+        claim = self._claim
         if self._progress.source and claim.is_foreign(progress.destination):
             # Another gateway had the events meanwhile, perhaps without this one noticing.
             self._transport.stand_by("Another gateway has relayed the outbox.")
@@ -296,7 +303,8 @@ class CheckpointSender(Sender):
         A broker with one partition journals all channels there, so only that partition's checkpoint
         shows what the others have missed.
         """
-        checkpoints, first = self._partitions.checkpoints, self._progress.partitions.get(0)
+        checkpoints = self._partitions.checkpoints
+        first = self._progress.partitions.get(0)
         if not checkpoints or first is None or first.count == len(checkpoints):
             return
         if checkpoints[0] is not None:
@@ -336,7 +344,8 @@ class CheckpointSender(Sender):
 
     async def _compare(self, journal: Journal) -> dict[int, CheckpointValue]:
         """Adopt the target's checkpoints, and return the partitions that are behind."""
-        progress, partitions = self._progress, self._partitions
+        progress = self._progress
+        partitions = self._partitions
         before = msgspec.msgpack.encode(progress)
         partitions.checkpoints = await partitions.read()
         reachable: dict[int, Checkpoint] = {}
@@ -355,7 +364,8 @@ class CheckpointSender(Sender):
         new: dict[int, int] = {}  # the batch at which each new or emptied partition starts
         emptied: list[int] = []  # the base of each partition that has lost all its batches
         for index, checkpoint in reachable.items():
-            recorded, position = progress.partitions.get(index), positions.get(index)
+            recorded = progress.partitions.get(index)
+            position = positions.get(index)
             if recorded is None or (recorded.store != checkpoint.store and position is None):
                 # A new or emptied partition starts at the current batch.
                 if recorded is not None and recorded.batch > recorded.base:

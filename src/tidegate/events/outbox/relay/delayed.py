@@ -78,7 +78,8 @@ class DelayedRows:
 
     @unit_of_work
     async def _move_due(self, slots: list[int]) -> int:
-        outbox, lease_id = self._outbox, self._lease.id
+        outbox = self._outbox
+        lease_id = self._lease.id
         due = self._delayed.where(outbox.c.due_at <= self._database.now(), outbox.c.slot.in_(slots))
         async with self._database.connect() as connection:
             ids = (await connection.scalars(due.limit(CHUNK))).all()

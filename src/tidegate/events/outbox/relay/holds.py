@@ -66,12 +66,14 @@ class Holds:
                 await self._scan(rebuild=True)
             self._loaded = True
             self._scan_at = started + _SCAN_INTERVAL + 4 * (monotonic() - started)
-        ids, self._due = self._due[:limit], self._due[limit:]
+        ids = self._due[:limit]
+        self._due = self._due[limit:]
         return await self._store.read_failed(ids) if ids else []
 
     async def _scan(self, *, rebuild: bool) -> None:
         """Reload the failed rows. With ``rebuild``, also work out again which rows they block."""
-        store, after = self._store, 0
+        store = self._store
+        after = 0
         due: list[tuple[float, int]] = []  # the time of the retry, and the row's id
         self._failed = set()
         if rebuild:

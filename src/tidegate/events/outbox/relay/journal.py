@@ -192,7 +192,8 @@ class Journal:
     @unit_of_work
     async def find_rows(self, entries: Sequence[Sent], since: datetime) -> dict[int, StoredEvent]:
         """Return the events of those entries whose rows still exist, by original row id."""
-        outbox, history = self._tables.outbox, self._tables.history
+        outbox = self._tables.outbox
+        history = self._tables.history
         missing = {entry.row: entry for entry in entries if entry.size}  # gaps need no row
         found: dict[int, StoredEvent] = {}
 
@@ -227,7 +228,8 @@ class Journal:
 
         Return the entries whose row does not exist, and those whose row id has other contents.
         """
-        outbox, history = self._tables.outbox, self._tables.history
+        outbox = self._tables.outbox
+        history = self._tables.history
         journal = self._tables.journal
         ids = {fingerprint: int.from_bytes(fingerprint[:4]) for fingerprint in fingerprints}
         async with self._database.connect() as connection:
@@ -254,7 +256,8 @@ class Journal:
 
     async def list_channels(self, batch: int) -> AsyncIterator[set[str]]:
         """Yield, a page at a time, the channels of rows that may have been sent after a batch."""
-        outbox, history = self._tables.outbox, self._tables.history
+        outbox = self._tables.outbox
+        history = self._tables.history
         last = await self.read(batch, 1)
         recent: sa.ColumnElement[bool] = sa.true()
         if last:

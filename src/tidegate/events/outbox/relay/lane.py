@@ -289,7 +289,8 @@ class Lane:
             stack.push_async_callback(self._store.aclose)
             while not self._stop.is_set():
                 self._wakeup.clear()
-                announced, self._announced = self._announced, False
+                announced = self._announced
+                self._announced = False
                 started = monotonic()
                 outcome = await self._try_step(started)
                 self._note_outcome(outcome, started, announced=announced)
@@ -298,7 +299,8 @@ class Lane:
     async def _try_step(self, started: float) -> _Outcome:
         """Run `_step` with its slots reserved. Any error makes the outcome ``stalled``."""
         outcome: _Outcome = "stalled"
-        self._working, self._step_started = self._claim.slots, started
+        self._working = self._claim.slots
+        self._step_started = started
         try:
             outcome = await self._step()
         except LeaseLost:
@@ -307,7 +309,8 @@ class Lane:
             if not isinstance(error, UNAVAILABLE):
                 self._outdated = True  # the step may have left the cached state half changed
             self._report_outage(error)
-        self._working, self._step_started = frozenset(), math.inf
+        self._working = frozenset()
+        self._step_started = math.inf
         return outcome
 
     def _note_outcome(self, outcome: _Outcome, started: float, *, announced: bool) -> None:
@@ -363,7 +366,8 @@ class Lane:
         return min(delay, self._config.relay_interval) * random.uniform(0.8, 1)  # noqa: S311
 
     def _reassigned(self) -> None:
-        self._outdated, self._assigned_at = True, monotonic()
+        self._outdated = True
+        self._assigned_at = monotonic()
         self._announced = True
         self.caught_up.clear()
         self._wakeup.set()
@@ -405,7 +409,8 @@ class Lane:
 
     def _adopt_claim(self) -> bool:
         """Drop the state that new slots or a failure have outdated. Return whether to send."""
-        store, claim = self._store, self._claim
+        store = self._store
+        claim = self._claim
         if not claim.slots:
             self.problem = None
             return False
@@ -599,7 +604,8 @@ class Lane:
         return dead
 
     def _defer(self, item: Item, delay: float) -> None:
-        item.status, item.delay = "failed", delay
+        item.status = "failed"
+        item.delay = delay
         self._holds.add_failed(item.row)
 
     async def _give_up(self, failures: list[_Failure]) -> None:
@@ -659,7 +665,8 @@ class Lane:
         return 0.0 if self.problem is None else monotonic() - self._failing_since
 
     def _report_outage(self, error: BaseException) -> None:
-        now, problem = monotonic(), _describe(error)
+        now = monotonic()
+        problem = _describe(error)
         if self.problem is None:
             self._failing_since = now
         if problem != self.problem:

@@ -226,7 +226,8 @@ class Lease:
             elif self._extended:
                 # Earlier releases know nothing of the lock. They see that the process has exited
                 # only within its PID namespace, and otherwise wait for this time.
-                until, host = self._database.now(1.2 * MAX_SLEEP), socket.gethostname() + _ASLEEP
+                until = self._database.now(1.2 * MAX_SLEEP)
+                host = socket.gethostname() + _ASLEEP
                 extend = relay.update().where(relay.c.id == self.id)
                 await connection.execute(extend.values(expires_at=until, host=host))
             await self._release_claims(connection, keep)
@@ -332,7 +333,8 @@ class Lease:
 
     @unit_of_work
     async def _register(self) -> None:
-        self._usable_until, asked = 0.0, monotonic()
+        self._usable_until = 0.0
+        asked = monotonic()
         self.id = self._create_id()
         async with self._transaction() as connection:
             await self._prepare_tables(connection)
@@ -369,7 +371,8 @@ class Lease:
 
         Each row has its kind, a relay id, a number and four texts.
         """
-        relay, null = self._relay, sa.null()
+        relay = self._relay
+        null = sa.null()
         expired = relay.c.expires_at < self._database.now()
         kind: sa.Case[str] = sa.case(
             (expired, sa.literal_column("'late'")), else_=sa.literal_column("'live'")
@@ -408,7 +411,8 @@ class Lease:
         self, relay_id: str, pid: int, namespace: str, host: str, *, expired: bool
     ) -> bool:
         """Delete a registration if its relay is dead, and return whether it was deleted."""
-        relay, lock = self._relay, self._lock
+        relay = self._relay
+        lock = self._lock
         condition: sa.ColumnElement[bool]
         if namespace == self._pid_namespace and not is_running(pid):
             condition = sa.true()  # its process has exited

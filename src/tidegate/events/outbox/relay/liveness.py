@@ -59,7 +59,8 @@ class SleepLock:
 
     def release(self) -> None:
         """Delete the file, if this object holds the lock."""
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             with suppress(OSError):
                 if os.fstat(file).st_nlink:

@@ -43,7 +43,8 @@ class Lookahead:
     async def read(self, batch: list[Row], limit: int) -> list[Row]:
         """Return rows to send out of turn, given the oldest rows, which were just processed."""
         if not is_full(batch, limit):
-            self._passed, self._search_at = [], 0.0
+            self._passed = []
+            self._search_at = 0.0
             return []
         started = monotonic()
         if started < self._search_at or not (busy := _find_busy(batch)):

@@ -156,7 +156,8 @@ class Partitions:
             # A failed entry kept the checkpoint from advancing. Repeat the others to cover them.
             found = dict(enumerate(await self.read()))
             for index in rest:
-                old, new = before[index], found.get(index)
+                old = before[index]
+                new = found.get(index)
                 if old and new and (old.store, old.completed) == (new.store, new.completed):
                     self.checkpoints[index] = new
             await self._append(rest, entries, records, number, results)

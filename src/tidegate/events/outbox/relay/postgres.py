@@ -106,7 +106,9 @@ class PostgresStore(OutboxStore):
 
     def _build_completion(self, journal: JournalWrite | None) -> sa.Select[Any]:
         """Select the result of the staged call, or true; null if no row was completed."""
-        outbox, relay, steps = self._outbox, self._tables.relay, []
+        outbox = self._outbox
+        relay = self._tables.relay
+        steps = []
         fence = sa.select(relay.c.id).where(relay.c.id == sa.bindparam("lease"))
         allowed = fence.with_for_update(read=True, key_share=True).exists()
         if journal is not None:
@@ -126,7 +128,8 @@ class PostgresStore(OutboxStore):
 
     def _build_sample(self) -> sa.Select[*tuple[Any, ...]]:
         """Select the last id, the snapshot and the value of `_storage`."""
-        ids, func = self._outbox.c.id, sa.func
+        ids = self._outbox.c.id
+        func = sa.func
         table = f"{quote_name(self._outbox.schema)}." if self._outbox.schema else ""
         table += self._outbox.name
         # Only the sequence knows the ids of rows that other lanes have already deleted.
@@ -149,7 +152,8 @@ class PostgresStore(OutboxStore):
         began, because PostgreSQL keeps those until it ends.
         """
         ((last, snapshot, storage),) = await self._fetch(self._sample, seen=self._seen)
-        moved, self._storage = storage != self._storage, storage
+        moved = storage != self._storage
+        self._storage = storage
         if self._seen and (moved or last < self._seen):
             self.rewind()  # ids may have restarted
             return
@@ -181,7 +185,8 @@ class PostgresStore(OutboxStore):
 
     def _scope(self) -> dict[str, Any]:
         # NULL has the effect of an empty array here, and asyncpg encodes it much faster.
-        ids, floors = list(self._open) or None, list(self._open.values()) or None
+        ids = list(self._open) or None
+        floors = list(self._open.values()) or None
         return super()._scope() | {"open_ids": ids, "open_floors": floors}
 
     async def _fetch(self, statement: Any, **values: Any) -> Any:

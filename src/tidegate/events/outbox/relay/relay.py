@@ -106,7 +106,9 @@ class Relay(activity.Sleeper):
         self._asleep = False  # from the start of `sleep` until the start of `wake`
         self._upkeep = upkeep
         # Each group stops at another time. The renewal may even continue during sleep.
-        self._renewal, self._lease_jobs, self._lane_jobs = Jobs(_LOG), Jobs(_LOG), Jobs(_LOG)
+        self._renewal = Jobs(_LOG)
+        self._lease_jobs = Jobs(_LOG)
+        self._lane_jobs = Jobs(_LOG)
         self._rebalanced = asyncio.Event()  # set by each attempt
         self._wakeups = Wakeups(database, self.lanes.values())
         self._delayed = DelayedRows(database, tables.outbox, writer, self.lease)
@@ -241,7 +243,9 @@ class Relay(activity.Sleeper):
 
     def start(self) -> None:
         """Start the tasks."""
-        lease, wakeups, repeat = self.lease, self._wakeups, self._lane_jobs.repeat
+        lease = self.lease
+        wakeups = self._wakeups
+        repeat = self._lane_jobs.repeat
         self._renewal.repeat(
             "The outbox lease renewal",
             lease.renew,
@@ -276,7 +280,8 @@ class Relay(activity.Sleeper):
                 "The outbox scan for logged rows", self._adopt, wakeups.interval
             )
         for claim, transport in self._gateways.items():
-            identify, pause = partial(self._identify, claim), partial(self._check_interval, claim)
+            identify = partial(self._identify, claim)
+            pause = partial(self._check_interval, claim)
             repeat("The gateway check", identify, pause, wait_first=True, periodic=True)
             if transport.gateway_activity is not None:
                 transport.gateway_activity.relays.append(self)
@@ -389,7 +394,8 @@ class Relay(activity.Sleeper):
 
     async def stop_lanes(self, timeout: float) -> None:  # noqa: ASYNC109
         """Finish the sends in flight. Unsent rows stay in the table for another relay."""
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         while self._activities:
             self._activities.pop().relays.remove(self)
         for lane in self.lanes.values():

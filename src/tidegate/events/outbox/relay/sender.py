@@ -274,7 +274,8 @@ class QueueSender(Sender):
 
     def take_effect(self) -> Effect | None:
         """Return the insertion of the collected events."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         if not events:
             return None
         return lambda tx: self._queue.enqueue(tx, self._target, events)

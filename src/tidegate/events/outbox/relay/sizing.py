@@ -43,7 +43,8 @@ class BatchSizer:
 
     def take_limit(self) -> int:
         """Return the limit for pending rows. Growth lasts for one call."""
-        grown, self._grown = self._grown, 0
+        grown = self._grown
+        self._grown = 0
         return max(self.pending_limit, grown)
 
     def grow(self, rows: list[Row], seconds: float) -> None:

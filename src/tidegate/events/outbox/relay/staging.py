@@ -43,7 +43,8 @@ class StagingSender(CheckpointSender):
         """Also find out whether the target is in the outbox's database."""
         await super().verify()
         if not self._probed and self._journal is not None:
-            if isinstance(store := self._transport.direct_store, StagingStore):
+            store = self._transport.direct_store
+            if isinstance(store, StagingStore):
                 async with self._database.begin() as connection:
                     self._stage = await store.open_stage(connection)
             self._probed = True

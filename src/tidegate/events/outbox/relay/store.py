@@ -144,7 +144,8 @@ class OutboxStore:
 
     def assign(self, slots: frozenset[int], lease_id: str) -> None:
         """Set the slots to read, and `rewind`."""
-        self._slots, self.lease_id = self._encode_slots(slots), lease_id
+        self._slots = self._encode_slots(slots)
+        self.lease_id = lease_id
         self.rewind()
 
     def rewind(self) -> None:
@@ -254,7 +255,8 @@ class OutboxStore:
 
     def _split(self, items: Sequence[Item]) -> tuple[list[int], dict[int, Item]]:
         """Return the ids of rows that only this target needed and has completed, and the rest."""
-        done, changed = [], {}
+        done = []
+        changed = {}
         for item in items:
             row = item.row
             if item.status == "completed" and (row.targets == self.target or len(row.states()) < 2):
@@ -265,7 +267,8 @@ class OutboxStore:
 
     async def _update(self, connection: AsyncConnection, items: dict[int, Item]) -> list[int]:
         """Merge states with those that other lanes have stored; return the rows to complete."""
-        outbox, done = self._outbox, []
+        outbox = self._outbox
+        done = []
         locked = (
             sa.select(self._database.now(), *self._metadata)
             .with_hint(outbox, "FORCE INDEX (PRIMARY)", "mysql")
@@ -313,7 +316,8 @@ class OutboxStore:
     @unit_of_work
     async def _settle(self) -> None:
         """Raise `_settled`."""
-        outbox, candidate = self._outbox, self._candidate
+        outbox = self._outbox
+        candidate = self._candidate
         if candidate is not None and monotonic() < candidate.seen_at + _INSERT_SECONDS:
             return
         async with self._database.connect() as connection:
@@ -328,7 +332,8 @@ class OutboxStore:
                 else:
                     self._settled = min(candidate.row_id, first - 1)
             last = await connection.scalar(sa.select(sa.func.max(outbox.c.id))) or 0
-        self._seen, self._candidate = last, None
+        self._seen = last
+        self._candidate = None
         if last - self._settled > SAMPLE_ROWS:
             if self._database.dialect == "sqlite":  # it has one writer at a time
                 self._settled = last
@@ -362,7 +367,8 @@ class OutboxStore:
         self, condition: sa.ColumnElement[bool], index: str
     ) -> sa.Select[*tuple[Any, ...]]:
         """Build the query for one batch in index order, limited in rows and in bytes."""
-        outbox, names = self._outbox, Row.__struct_fields__
+        outbox = self._outbox
+        names = Row.__struct_fields__
         order = ("id",) if index == "PRIMARY" else ("status", "id")
         first = (
             sa.select(*outbox.c[names])

@@ -128,11 +128,13 @@ class Wakeups:
     async def stop(self) -> None:
         """Undo `start`. Idempotent. The caller sets the timeout."""
         local_relays.pop(self._report_write, None)
-        listener, self._listener = self._listener, None
+        listener = self._listener
+        self._listener = None
         if listener is not None:
             listener.unsubscribe(self._rows)
             listener.unsubscribe(self._claims)
-        watcher, self._watcher = self._watcher, None
+        watcher = self._watcher
+        self._watcher = None
         if watcher is not None:
             try:
                 await self._jobs.cancel_tasks()
@@ -210,7 +212,8 @@ class Wakeups:
         if self._watcher is not None:
             with contextlib.suppress(sqlite3.Error):
                 new = _Summary(*await self._watcher.read(_SELECT_SUMMARY, {}))
-                old, self._summary = self._summary, new
+                old = self._summary
+                self._summary = new
                 self._on_commit(old, new)
 
     def _on_commit(self, old: _Summary, new: _Summary) -> None:

@@ -83,7 +83,8 @@ class JetStreamDeadLetters:
 
     async def requeue(self, letter_id: str) -> bool:
         """Publish the original message again, marked so that other groups skip it."""
-        store, message = self._get_store(), await self._read(letter_id)
+        store = self._get_store()
+        message = await self._read(letter_id)
         if message is None:
             return False
         letter, original = _parse(message)

@@ -98,7 +98,8 @@ class KeyOrder:
         """Note the consumer's delivery number ``serial``, and return `HeldMessage.after`."""
         if redelivered or serial != self._last_serial + 1 or seq <= self._last_seq:
             self._after = seq - 1
-        self._last_seq, self._last_serial = seq, -1 if redelivered else serial
+        self._last_seq = seq
+        self._last_serial = -1 if redelivered else serial
         return self._after
 
     def mark_passed(self, subject: str, seq: int) -> None:

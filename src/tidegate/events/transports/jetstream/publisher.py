@@ -71,12 +71,14 @@ async def _reject_oversized(
 
     Return the others.
     """
-    stream, connection = store.events, store.connection
+    stream = store.events
+    connection = store.connection
     if any(len(message.data) + _HEADER_BYTES > stream.max_message for _, message in queue):
         await stream.read_size_limit()
     rejected: dict[str | None, BaseException] = {}
     for index, message in queue:
-        key, size = frames[index].envelope.key, len(message.data)
+        key = frames[index].envelope.key
+        size = len(message.data)
         if size + _DEAD_LETTER_BYTES > connection.max_data:
             rejected[key] = Permanent(connection.describe_oversize(size + _DEAD_LETTER_BYTES))
         elif size + _HEADER_BYTES > stream.max_message:
@@ -88,7 +90,8 @@ async def _reject_oversized(
 
 
 def _peek_batch(queue: deque[tuple[int, Outgoing]], limit: int) -> list[Outgoing]:
-    batch, size = [], 0
+    batch = []
+    size = 0
     for _, message in queue:
         batch.append(message)
         size += len(message.data)

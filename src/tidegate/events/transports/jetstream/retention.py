@@ -43,7 +43,9 @@ class Retention:
 
     async def run_due(self) -> None:
         """Run the jobs whose interval has passed."""
-        store, config, now = self._store, self._config, monotonic()
+        store = self._store
+        config = self._config
+        now = monotonic()
         if due := now >= self._trim_at:
             self._trim_at = now + _TRIM_INTERVAL
         if config.max_len_approx:
@@ -78,7 +80,8 @@ class Retention:
 
     async def _trim_handled(self, min_age: float = 0) -> None:
         """Delete the events that have a group and that all of their groups have acknowledged."""
-        store, generation = self._store, self._store.events.generation
+        store = self._store
+        generation = self._store.events.generation
         end = (await store.events.api("STREAM.INFO"))["state"]["last_seq"] + 1
         if min_age:
             since = datetime.fromtimestamp(max(0, time.time() - min_age), UTC).isoformat()
@@ -93,16 +96,19 @@ class Retention:
                     await store.events.purge(subject, before, generation)
 
     async def _trim_to(self, limit: int) -> None:
-        store, generation = self._store, self._store.events.generation
+        store = self._store
+        generation = self._store.events.generation
         oldest = await store.events.get(next_by_subj=store.all_events)
         excess = await store.count_events() - limit
         if oldest is None or excess <= 0:
             self.over_limit = False
             return
-        end, slowest = oldest.seq + excess, ""
+        end = oldest.seq + excess
+        slowest = ""
         for consumer in await store.list_consumers():
             if (seq := await self._find_unacknowledged(consumer, end)) < end:
-                end, slowest = seq, consumer["name"]
+                end = seq
+                slowest = consumer["name"]
         if end > oldest.seq:
             # A filter makes the server read the whole stream, so it is only the fallback.
             moved = await store.checkpoints.move_beyond(end)
@@ -120,7 +126,8 @@ class Retention:
 
     async def _remove_if_idle(self, consumer: dict[str, Any]) -> tuple[str, bytes] | None:
         """Return the key and value that mark a remaining consumer as idle, if it is."""
-        store, name = self._store, consumer["name"]
+        store = self._store
+        name = consumer["name"]
         key = store.build_idle_key(name)
         if await self._has_workers(name):
             await store.attempts.delete(key)

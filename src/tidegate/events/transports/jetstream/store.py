@@ -149,7 +149,8 @@ class JetStreamStore:
 
     async def configure_consumer(self, action: str, config: dict[str, Any]) -> Any:
         """Create or update a consumer within the server's limits, and return its state."""
-        events, name = self.events, config["durable_name"]
+        events = self.events
+        name = config["durable_name"]
         try:
             return await events.api(
                 "CONSUMER.CREATE", name, stream_name=events.name, config=config, action=action
@@ -189,7 +190,8 @@ class JetStreamStore:
                     config["metadata"]["instance"] = secrets.token_hex(8)
                     await self.delete_consumer(consumer["name"])
                     await self.configure_consumer("create", config)
-            self._checked, self._check_failure = generation, ""
+            self._checked = generation
+            self._check_failure = ""
         except BrokerUnavailable as error:
             self._check_failure = str(error)
 

@@ -99,7 +99,8 @@ class Subscription(GroupSubscription):
 
     async def run(self) -> None:
         """Read until the subscription ends, then release what was not handled."""
-        consumer, connection = self.consumer, self._connection
+        consumer = self.consumer
+        connection = self._connection
         await connection.subscribe(self._inbox, self._on_message)
         await connection.subscribe(self._announcements, self._on_announcement, self._inbox)
         await connection.subscribe(self._surveys, self._on_survey, self._inbox)
@@ -126,7 +127,8 @@ class Subscription(GroupSubscription):
 
     async def record_attempt(self, message_id: bytes, attempt: int) -> None:
         """Store the attempt where it survives this process."""
-        key, ttl = self._build_attempt_key(message_id), expire_after(_ATTEMPTS_TTL)
+        key = self._build_attempt_key(message_id)
+        ttl = expire_after(_ATTEMPTS_TTL)
         # Only handling events frees a full store.
         with translate_errors(), suppress(StoreFull):
             await self._send_acks()
@@ -134,7 +136,8 @@ class Subscription(GroupSubscription):
 
     async def record_retry(self, message_id: bytes, attempts: int, delay: float) -> None:
         """Store when the next attempt is due. That applies while the count is unchanged."""
-        key, ttl = self._build_attempt_key(message_id), expire_after(_ATTEMPTS_TTL + delay)
+        key = self._build_attempt_key(message_id)
+        ttl = expire_after(_ATTEMPTS_TTL + delay)
         due = Outgoing(f"{key}.due", msgspec.json.encode((attempts, time.time() + delay)), ttl)
         with translate_errors(), suppress(StoreFull):
             await self._store.attempts.write(due)
@@ -144,7 +147,8 @@ class Subscription(GroupSubscription):
         self, message_id: bytes, error: str, attempts: int, notification: Frame | None
     ) -> None:
         """Store the letter, publish its notification, and only then acknowledge."""
-        store, delivery = self._store, self._held[message_id]
+        store = self._store
+        delivery = self._held[message_id]
         envelope = delivery.envelope
         letter = DeadLetter(
             id=f"{self._name}.{message_id.decode()}",
@@ -173,7 +177,8 @@ class Subscription(GroupSubscription):
 
     async def _load_attempts(self, message_id: bytes) -> tuple[int, float | None]:
         """Return the attempts so far, and the seconds left of a retry delay."""
-        bucket, key = self._store.attempts, self._build_attempt_key(message_id)
+        bucket = self._store.attempts
+        key = self._build_attempt_key(message_id)
         attempts = int(found.data) if (found := await bucket.get(last_by_subj=key)) else 0
         if attempts and (found := await bucket.get(last_by_subj=f"{key}.due")):
             failed, due = msgspec.json.decode(found.data)
@@ -183,14 +188,16 @@ class Subscription(GroupSubscription):
 
     async def _recover(self) -> None:
         """Forget the sequences that a restored stream may have given to other messages."""
-        events, generation = self._store.events, self._store.events.generation
+        events = self._store.events
+        generation = self._store.events.generation
         if generation == self._generation:
             return
         intact: set[int] = set()  # generations, from their newest surviving message down
         for message in sorted(self._held.values(), key=attrgetter("seq"), reverse=True):
             if not message.seq or message.generation in intact:
                 continue
-            found, stamp = await events.get(seq=message.seq), int(message.id.partition(b"-")[2])
+            found = await events.get(seq=message.seq)
+            stamp = int(message.id.partition(b"-")[2])
             stored_at = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=stamp // 1000)
             if found and datetime.fromisoformat(found.time) == stored_at:
                 intact.add(message.generation)
@@ -200,9 +207,11 @@ class Subscription(GroupSubscription):
                 message.seq = message.after = 0
         for message in self._waiting.values():
             message.blocker = 0
-        self._order, self._survey = KeyOrder(events, self._order.floor), None
+        self._order = KeyOrder(events, self._order.floor)
+        self._survey = None
         await self._refresh()
-        self._generation, self._requested = generation, 0
+        self._generation = generation
+        self._requested = 0
 
     async def _step(self) -> None:
         await self._recover()
@@ -241,7 +250,8 @@ class Subscription(GroupSubscription):
             self._wakeup.set()
 
     async def _pull(self) -> None:
-        demand, elapsed = self.consumer.demand(), monotonic() - self._pulled_at
+        demand = self.consumer.demand()
+        elapsed = monotonic() - self._pulled_at
         if not demand or (self._requested > 0 and elapsed < 2 * _PULL_SECONDS):
             return
         # Blocked workers keep pulling slowly: the message they wait for may need redelivery.
@@ -252,7 +262,8 @@ class Subscription(GroupSubscription):
         request |= {name: min(request[name], most) for name, most in self._pull_limits.items()}
         subject = f"$JS.API.CONSUMER.MSG.NEXT.{self._store.events.name}.{self._name}"
         await self._connection.send(Outgoing(subject, msgspec.json.encode(request)), self._inbox)
-        self._requested, self._pulled_at = request["batch"], monotonic()
+        self._requested = request["batch"]
+        self._pulled_at = monotonic()
 
     async def _on_message(self, message: Incoming) -> None:
         self._wakeup.set()
@@ -265,10 +276,12 @@ class Subscription(GroupSubscription):
                 self.consumer.warn(BrokerUnavailable(f"NATS rejected a pull: {reason[0].decode()}"))
             return
         self._requested -= 1
-        tokens, reply = bytes(message.reply).split(b"."), message.reply.decode()
+        tokens = bytes(message.reply).split(b".")
+        reply = message.reply.decode()
         count, seq, serial, stamp = map(int, tokens[4:8] if len(tokens) == 9 else tokens[6:10])
         after = self._order.receive(seq, serial, redelivered=count > 1)
-        message_id, subject = b"%d-%d" % (seq, stamp), message.subject.decode(errors="replace")
+        message_id = b"%d-%d" % (seq, stamp)
+        subject = message.subject.decode(errors="replace")
         only_for = message.header(ONLY_FOR.encode())
         if message_id in self._held:
             self._held[message_id].reply = reply
@@ -312,7 +325,9 @@ class Subscription(GroupSubscription):
             self._wakeup.set()
 
     async def _submit(self, delivery: HeldMessage) -> None:
-        store, attempts, retry_in = self._store, 0, None
+        store = self._store
+        attempts = 0
+        retry_in = None
         if delivery.data is None and (found := await store.events.get(seq=delivery.seq)):
             store.events.check_generation(self._generation)
             delivery.data = found.data
@@ -387,10 +402,14 @@ class Subscription(GroupSubscription):
         instance = info["config"]["metadata"].get("instance", "")
         if instance != self._instance:
             self._stream_created = (await events.api("STREAM.INFO"))["created"]
-            self._instance, self._order, self._requested = instance, KeyOrder(events), 0
+            self._instance = instance
+            self._order = KeyOrder(events)
+            self._requested = 0
         self._order.set_floor(read_floor(info))
-        self._ack_wait, self._refreshed_at = info["config"]["ack_wait"] / 1e9, monotonic()
-        self._floor_time, self._floor_generation = info["ts"], generation
+        self._ack_wait = info["config"]["ack_wait"] / 1e9
+        self._refreshed_at = monotonic()
+        self._floor_time = info["ts"]
+        self._floor_generation = generation
         limits = {"batch": "max_batch", "max_bytes": "max_bytes", "expires": "max_expires"}
         self._pull_limits = {
             name: most for name, key in limits.items() if (most := info["config"].get(key, 0)) > 0
@@ -399,7 +418,8 @@ class Subscription(GroupSubscription):
 
     async def _create(self) -> Any:
         stream = await self._store.events.api("STREAM.INFO")
-        last, floor = stream["state"]["last_seq"], self._order.floor
+        last = stream["state"]["last_seq"]
+        floor = self._order.floor
         if not self._stream_created and self._config.start_id == "$":
             floor = last
         elif floor and self._floor_generation != self._store.events.generation:

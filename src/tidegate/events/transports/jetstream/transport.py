@@ -160,7 +160,8 @@ class JetStreamTransport(GroupTransport[Subscription]):
         return await store_events(store, frames, fence, value)
 
     async def _disconnect(self) -> None:
-        store, self._store = self._store, None
+        store = self._store
+        self._store = None
         for subscription in self._subscriptions.values():
             subscription.leave()
         try:
@@ -184,4 +185,5 @@ class JetStreamTransport(GroupTransport[Subscription]):
             except Exception as error:  # noqa: BLE001 - tried again after the interval
                 if self.healthy:
                     _LOG.warning("The %s transport will retry %s. %s", self.name, self._url, error)
-                self.healthy, self._problem = False, describe_problem(error)
+                self.healthy = False
+                self._problem = describe_problem(error)

@@ -132,7 +132,8 @@ class GroupReader:
         self, message_id: bytes, error: str, attempts: int, notification: Frame | None
     ) -> None:
         """Move an entry to the dead letters in one atomic step."""
-        store, envelope = self._store, self._active.get(message_id)
+        store = self._store
+        envelope = self._active.get(message_id)
         event_id, key = (None, None) if envelope is None else (envelope.id, envelope.key)
         metadata = LetterMetadata(self.stream, self._group, error, attempts, event_id, key)
         keys = [self.stream, store.dead_letters, store.registry]
@@ -157,7 +158,8 @@ class GroupReader:
         return max(0, min(self._consumer.demand(), room))
 
     async def _heartbeat(self, claim_limit: int) -> None:
-        config, now = self._store.config, monotonic()
+        config = self._store.config
+        now = monotonic()
         idle = max(1, round(config.claim_idle * 1000))
         claimed, live = await self._run("heartbeat", self._name, idle, claim_limit)
         self._reclaimed.update(claimed)
@@ -176,7 +178,8 @@ class GroupReader:
         for entry_id in (*acks, *self._dead):
             self._active.pop(entry_id, None)
         self._dead.clear()
-        active, count = len(self._active) if self._in_sync else -1, self._demand()
+        active = len(self._active) if self._in_sync else -1
+        count = self._demand()
         messages, pending, oldest, tail = await self._run(
             "poll", self._name, b" ".join(acks), active, count, self._consumer.free_bytes
         )
@@ -187,7 +190,9 @@ class GroupReader:
         self._move_floor(oldest, tail)
         if self._generation != self._store.generation:
             # After a failover, the same number of pending entries may not be the same entries.
-            self._generation, self._in_sync, self._heartbeat_at = self._store.generation, False, 0.0
+            self._generation = self._store.generation
+            self._in_sync = False
+            self._heartbeat_at = 0.0
         elif pending is None:
             await self._submit(messages, {})
         else:
@@ -199,7 +204,8 @@ class GroupReader:
         ready = list(attempts)
         if 0 < len(ready) < len(pending):
             await self._load_keys([row[0] for row in pending])
-            ready, blocked = [], set()
+            ready = []
+            blocked = set()
             for entry_id, owner, _, _ in pending:
                 key = self._keys[entry_id]
                 if owner != self._name:
@@ -214,7 +220,8 @@ class GroupReader:
         if waiting[:1] != self._waiting[:1]:
             self._waiting_since = now
         self._recheck_at = now + min(_MAX_RECHECK, _MIN_RECHECK + (now - self._waiting_since) / 2)
-        self._waiting, self._in_sync = waiting, not waiting
+        self._waiting = waiting
+        self._in_sync = not waiting
 
     async def _load_keys(self, ids: list[bytes]) -> None:
         self._keys = {entry_id: self._keys[entry_id] for entry_id in ids if entry_id in self._keys}
@@ -233,7 +240,8 @@ class GroupReader:
             except UnknownPayload as error:
                 await self._quarantine(entry_id, describe_error(error))
                 continue
-            made, reclaimed = attempts.get(entry_id, 0), entry_id in self._reclaimed
+            made = attempts.get(entry_id, 0)
+            reclaimed = entry_id in self._reclaimed
             retry_in = due_ms[0] / 1000 if due_ms else None
             message = Message(
                 self, entry_id, len(frame), made, reclaimed=reclaimed, retry_in=retry_in

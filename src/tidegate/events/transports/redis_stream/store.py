@@ -93,7 +93,8 @@ class RedisStreamStore:
 
     async def close(self) -> None:
         """Close all connections."""
-        router, self._router = self._router, None
+        router = self._router
+        self._router = None
         if router is not None:
             await router.close()
 
@@ -117,7 +118,8 @@ class RedisStreamStore:
 
     async def run(self, script: str, keys: Sequence[str], *args: str | bytes | int) -> Any:
         """Run a script from the ``lua`` directory."""
-        source, write = _load_script(script), script in _NOT_REPEATABLE
+        source = _load_script(script)
+        write = script in _NOT_REPEATABLE
         with self._use() as router:
             return await router.evaluate(source, keys, *args, write=write, replicate=write)
 

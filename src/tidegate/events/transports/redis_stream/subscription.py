@@ -48,7 +48,8 @@ class Subscription(GroupSubscription):
 
     async def join(self) -> None:
         """Create the group on the streams that are known now."""
-        store, pattern = self._store, self._pattern.text
+        store = self._store
+        pattern = self._pattern.text
         self.discover(await store.list_streams())
         if not is_pattern(pattern):
             self.discover(store.stream_key(pattern, n) for n in range(store.config.partitions))

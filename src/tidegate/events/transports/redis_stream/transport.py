@@ -138,7 +138,8 @@ class RedisStreamTransport(GroupTransport[Subscription]):
                     size += len(frames[index].body)
                 elif key:
                     rejected[key] = refusal
-            fence, following = ("", "", "", ""), None
+            fence = ("", "", "", "")
+            following = None
             if expected is not None:
                 final = expected if any(results) else Checkpoint(expected.store, value)
                 following = expected.intermediate() if queue else final
@@ -278,7 +279,8 @@ class RedisStreamTransport(GroupTransport[Subscription]):
     async def _maintain(self) -> None:
         """Discover new streams, trim those whose groups have caught up, and sweep groups."""
         config = self._config
-        trim_at, sweep_at = 0.0, monotonic() + config.idle_group_sweep_interval
+        trim_at = 0.0
+        sweep_at = monotonic() + config.idle_group_sweep_interval
         while True:
             await asyncio.sleep(_DISCOVERY_INTERVAL)
             try:
@@ -302,7 +304,8 @@ class RedisStreamTransport(GroupTransport[Subscription]):
             except Exception as error:  # noqa: BLE001 - tried again after the interval
                 if self.healthy:
                     _LOG.warning("The %s transport will retry. %s", self.name, error)
-                self.healthy, self._problem = False, describe_problem(error)
+                self.healthy = False
+                self._problem = describe_problem(error)
                 # After an outage every consumer looks idle until it has reconnected.
                 sweep_at = monotonic() + config.idle_group_sweep_interval
 

@@ -99,7 +99,8 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         if self._state is not None:
             raise RuntimeError("the broker is already running")
         connection = Connection(self.url, self._timeout)
-        store, pages = ChannelStore(connection), asyncio.Semaphore(_CONCURRENT_PAGES)
+        store = ChannelStore(connection)
+        pages = asyncio.Semaphore(_CONCURRENT_PAGES)
         self._state = _Running(sink, store, BatchPublisher(store), pages, set())
         try:
             await connection.open()
@@ -113,7 +114,8 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
 
     async def stop(self) -> None:
         """Close the connection and fail pending calls. Idempotent."""
-        state, self._state = self._state, None
+        state = self._state
+        self._state = None
         if state is not None:
             for publisher in (state.publisher, *state.appending):
                 publisher.fail_waiting("the broker has stopped")
@@ -142,7 +144,9 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
 
     async def subscribe(self, channels: Iterable[str]) -> dict[str, Head]:
         """Subscribe first and read the heads second, so that no event falls in between."""
-        store, names, deliver = self._running.store, list(channels), self._deliver
+        store = self._running.store
+        names = list(channels)
+        deliver = self._deliver
         for name in names:
             await store.connection.subscribe(store.live_prefix + escape(name), deliver)
         await store.stream.probe()
@@ -156,7 +160,8 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
 
     async def heads(self, channels: Iterable[str]) -> dict[str, Head]:
         """Return the channels' heads. Without channels, check that the leader responds."""
-        store, names = self._running.store, set(channels)
+        store = self._running.store
+        names = set(channels)
 
         async def read(name: str) -> tuple[str, Head]:
             return name, (await store.load_and_renew(name)).state.head
@@ -239,11 +244,13 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
     async def _deliver(self, message: Incoming) -> None:
         if self._state is None:
             return
-        sink, record = self._state.sink, decode_record(0, message.data)
+        sink = self._state.sink
+        record = decode_record(0, message.data)
         channel = unquote(message.subject.rpartition(b".")[2].decode())
         if record.state.reset:
             sink.on_reset(channel, record.state.head)
-        events, on_burst = record.decode_events(), getattr(sink, "on_burst", None)
+        events = record.decode_events()
+        on_burst = getattr(sink, "on_burst", None)
         for event in events:
             if on_burst and (event is events[0] or not self._turn_events):
                 on_burst(channel, len(events))

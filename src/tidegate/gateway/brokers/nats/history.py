@@ -33,7 +33,8 @@ async def read_page(
     page: list[Publication] = []
     if dropped == last.state.count or (not newest_first and (after or "") >= head.position):
         return HistoryPage(publications=page, head=head, complete=True)
-    walk, size = _walk_backward if newest_first else _walk_forward, 0
+    walk = _walk_backward if newest_first else _walk_forward
+    size = 0
     async with aclosing(walk(store, channel, last, after, dropped)) as records:
         async for record in records:
             if record.state.epoch != head.epoch or record.state.count <= dropped:
@@ -59,7 +60,8 @@ def _continues(page: list[Publication], event: Publication) -> bool:
 async def _walk_forward(
     store: ChannelStore, channel: str, last: Record, after: str | None, dropped: int
 ) -> AsyncGenerator[Record]:
-    seq, subject = first_sequence(after or ""), store.subject("log", channel)
+    seq = first_sequence(after or "")
+    subject = store.subject("log", channel)
     buffer: list[Record] = []
     use_replicas = True
     while seq <= last.state.previous:

@@ -122,7 +122,9 @@ class BatchPublisher:
         *,
         ordered: bool,
     ) -> _Event:
-        body, key, store = encode_event(request), request.idempotency_key, self._store
+        body = encode_event(request)
+        key = request.idempotency_key
+        store = self._store
         subject = None if key is None else f"{store.subject('key', request.channel)}.{digest(key)}"
         return _Event(request, body, subject, len(body) + _OVERHEAD, ordered, result)
 
@@ -134,7 +136,9 @@ class BatchPublisher:
             self._workers -= 1
 
     async def _publish_next(self, channel: str) -> None:
-        queue, batch, size = self._queues[channel], _Batch(), 0
+        queue = self._queues[channel]
+        batch = _Batch()
+        size = 0
         limit = min(_BATCH_BYTES, self._store.connection.max_data)
         for _ in range(min(len(queue), _BATCH_EVENTS)):
             if size and size + queue[0].size > limit:
@@ -174,12 +178,16 @@ class BatchPublisher:
         cached = None if conflicts else await store.begin_cached(channel)
         state = cached or await store.begin(channel)
         if batch.generation != store.stream.generation:
-            batch.known, batch.orphans, batch.generation = {}, {}, store.stream.generation
+            batch.known = {}
+            batch.orphans = {}
+            batch.generation = store.stream.generation
         # Keys are assumed to be new. If the log has not moved, a key caused the conflict.
         if state.previous == batch.previous or conflicts % 4 == 3:
             await self._load_keys(channel, batch)
         batch.previous = state.previous
-        known, results, keys = batch.known.copy(), [], []
+        known = batch.known.copy()
+        results = []
+        keys = []
         events: list[tuple[str, str, msgspec.Raw]] = []
         for event in batch.events:
             if event.key_subject in known:
@@ -203,7 +211,8 @@ class BatchPublisher:
 
     async def _fit(self, channel: str, events: list[_Event]) -> None:
         """Return the events that exceed the stream's limits to the queue, or raise `_Oversized`."""
-        stream, size = self._store.stream, sum(event.size for event in events)
+        stream = self._store.stream
+        size = sum(event.size for event in events)
         while len(events) > 1 and (len(events) >= stream.max_batch or size > stream.max_message):
             size -= events[-1].size
             self._queues[channel].appendleft(events.pop())
@@ -279,7 +288,9 @@ class GroupCommit:
 
     async def _write_next(self) -> None:
         merged: list[Outgoing] = []
-        queue, ends, size = self._queue, {}, 0
+        queue = self._queue
+        ends = {}
+        size = 0
         while queue and size < _MERGED_BYTES:
             messages, merge, result = queue[0]
             if merged and (not merge or len(merged) + len(messages) > self._stream.max_batch):

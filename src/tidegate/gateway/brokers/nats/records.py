@@ -85,11 +85,13 @@ class State(msgspec.Struct, array_like=True, gc=False):
 
     def append(self, request: PublishRequest, index: int) -> PublishResult:
         """Advance by the record's event number ``index``, unless its version is too old."""
-        version, policy = request.version, request.policy
+        version = request.version
+        policy = request.policy
         suppressed = version is not None and self.version is not None and version <= self.version
         if not suppressed:
             number = (self.previous + 1) << _INDEX_BITS | index
-            self.prev, self.position = self.position, make_position(number, os.urandom(4))
+            self.prev = self.position
+            self.position = make_position(number, os.urandom(4))
             self.first = self.first or self.position
             self.version = self.version if version is None else version
             self.count += 1

@@ -84,7 +84,9 @@ class Retention:
 
     async def _free(self, entry: tuple[str, int]) -> _Expired | None:
         """Free what needs no write, given a log's subject and length."""
-        (subject, length), store, generation = entry, self._store, self._stream.generation
+        (subject, length) = entry
+        store = self._store
+        generation = self._stream.generation
         channel = unquote(subject.rpartition(".")[2])
         try:
             last = await store.read(channel)
@@ -92,7 +94,8 @@ class Retention:
             return None
         if last is None:
             return None
-        state, now = last.state, time.time()
+        state = last.state
+        now = time.time()
         if now > state.written + state.keep + RENEWAL:
             await self._stream.purge(store.subject("snapshot", channel), last.seq, generation)
             await self._stream.purge(subject, last.seq + 1, generation)

@@ -90,7 +90,8 @@ class ChannelStore:
 
     async def read(self, channel: str, seq: int | None = None) -> Record | None:
         """Ask the leader for the first record from ``seq`` on, or for the last one."""
-        subject, get = self.subject("log", channel), self.stream.get
+        subject = self.subject("log", channel)
+        get = self.stream.get
         found = await (get(next_by_subj=subject, seq=seq) if seq else get(last_by_subj=subject))
         try:
             return None if found is None else decode_record(found.seq, found.data)
@@ -112,7 +113,8 @@ class ChannelStore:
     async def load_and_renew(self, channel: str) -> Record:
         """Like `load`, and keep the channel alive and delete its expired events."""
         record = await self.load(channel)
-        state, now = record.state, time.time()
+        state = record.state
+        now = time.time()
         # An empty record after a large one makes the periodic head checks cheap.
         wasteful = len(record.events) > _LARGE_RECORD or state.has_expired(now)
         if now - state.written > (_IDLE if wasteful else RENEWAL) and not self.connection.full:
@@ -132,7 +134,8 @@ class ChannelStore:
             await asyncio.sleep(min(_MAX_BACKOFF, 3 * self._write_seconds))
         elif cached := self._cache.get(channel):
             # A restored stream reuses sequences, which compare-and-set alone would not notice.
-            (generation, seq, state), now = cached, time.time()
+            (generation, seq, state) = cached
+            now = time.time()
             if generation == self.stream.generation and 0 <= now - state.written < _CACHE_SECONDS:
                 return state.follow(seq, now)
         return None
@@ -140,7 +143,8 @@ class ChannelStore:
     async def retry(self, channel: str, attempt: Callable[[int], Awaitable[_T]]) -> _T:
         """Call ``attempt`` with the number of conflicts so far, until there is none."""
         now = asyncio.get_running_loop().time
-        deadline, conflicts = now() + self.connection.timeout, 0
+        deadline = now() + self.connection.timeout
+        conflicts = 0
         while True:
             try:
                 return await attempt(conflicts)
@@ -178,7 +182,8 @@ class ChannelStore:
         if replaces_log:
             headers |= ROLLUP
         data = msgspec.msgpack.encode((state, events))
-        generation, started = self.stream.generation, time.time()
+        generation = self.stream.generation
+        started = time.time()
         record = Outgoing(self.subject("log", channel), data, headers)
         seq = await (write or self.stream.write)(*extra, record)
         self._write_seconds = max(0.001, time.time() - started)
@@ -187,14 +192,17 @@ class ChannelStore:
             self._cache[channel] = generation, seq, state
             if len(self._cache) > _CACHED_CHANNELS:
                 self._cache.popitem(last=False)
-        dropped, step = state.count - state.kept, max(_MIN_TRIM, state.kept)
+        dropped = state.count - state.kept
+        step = max(_MIN_TRIM, state.kept)
         if dropped >= step and dropped % step < len(events) and not replaces_log:
             self._schedule_trim(channel)
         return seq
 
     async def seek(self, channel: str, last: Record, dropped: int) -> int:
         """Bisect for a sequence that skips the records within the first ``dropped`` events."""
-        low, middle, high = 1, 1, last.seq
+        low = 1
+        middle = 1
+        high = last.seq
         while low < high:
             record = await self.read(channel, middle) or last
             if record.seq < high and record.state.count <= dropped:

@@ -248,7 +248,8 @@ class PostgresBroker(
 
     async def stop(self) -> None:
         """Close all connections and fail pending calls. Idempotent."""
-        state, self._state = self._state, None
+        state = self._state
+        self._state = None
         if state is None:
             return
         try:
@@ -305,7 +306,8 @@ class PostgresBroker(
         """See `StagingStore.open_stage`. URLs prove nothing, but a lock is seen only there."""
         if connection.dialect.name != "postgresql":
             return None
-        state, key = self._running, secrets.randbits(63)
+        state = self._running
+        key = secrets.randbits(63)
         stage = AppendStage(self, self._schema, state.publisher.function, state.note_append)
         if state.pool.owns(connection):
             return stage  # the limit may leave no second connection for the test below
@@ -338,7 +340,8 @@ class PostgresBroker(
             return [build_error(request, NOT_RUNNING) for request in append.items]
         items, fence = prepare_append(source, append)
         events = [item for item in items if isinstance(item, Event)]
-        stage, store = AppendStage.find(self), self._state.publisher.store
+        stage = AppendStage.find(self)
+        store = self._state.publisher.store
         results = iter(stage.add(events, fence) if stage and fence else await store(events, fence))
         return [next(results) if isinstance(item, Event) else item for item in items]
 
@@ -354,7 +357,8 @@ class PostgresBroker(
 
     async def heads(self, channels: Iterable[str]) -> dict[str, Head]:
         """Return the channels' heads. Without channels, check that a primary responds."""
-        names, pool = list(channels), self._running.pool
+        names = list(channels)
+        pool = self._running.pool
         heads: dict[str, Head] = {}
         while True:  # also repeats a channel that was swept during the call
             rows = await pool.call("heads", names[:_HEADS], columns="name, epoch, head", check=True)
@@ -458,7 +462,9 @@ class AppendStage(Stage):
     @contextmanager
     def collect(self) -> Iterator[None]:
         """See `Stage.collect`."""
-        self._events, self._fence, self._collecting = [], [], True
+        self._events = []
+        self._fence = []
+        self._collecting = True
         token = _CURRENT_STAGE.set(self)
         try:
             yield
@@ -480,8 +486,10 @@ class AppendStage(Stage):
         self._commit = None
         if not self._fence:
             return None
-        events, values = self._events, encode_batch(self._events, self._fence)
-        self._events, self._fence = [], []
+        events = self._events
+        values = encode_batch(self._events, self._fence)
+        self._events = []
+        self._fence = []
 
         def keep_result(replies: Sequence[bytes]) -> None:
             self._commit = decode_commit(events, replies)
@@ -491,7 +499,8 @@ class AppendStage(Stage):
 
     def committed(self) -> None:
         """See `Stage.committed`."""
-        commit, self._commit = self._commit, None
+        commit = self._commit
+        self._commit = None
         self._on_stored(commit)
 
 

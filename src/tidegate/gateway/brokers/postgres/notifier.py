@@ -28,7 +28,8 @@ class NodeNotifier:
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
-        self._wanted, self._idle = asyncio.Event(), asyncio.Event()
+        self._wanted = asyncio.Event()
+        self._idle = asyncio.Event()
         self._idle.set()
         self._payload = ""  # of the next notification; empty if it is shared
 

@@ -79,7 +79,8 @@ class BatchPublisher:
             while not self._queue:
                 self._wakeup.clear()
                 await self._wakeup.wait()
-            batch, size = [], 0
+            batch = []
+            size = 0
             for event, _ in self._queue:
                 batch.append(event)
                 size += event.size

@@ -60,7 +60,8 @@ def prepare(request: PublishRequest) -> Event | PublishError:
 
 
 def _prepare(request: PublishRequest) -> Event:
-    channel, key = request.channel.encode(), None
+    channel = request.channel.encode()
+    key = None
     if b"\0" in channel or len(channel) > _MAX_INDEXED_BYTES:
         raise ValueError("the channel name is too long or contains NUL")
     if request.version is not None and abs(request.version) >= 2**63:
@@ -127,12 +128,14 @@ def _drop_repeats(events: Sequence[Event]) -> list[Event]:
 
 def decode_commit(events: Sequence[Event], replies: Sequence[bytes]) -> Commit | None:
     """Return ``None`` if nothing was stored, or an older SQL function did not say after what."""
-    distinct, rows = _drop_repeats(events), []
+    distinct = _drop_repeats(events)
+    rows = []
     if len(replies) <= len(distinct):
         return None
     for (request, attributes, _, _), reply in zip(distinct, replies, strict=False):
         if not reply[0]:  # neither suppressed nor a duplicate
-            number, payload = int.from_bytes(reply[17:25]), bytes(request.payload)
+            number = int.from_bytes(reply[17:25])
+            payload = bytes(request.payload)
             place = reply[1:17].decode(), reply[17:29], reply[29:]
             rows.append((number, request.channel, len(payload), *place, attributes, payload))
     return Commit(int.from_bytes(replies[-1]), rows[-1][0], rows) if rows else None
@@ -140,7 +143,8 @@ def decode_commit(events: Sequence[Event], replies: Sequence[bytes]) -> Commit |
 
 def decode_results(events: Sequence[Event], replies: Sequence[bytes]) -> list[PublishResult]:
     """Return a result for each event that was given to `encode_batch`."""
-    results, remaining = [], iter(replies)
+    results = []
+    remaining = iter(replies)
     by_key: dict[bytes | None, bytes] = {}
     for event in events:
         repeated = event.key is not None and event.key in by_key

@@ -33,7 +33,8 @@ class Sweeper:
     def note_append(self) -> None:
         """Return to the usual interval."""
         if self._backoff > 1:
-            self._backoff, self._due = 1, 0.0
+            self._backoff = 1
+            self._due = 0.0
 
     async def _sweep_if_due(self) -> None:
         if monotonic() >= self._due:
@@ -41,7 +42,8 @@ class Sweeper:
 
     async def sweep(self) -> None:
         """Run one pass."""
-        started, interval = monotonic(), self._interval
+        started = monotonic()
+        interval = self._interval
         name: str | None = ""
         more_keys = False
         while name is not None:

@@ -71,7 +71,8 @@ class Tail:
         self._advancing = False  # `_advance` is running, so nothing else may move the cursor
         self._connected = True  # as the sink was last told
         self._asleep = False
-        self._poll, self._active_until = _MIN_POLL, 0.0
+        self._poll = _MIN_POLL
+        self._active_until = 0.0
         self._jobs = Jobs(_log)
         self._advance_soon: Callable[[], None] = lambda: None
 
@@ -200,7 +201,8 @@ class Tail:
     async def _read_page(self, limit: int) -> None:
         (last, server, *_), *rows = await self._pool.call("tail", self._cursor, limit, check=True)
         if server != self.server or last < self._cursor:  # a pooler hides reconnects
-            self.server, self._cursor = server, min(self._cursor, last)
+            self.server = server
+            self._cursor = min(self._cursor, last)
             self._disconnect()
         await self._deliver_page(rows)
         if self._asleep or not self._channels:
@@ -213,16 +215,20 @@ class Tail:
 
     async def _deliver_page(self, rows: list[Any]) -> None:
         """Deliver the rows that follow the cursor, and move it past them."""
-        wanted, size = [], 0
+        wanted = []
+        size = 0
         for row in rows:
             if row[1] in self._channels:
                 wanted.append(row)
                 size += row[2]
             if size >= PAGE_BYTES or row is rows[-1]:
                 await self._deliver(wanted)
-                self._cursor, wanted, size = row[0], [], 0
+                self._cursor = row[0]
+                wanted = []
+                size = 0
         if rows:
-            self._poll, self._active_until = _MIN_POLL, monotonic() + _ACTIVE_SECONDS
+            self._poll = _MIN_POLL
+            self._active_until = monotonic() + _ACTIVE_SECONDS
 
     async def _deliver(self, rows: list[Any]) -> None:
         numbers = [row[0] for row in rows if row[-1] is None]
@@ -243,7 +249,8 @@ class Tail:
                     self._on_burst(channel, counts[channel])
                 event = decode_event(epoch, position, prev, attributes, payload)
                 self._sink.on_publication(channel, event)
-            turn_events, turn_bytes = turn_events + 1, turn_bytes + size
+            turn_events = turn_events + 1
+            turn_bytes = turn_bytes + size
             if turn_events >= TURN_EVENTS // 2 or turn_bytes >= TURN_BYTES // 2:
                 # Let streams write, or a burst would overflow the backlog of even a fast client.
                 turn_events = turn_bytes = 0

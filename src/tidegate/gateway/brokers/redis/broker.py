@@ -105,7 +105,8 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
             raise RuntimeError("the broker is already running")
         router = Router(self.url, self._timeout)
         subscriber = Subscriber(router, sink)
-        publisher, reader = BatchPublisher(router), HistoryReader(router)
+        publisher = BatchPublisher(router)
+        reader = HistoryReader(router)
         snapshots = asyncio.Semaphore(_CONCURRENT_SNAPSHOTS)
         self._state = _Running(sink, router, publisher, subscriber, reader, snapshots)
         try:
@@ -131,7 +132,8 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
             )
 
     async def _set_up(self, router: Router) -> None:
-        partition, prefix = router.layout.partitions[0], self.url.prefix
+        partition = router.layout.partitions[0]
+        prefix = self.url.prefix
         try:
             problem = await router.run_script("setup", [f"{partition.prefix}format"])
         except BrokerUnavailable as error:
@@ -148,7 +150,8 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
 
     async def stop(self) -> None:
         """Close all connections and fail pending calls. Idempotent."""
-        state, self._state = self._state, None
+        state = self._state
+        self._state = None
         if state is not None:
             await state.router.close()
 

@@ -116,7 +116,8 @@ class BatchPublisher:
         if not count:
             done.set_result([])
         call = _Call([None] * count, count, done)
-        locate, queues = self._router.layout.locate, {}
+        locate = self._router.layout.locate
+        queues = {}
         for index, request in enumerate(requests):
             if self._queued_bytes >= _MAX_QUEUED_BYTES:
                 call.set_result(index, build_error(request, _FULL))
@@ -184,7 +185,8 @@ class BatchPublisher:
     async def _check_size(
         self, partition: Partition, request: PublishRequest
     ) -> PublishError | None:
-        key, size = partition.checkpoints, len(request.payload)
+        key = partition.checkpoints
+        size = len(request.payload)
         try:
             problem = await self._router.execute(
                 partition.slot, "read", lambda connection: describe_oversize(connection, key, size)
@@ -246,7 +248,9 @@ class BatchPublisher:
         queue.batches -= 1
         if isinstance(replies, BrokerUnavailable):
             # Otherwise each queued batch would wait for a timeout of its own.
-            unsent, queue.events, queue.sendable = queue.events, deque(), 0
+            unsent = queue.events
+            queue.events = deque()
+            queue.sendable = 0
             self._queued_bytes -= sum(event.size for event in unsent)
             _fail(batch, str(replies), certain=was_not_executed(replies))
             _fail(unsent, str(replies), certain=True)
@@ -302,7 +306,8 @@ class _Pipeline:
                 complete &= self._accept(chunk, reply)
 
     def _send_chunk(self, *, complete: bool) -> None:
-        events, fence = _take_batch(self._unsent), []
+        events = _take_batch(self._unsent)
+        fence = []
         expected = following = self._sent[-1].checkpoint if self._sent else self._confirmed
         if expected is not None:
             final = Checkpoint(expected.store, self._value) if complete else expected
@@ -363,7 +368,8 @@ def _take_batch(queue: deque[_Event], blocked: Container[str] = ()) -> list[_Eve
         event = queue.popleft()
         if event.request.channel not in blocked:
             batch.append(event)
-            count, size = count + 1, size + event.size
+            count = count + 1
+            size = size + event.size
         else:
             skipped.append(event)
             if len(skipped) == _BATCH_EVENTS:
@@ -391,17 +397,20 @@ def _build_arguments(
     bodies: list[bytes] = []
     policies: list[msgspec.Raw] = []
     steps: list[object] = []
-    policy, policy_number = None, 0
+    policy = None
+    policy_number = 0
     for run in runs:
         ordered += run
         first = run[0].request
         keys += partition.channel_keys(first.channel)
         if first.policy is not policy:
-            policy, policy_number = first.policy, policy_number + 1
+            policy = first.policy
+            policy_number = policy_number + 1
             policies.append(msgspec.Raw(encode_policy(policy)))
         steps += (partition.topic_prefix + first.channel, policy_number, len(run))
         for event, random_part in zip(run, random):  # noqa: B905 - `random` is endless
-            version, key = event.request.version, event.idempotency_key
+            version = event.request.version
+            key = event.idempotency_key
             steps += (f"-{random_part}", version is not None and str(version), bool(key))
             bodies += (event.attributes, event.request.payload)
             if key:

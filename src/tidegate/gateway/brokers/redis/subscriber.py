@@ -91,7 +91,8 @@ class Subscriber:
             # With more entries than channels, it is cheaper to check them all.
             limit = min(len(names) + 1, _MAX_CHANGES)
             reply = await self._router.run_script("changes", keys, *cursor, limit)
-            cursors[partition], logged = reply[:3], reply[3:]
+            cursors[partition] = reply[:3]
+            logged = reply[3:]
             changed.extend(names.intersection(logged[0].decode().split(" ")) if logged else names)
 
         await gather_all(read(*item) for item in self._channels.items() if item[1])
@@ -127,7 +128,8 @@ class Subscriber:
 
     def on_push(self, connection: PipelinedConnection, push: list[Any]) -> Iterable[None]:
         """Deliver a message, or note that a slot has moved."""
-        kind, topic = push[0], push[1].decode()
+        kind = push[0]
+        topic = push[1].decode()
         tag, _, name = topic.partition("}:")
         partition = self._by_tag[tag]
         if name != self._probe_name:

@@ -224,7 +224,8 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
                     announced.add(channel)
                     on_burst(channel, counts[channel])
                 sink.on_publication(channel, entry.event)
-                turn_events, turn_bytes = turn_events + 1, turn_bytes + entry.event.size
+                turn_events = turn_events + 1
+                turn_bytes = turn_bytes + entry.event.size
             if turn_events >= TURN_EVENTS // 2 or turn_bytes >= TURN_BYTES // 2:
                 # Let streams write, or a burst would overflow the backlog of even a fast client.
                 turn_events = turn_bytes = 0

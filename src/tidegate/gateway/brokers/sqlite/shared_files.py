@@ -48,7 +48,8 @@ def lock_for_setup(path: Path, database: Path | None) -> Iterator[None]:
     """
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _create(setup := Path(f"{path}.setup"), database)
+        setup = Path(f"{path}.setup")
+        _create(setup, database)
         with setup.open("r+b") as file:
             _wait_for_lock(file.fileno())
             try:

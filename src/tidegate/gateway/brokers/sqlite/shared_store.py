@@ -95,7 +95,8 @@ def read_log(
     rows = connection.execute(query, (after.number, last)).fetchall()
     if end.store != after.store or len(rows) != last - after.number:
         return LogPage([], end, complete=True, lost=True)
-    entries, size = [], 0
+    entries = []
+    size = 0
     for number, channel in rows:
         if is_wanted(channel):
             ((body,),) = connection.execute("SELECT body FROM log_v1 WHERE number = ?", (number,))

@@ -92,7 +92,8 @@ class SharedWriter(Writer):
             raise BrokerUnavailable("its database or folder was deleted")
         with lock_for_setup(self._path, self.database):
             # Again after each failure, because the lock file may have been deleted too.
-            previous, self._lock = self._lock, FileLock(self._path, shared=True)
+            previous = self._lock
+            self._lock = FileLock(self._path, shared=True)
             if previous is not None:
                 previous.release()
             create_file(self._path)  # reports a lack of permissions
