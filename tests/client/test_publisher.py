@@ -155,9 +155,10 @@ async def test_interrupted_request_is_not_retried():
 async def test_connect_errors_are_retried():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-    async with publisher(f"http://127.0.0.1:{port}") as sessions:
+    retries = []
+    async with publisher(f"http://127.0.0.1:{port}", on_state=retries.append) as sessions:
         publishing = asyncio.create_task(sessions.publish("a1", [EVENT]))
-        await asyncio.sleep(0.02)
+        await eventually(lambda: retries)
         assert not publishing.done()
         with scripted(accept, port):
             assert await publishing == 3

@@ -590,6 +590,7 @@ async def test_cancelled_start_stays_cancelled_despite_stop():
         await bus.publish(UserCreated("7"))
 
 
+@pytest.mark.slow
 async def test_stuck_start_does_not_block_stop():
     class Deaf(Slow):
         async def start(self):
@@ -732,12 +733,19 @@ async def test_early_cancelled_stop_reports_pending_events():
     bus = EventBus(
         transports=[NeverPublishes()], routes=[Route("slow", ["stored"])], error_sink=sink
     )
-    bus.subscribe("quick", lambda: asyncio.sleep(3600))
+    begun = asyncio.Event()
+
+    async def hang():
+        begun.set()
+        await asyncio.sleep(3600)
+
+    bus.subscribe("quick", hang)
     await bus.start()
     await bus.publish(RawEvent("quick"))
     await bus.publish(RawEvent("slow"), background=True)
     stopping = asyncio.create_task(bus.stop(3600))
-    await asyncio.sleep(0.01)
+    await asyncio.sleep(0)  # starts the task
+    await asyncio.wait_for(begun.wait(), 60)
     stopping.cancel()
     with pytest.raises(asyncio.CancelledError):
         await stopping

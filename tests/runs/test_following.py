@@ -46,6 +46,7 @@ async def test_a_follower_receives_each_run_once_and_in_order(nodes, key):
         assert (await take(follower)).id == last.id
 
 
+@pytest.mark.slow
 async def test_a_follower_that_was_away_gets_the_latest_run_and_sees_the_gap(nodes, key):
     a, b = nodes
     seen, missed, latest = [await a.start(key, script(), user=1) for _ in range(3)]
@@ -108,9 +109,18 @@ async def test_tokens_at_a_models_pace_are_merged_except_for_the_first():
 
 @pytest.mark.slow
 async def test_a_blocked_event_loop_fails_no_run(broker, key, caplog):
+    joined = asyncio.Event()
+
+    async def follow(run):
+        data = []
+        async for event in run.events():
+            data.append(event.data)
+            joined.set()
+        return data
+
     async def blocking():
         yield "before"
-        await asyncio.sleep(0.3)  # The reader joins.
+        await asyncio.wait_for(joined.wait(), 60)
         yield "pending"
         time.sleep(2.5)  # noqa: ASYNC251 - a synchronous tool
         await asyncio.sleep(0.3)
@@ -119,8 +129,8 @@ async def test_a_blocked_event_loop_fails_no_run(broker, key, caplog):
     async with node(broker, producer_timeout=2) as runs:
         silent = await runs.start(f"{key} silent", script("a", 3.2, "b"), user=1)
         run = await runs.start(key, blocking(), user=1)
-        results = await asyncio.gather(read(run), read(silent))
-    assert results == [(["before", "pending", "after"], None), (["a", "b"], None)]
+        results = await asyncio.gather(follow(run), read(silent))
+    assert results == [["before", "pending", "after"], (["a", "b"], None)]
     assert "the event loop was blocked" in caplog.text
     assert "the broker stored nothing" not in caplog.text
 

@@ -139,7 +139,8 @@ async def test_undeferred_loop_handler_runs_once(received):
         signal.raise_signal(signal.SIGTERM)
         await eventually(lambda: work.said)
         await chain.settled()
-        await asyncio.sleep(0.05)
+        await eventually(lambda: heard)
+        await asyncio.sleep(0.05)  # time for a second call
         assert heard == [1]
     finally:
         chain.remove(work)

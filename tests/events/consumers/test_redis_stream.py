@@ -193,7 +193,8 @@ async def test_a_slow_handler_leaves_the_backlog_in_redis(redis):
     bus.subscribe("item", gate.wait, group="g")
     async with bus:
         await bus.publish_batch(map(item, range(500)))
-        await asyncio.sleep(0.1)
+        await until(lambda: redis.server.command("XPENDING", STREAM, "g")[0])
+        await asyncio.sleep(0.1)  # time to read too many
         assert (await groups(bus))[0]["pending"] <= 16
         gate.set()
 

@@ -308,7 +308,7 @@ async def test_connection_error_omits_the_address(redis, broker):
 async def test_queue_is_bounded_and_stop_fails_waiting_publishes(redis, broker):
     redis.freeze()
     waiting = asyncio.create_task(broker.publish(requests_for("a", ["x" * 2**20]) * 200))
-    await asyncio.sleep(0.01)
+    await asyncio.sleep(0)  # the task queues its events in its first step
     await broker.stop()
     results = await waiting
     assert {result.code for result in results} == {"broker_unavailable"}
