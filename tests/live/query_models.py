@@ -1,5 +1,6 @@
 """Models with private fields, and a site that serves a query of them."""
 
+import functools
 import itertools
 from types import SimpleNamespace
 
@@ -7,6 +8,7 @@ import pydantic
 import pytest
 import sqlalchemy as sa
 import sqlmodel
+import wrapt
 from fastapi import FastAPI
 from sqlalchemy import orm
 
@@ -130,3 +132,19 @@ def tables(request, tmp_path):
         engine=engine,
     )
     engine.dispose()
+
+
+def drop(key):
+    def decorate(function):
+        @functools.wraps(function)
+        def call(*args, **kwargs):
+            return {name: value for name, value in function(*args, **kwargs).items() if name != key}
+
+        return call
+
+    return decorate
+
+
+@wrapt.decorator
+def hide_secret(wrapped, _instance, args, kwargs):
+    return {name: value for name, value in wrapped(*args, **kwargs).items() if name != "secret"}

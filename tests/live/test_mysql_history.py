@@ -109,7 +109,7 @@ async def test_a_restore_causes_a_resync_and_keeps_revocations(start, live, engi
     assert service.gateway.revocations.is_revoked(Grant(user="1"))
 
 
-@pytest.mark.parametrize("fault", ["open to others", "symbolic link"])
+@pytest.mark.parametrize("fault", ["open to others", "open to the group", "symbolic link"])
 async def test_a_folder_that_is_not_private_is_not_used(start, tmp_path, caplog, fault):
     await (await start()).stop()
     (own,) = (tmp_path / "a").glob("tidegate-*")
@@ -119,7 +119,7 @@ async def test_a_folder_that_is_not_private_is_not_used(start, tmp_path, caplog,
         own.symlink_to(tmp_path / "elsewhere")
     else:
         own.mkdir()
-        own.chmod(0o777)
+        own.chmod(0o707 if fault == "open to others" else 0o770)
     await start()
     assert "only this user can access" in caplog.text
     assert list(own.iterdir()) == []

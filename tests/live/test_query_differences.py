@@ -72,6 +72,25 @@ def test_an_edit_builds_the_new_text(pieces, data):
 
 
 @pytest.mark.parametrize(
+    ("old_city", "new_city"),
+    [("Москва", "Минск"), ("東京", "杭州"), ("🌊", "🌋")],
+    ids=["two bytes", "three bytes", "four bytes"],
+)
+def test_a_copy_ends_between_characters(old_city, new_city):
+    """The cities first differ inside a character, after a copy that is not the common prefix."""
+
+    def render(count, city):
+        rows = [{"count": count}, {"text": "x" * 40}, {"city": city}]
+        return json.dumps(rows, ensure_ascii=False).encode()
+
+    old = render(1, old_city)
+    new = render(2, new_city)
+    steps = compute_edit(old, new)
+    assert apply_edit(old, steps) == new
+    assert not any("xxx" in step for step in steps if isinstance(step, str))
+
+
+@pytest.mark.parametrize(
     "render",
     [
         lambda rows: rows,
@@ -157,6 +176,7 @@ def test_the_released_client_gets_whole_results(engine, tmp_path, mode):
 
 @on_sqlite
 @on_each_writer
+@pytest.mark.slow
 def test_only_clients_that_ask_get_differences_and_only_smaller_ones(engine, http):
     with (
         serve(engine, http=http) as site,
@@ -175,6 +195,7 @@ def test_only_clients_that_ask_get_differences_and_only_smaller_ones(engine, htt
 
 @on_sqlite
 @pytest.mark.parametrize(("limit", "kind"), [(2000, "query_diff"), (1130, "query_result")])
+@pytest.mark.slow
 def test_differences_count_in_the_total_but_fail_no_result(engine, limit, kind):
     with (
         serve(engine, queries={"max_total_bytes": limit}) as site,

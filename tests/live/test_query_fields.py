@@ -11,11 +11,10 @@ import msgspec
 import pydantic
 import pytest
 import sqlalchemy as sa
-import wrapt
 from sqlalchemy import orm
 
 from tests.live import query_models
-from tests.live.query_models import ANN, ROW, Private, Public, PublicTeam
+from tests.live.query_models import ANN, ROW, Private, Public, PublicTeam, drop, hide_secret
 from tidegate import Live
 from tidegate.errors import ConfigError
 
@@ -108,6 +107,10 @@ class Open(Public, extra="allow"):
     pass
 
 
+class OpenWithExclusion(Public, extra="allow"):
+    secret: str = pydantic.Field(exclude=True)
+
+
 class Circular(pydantic.BaseModel):
     id: int
     team: "Circular | None" = None
@@ -141,6 +144,7 @@ class Circular(pydantic.BaseModel):
         (Public, Camel(**ROW), {"id": 1, "fullName": "Ann"}),
         (Open, ROW, ROW),
         (Open, Private(**ROW), ANN),
+        (OpenWithExclusion, ROW | {"other": 1}, ANN | {"other": 1}),
         (list[Public], ROW, ANN),
         (list[Public], {"data": [ROW]}, {"data": [ANN]}),
         (Public, [ROW], [ANN]),
@@ -221,17 +225,6 @@ def test_without_an_annotation_rows_send_their_columns_with_one_warning(site, ta
         assert all(name in warning for name in ROW)
 
 
-def drop(key):
-    def decorate(function):
-        @functools.wraps(function)
-        def call(*args, **kwargs):
-            return {name: value for name, value in function(*args, **kwargs).items() if name != key}
-
-        return call
-
-    return decorate
-
-
 def test_each_decorator_above_a_query_applies(site):
     query = Live.query("user:{key}")(lambda key: ROW)
     public = drop("secret")(query)
@@ -246,11 +239,6 @@ def test_each_decorator_above_a_query_applies(site):
     assert site.send(awaited.bind(1)) == [ANN]
     assert site.send(public.bind(1)) == ANN
     assert site.send(query.bind(1)) == ROW
-
-
-@wrapt.decorator
-def hide_secret(wrapped, _instance, args, kwargs):
-    return {name: value for name, value in wrapped(*args, **kwargs).items() if name != "secret"}
 
 
 @hide_secret

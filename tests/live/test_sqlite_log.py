@@ -486,3 +486,12 @@ async def test_revocations_survive_a_restore_that_loses_relayed_rows(start, say,
     service = await start(routes=ROUTES)
     assert await read_next(service, cursor) == "resync"
     assert service.gateway.revocations.is_revoked(Grant(user="ada"))
+
+
+@slow
+async def test_a_row_larger_than_a_page_does_not_stop_the_log(start, say, execute):
+    await stop_after_one_event(start, say)
+    say("damaged", "last")
+    execute("UPDATE tidegate_outbox_history SET frame = zeroblob(3000000) WHERE id = 2")
+    service = await start()
+    assert await list_history(service, "user:1") == ["first", "resync", "last"]

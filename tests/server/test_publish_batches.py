@@ -90,8 +90,13 @@ async def served():
 
 
 async def test_a_batch_has_at_most_64_events(served):
+    """In one larger batch, the last 36 events would wait for the broker to store the first 64."""
     channels = [f"room{number}" for number in range(100)]
-    responses = await ask_together(served, [post(event(name)) for name in channels])
+    served.broker.open.clear()
+    connections = await send_together(served, [post(event(name)) for name in channels])
+    await eventually(lambda: len(served.broker.calls) == 2)
+    served.broker.open.set()
+    responses = [await read_response(reader) for reader, _ in connections]
     assert [body["results"][0]["channel"] for _, body in responses] == channels
     assert [len(call) for call in served.broker.calls] == [64, 36]
 

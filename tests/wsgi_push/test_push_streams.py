@@ -13,7 +13,7 @@ from tests.support.servers import open_stream, read_to_end, read_until, wait_unt
 from tests.wsgi_push.running import count_sockets, read_delays, run_site
 from tidegate.stream.peer import reset_on_close
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.linux, pytest.mark.server, pytest.mark.timeout(300)]
 
 SITES = [
     "django-sync",
@@ -151,6 +151,13 @@ def test_middleware_that_touches_the_body_gets_a_poll(site, fault):
 def test_middleware_may_drop_a_started_body(site):
     response = site.http.get("/live?wsgi=replace")
     assert (response.status_code, response.text) == (418, "replaced")
+
+
+def test_a_dropped_body_frees_its_place_in_the_limit(site):
+    address = "192.0.2.2"  # loopback has no limits
+    for _ in range(2):
+        site.http.get("/live?user=dropped&wsgi=replace", headers={"X-Forwarded-For": address})
+    site.follow("/live?user=dropped", f"X-Forwarded-For: {address}")
 
 
 def test_a_request_with_a_body_polls(site):

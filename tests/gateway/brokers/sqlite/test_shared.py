@@ -140,7 +140,7 @@ async def test_a_batch_larger_than_a_page_reaches_another_process_whole(path):
             await broker.start(brokers_sink)
             stack.push_async_callback(broker.stop)
         await reader.subscribe(["a"])
-        results = await writer.publish([request("a", large), request("a", large), request("a")])
-        results += await writer.publish([request("a")])
+        # One commit of four pages. A second commit would wake the reader again.
+        results = await writer.publish([request("a", large)] * 6 + [request("a")])
         await eventually(lambda: results[-1].position in sink.positions("a"))
     assert sink.positions("a") == [result.position for result in results]
