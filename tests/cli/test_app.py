@@ -85,6 +85,7 @@ def test_the_version(capfd):
         (["tail", "session/a", "--last-event-id", "zz"], "NUMBER or EPOCH-NUMBER, not 'zz'"),
     ],
 )
+@pytest.mark.slow
 def test_usage_error_exits_with_status_2(arguments, sentence, capfd):
     assert run(arguments) == 2
     captured = capfd.readouterr()

@@ -88,6 +88,7 @@ def test_port_in_use_error_is_one_line(cli):
         (["--event-ring-size", "-1"], "'--event-ring-size'"),
     ],
 )
+@pytest.mark.slow
 def test_invalid_settings_error_is_one_line(cli, monkeypatch, tmp_path, options, words):
     monkeypatch.chdir(tmp_path)
     done = cli("serve", "--port", "0", *options)

@@ -57,6 +57,7 @@ def test_results_errors_and_close(node, url):
         publisher.publish("a", "n")
 
 
+@pytest.mark.slow
 def test_threads_share_a_publisher(node, url):
     with SyncPublisher(url) as publisher, ThreadPoolExecutor(6) as pool:
         list(pool.map(lambda name: [publisher.publish(name, "n", n) for n in range(10)], "abcdef"))
@@ -114,6 +115,7 @@ def test_fork_while_another_thread_publishes(node, url):
 
 
 @pytest.mark.parametrize("fault", ["down", "stall"])
+@pytest.mark.slow
 def test_recovers_from_a_failed_first_call(url, fault):
     target = urlsplit(url)
     with (

@@ -671,6 +671,7 @@ def two_lives():
 
 
 @pytest.mark.parametrize("kind", ["a cursor", "a number and its epoch"])
+@pytest.mark.slow
 async def test_server_restart_resyncs_without_loss(kind):
     with two_lives() as (first, second, url, publish, restart):
         publish(first, "a", "b", "c")
@@ -740,6 +741,7 @@ async def test_full_server_is_retried(form):
 
 
 @pytest.mark.parametrize("form", ["status", "auto"])
+@pytest.mark.slow
 async def test_full_server_exhausts_attempts_on_enter(either, form):
     with serve_sessions(max_subscribers=1, refusal=form) as service:
         service.create("a1")

@@ -114,6 +114,7 @@ def test_concurrent_closes_are_safe():
         wait_until(lambda: not server.open)
 
 
+@pytest.mark.slow
 def test_idle_consumer_applies_backpressure():
     """The server's writes block: it can see that this client is slow, and warn it."""
     blocked = threading.Event()

@@ -316,6 +316,7 @@ async def test_a_trim_in_the_middle_of_a_replay_is_a_resync():
         assert after == list(range(1701, 2001))
 
 
+@pytest.mark.slow
 async def test_concurrent_resumes_deliver_once_in_order():
     async with hub(Namespace(history_size=5000)) as h:
         cursor = await cursor_after(h, "a", 0)

@@ -13,6 +13,7 @@ from tidegate.errors import ConfigError
 
 
 @on_sqlite
+@pytest.mark.slow
 def test_outbox_settings_apply(engine, models):
     settings = {"completed_ttl": 0, "cleanup_interval": "1s", "max_retries": 20}
     live = Live(engine, broker="memory:", metadata=models.Base.metadata, **settings)

@@ -19,7 +19,7 @@ from tests.live.query_clients import CLIENT, TIMEOUT, on_each_writer, poll, rece
 from tests.support.servers import serve_app, wait_until
 from tidegate import Live
 
-pytestmark = [on_sqlite, pytest.mark.slow]
+pytestmark = on_sqlite
 on_streams_and_polls = pytest.mark.parametrize(
     "query", ["", "?tidegate_poll=1"], ids=["stream", "poll"]
 )

@@ -75,6 +75,7 @@ async def expire(runs, run):
 # -- threads -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_new_run_starts_after_its_threads_previous_one_has_stopped_and_saved(nodes, key):
     a, b = nodes
     steps = []
@@ -95,6 +96,7 @@ async def test_a_new_run_starts_after_its_threads_previous_one_has_stopped_and_s
     assert steps == ["stopped", "called"]
 
 
+@pytest.mark.slow
 async def test_concurrent_runs_of_a_thread_leave_one_active(nodes, key):
     starts = [
         ag_ui.start(runs, build_input(key, str(number)), script(600.0), user=1)
@@ -125,6 +127,7 @@ async def test_runs_of_visitors_other_users_and_other_threads_are_independent(th
         assert (await ag_ui.connect(runs, Request(SCOPE), "t", user=None)).status_code == 403
 
 
+@pytest.mark.slow
 async def test_connect_streams_each_run_and_ends_each_only_once(nodes, key):
     a, b = nodes
     async with receive(await ag_ui.connect(b, Request(SCOPE), key, user=1)) as chunks:
@@ -177,6 +180,7 @@ async def test_an_approval_is_carried_out_once(second, count):
 
 
 @pytest.mark.parametrize("adapter", [ai_sdk, ag_ui])
+@pytest.mark.slow
 async def test_concurrent_approvals_share_one_run(nodes, key, adapter):
     calls = []
 

@@ -38,6 +38,7 @@ async def test_stop_elsewhere_cancels_a_silent_generator(nodes, key):
 
 
 @pytest.mark.parametrize("replace", [True, False])
+@pytest.mark.slow
 async def test_concurrent_starts_leave_one_active_run(nodes, key, replace):
     started = await asyncio.gather(
         *[one.start(key, script(600.0), user=1, replace=replace) for one in nodes * 3]

@@ -85,6 +85,7 @@ async def test_deeper_events_of_the_application_and_its_relay_are_stored(http):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
+@pytest.mark.slow
 async def test_an_error_shortens_the_input_that_it_quotes(http, path, body):
     response = await http.post(path, json=body)
     assert response.status_code == 400

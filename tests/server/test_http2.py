@@ -104,6 +104,7 @@ def test_large_response_follows_flow_control(client, http):
 
 
 @pytest.mark.parametrize("node", ["own"], indirect=True)
+@pytest.mark.slow
 def test_a_stop_ends_the_streams_of_both_http_versions_gracefully(client, http, node):
     streams = [follow(client, "a") for _ in range(3)]
     with http.stream("GET", "/v1/stream?channel=a") as response:

@@ -40,6 +40,7 @@ def test_a_polyfills_cursor_overrides_the_start_in_the_url(node, path, name):
     assert b"first" not in read(node, f"{path}&{name}={cursor}", b"second")
 
 
+@pytest.mark.slow
 def test_the_server_closes_first_and_later_streams_of_a_channel(node):
     # The second stream takes the fast path.
     with open_stream(node.address, "/v1/stream?channel=b") as first:

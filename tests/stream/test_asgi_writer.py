@@ -108,6 +108,7 @@ async def test_idle_stream_repeats_heartbeats():
         await eventually(lambda: stream.exchange.body.count(b": hb\n\n") >= 3)
 
 
+@pytest.mark.slow
 async def test_there_is_no_heartbeat_while_events_flow():
     async with Stream(heartbeat=0.5) as stream:
         for _ in range(60):
@@ -385,6 +386,7 @@ async def test_cancellation_propagates_and_cancels_timer():
         assert stream.subscription.on_ready is None
 
 
+@pytest.mark.slow
 async def test_slow_progress_avoids_write_timeout():
     async with Stream(transport=True, write_timeout=0.2, heartbeat=0.05) as stream:
         unsent = iter(range(10**6, 0, -1))

@@ -94,6 +94,7 @@ async def test_extra_headers_and_cookies_are_sent(channel):
 
 
 @pytest.mark.parametrize(("draw", "retry"), [(0.0, 2400), (0.5, 3000), (1.0, 3600)])
+@pytest.mark.slow
 async def test_the_first_bytes_are_a_jittered_retry(channel, draw, retry):
     async with Answer(channel, extra={"rng": lambda: draw}) as exchange:
         assert exchange.body == f"retry: {retry}\n\n".encode()

@@ -38,6 +38,7 @@ async def test_the_memory_broker_passes():
     assert not report.failures
 
 
+@pytest.mark.slow
 async def test_without_clock_long_waits_are_skipped():
     report = await check_broker(
         lambda: MemoryBroker(),  # noqa: PLW0108 - it takes no clock
@@ -47,6 +48,7 @@ async def test_without_clock_long_waits_are_skipped():
     assert report.skipped == {"a_key_is_remembered_for_its_time": "make_broker takes no clock"}
 
 
+@pytest.mark.slow
 async def test_the_sqlite_broker_passes(tmp_path):
     file = tmp_path / "history.db"
     report = await check_broker(lambda clock: SqliteBroker(file, clock=clock))

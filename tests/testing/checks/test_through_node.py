@@ -55,6 +55,7 @@ class ClaimsToBeDurable(MemoryBroker):
         (ClaimsToBeDurable, "streams_go_on_after_a_restart"),
     ],
 )
+@pytest.mark.slow
 async def test_a_wrong_broker_is_caught(broker, check):
     assert await failures(broker, check, patience=2.0) == {check}
 
