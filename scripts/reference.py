@@ -18,7 +18,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import typer.main
@@ -35,7 +35,7 @@ REFERENCE = Path(__file__).parents[1] / "docs/reference"
 GENERATED_PART = re.compile(
     r"^<!-- generated: ([^>]*) -->\n.*?^<!-- end of generated text -->$", re.MULTILINE | re.DOTALL
 )
-SECTIONS = {
+SECTIONS: dict[str, type[msgspec.Struct]] = {
     "server": ServerConfig,
     "gateway": GatewayConfig,
     "access": AccessConfig,
@@ -58,9 +58,13 @@ def unwrap(text: str) -> str:
     return " ".join(text.replace("``", "`").split())
 
 
+def read_docstring(cls: type) -> str:
+    return inspect.getdoc(cls) or ""
+
+
 def read_field_docstrings(struct: type) -> dict[str, str]:
     """Return the string below each field. Python does not keep those, so this reads the source."""
-    (definition,) = ast.parse(inspect.getsource(struct)).body
+    definition = cast("ast.ClassDef", ast.parse(inspect.getsource(struct)).body[0])
     docstrings = {}
     for statement, following in itertools.pairwise(definition.body):
         if isinstance(statement, ast.AnnAssign) and isinstance(following, ast.Expr):
@@ -110,7 +114,7 @@ def describe_django_settings() -> str:
 
 def describe_live_arguments() -> str:
     """Describe the arguments of `Live` from the section `Args` of its docstring."""
-    section = inspect.getdoc(Live).partition("\nArgs:\n")[2].partition("\n\n")[0]
+    section = read_docstring(Live).partition("\nArgs:\n")[2].partition("\n\n")[0]
     descriptions = dict(re.findall(r"^    (\w+): (.*(?:\n        .*)*)", section, re.MULTILINE))
     rows = []
     for name, parameter in inspect.signature(Live).parameters.items():
@@ -125,7 +129,7 @@ def describe_live_arguments() -> str:
     return format_table(("Argument", "Default", "Meaning"), rows)
 
 
-def walk_exceptions(parent: type, seen: set[type]) -> Iterable[type]:
+def walk_exceptions(parent: type[Exception], seen: set[type]) -> Iterable[type]:
     """Yield an exception and then its subclasses, in the order of errors.py."""
     if parent.__module__ == errors.__name__ and parent not in seen:
         seen.add(parent)
@@ -138,7 +142,7 @@ def describe_exceptions() -> str:
     rows = []
     for exception in walk_exceptions(errors.TidegateError, set()):
         bases = ", ".join(f"`{base.__name__}`" for base in exception.__bases__)
-        meaning = inspect.getdoc(exception).partition("\n\nAttributes:")[0]
+        meaning = read_docstring(exception).partition("\n\nAttributes:")[0]
         rows.append((f"`{exception.__name__}`", bases, unwrap(meaning)))
     return format_table(("Exception", "Inherits from", "Meaning"), rows)
 
@@ -152,13 +156,13 @@ def format_help(text: str) -> str:
 def format_choices(option: Any) -> str:
     """Return the values of an option as `--help` shows them, such as `text|json` or `INT`."""
     usage, _ = option.get_help_record(typer.Context(typer.main.get_command(app)))
-    values = usage.partition(" ")[2].strip("<>[]")
+    values: str = usage.partition(" ")[2].strip("<>[]")
     return values if "|" in values else values.upper().removesuffix(" RANGE")
 
 
 def format_parameter_name(parameter: Any) -> str:
     if parameter.param_type_name == "argument":
-        return (parameter.metavar or parameter.name.upper()).strip("[]")
+        return str(parameter.metavar or parameter.name.upper()).strip("[]")
     names = ", ".join([*parameter.opts, *parameter.secondary_opts])
     if parameter.is_flag:
         return names
@@ -211,7 +215,7 @@ def describe_group(group: Any) -> str:
 
 def describe_commands() -> str:
     parts = []
-    for name, command in typer.main.get_command(app).commands.items():
+    for name, command in typer.main.get_group(app).commands.items():
         describe = describe_group if hasattr(command, "commands") else describe_command
         parts += [f"## {name}", describe(command)]
     return "\n\n".join(parts)
