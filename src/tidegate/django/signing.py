@@ -47,6 +47,9 @@ def _identify_session(request: Any, *, signing: bool) -> str:
     session = getattr(request, "session", None)
     if session is None:
         return ""
+    if not hasattr(session, "session_key"):
+        # Tests of views often assign a dict. It identifies nobody, so no stream may accept this.
+        return secrets.token_hex(8)
     session.accessed = True  # adds Vary: Cookie
     key = session.session_key or ""
     if ":" not in key and not isinstance(session, signed_cookies.SessionStore):

@@ -375,6 +375,18 @@ class Signatures(TestCase):
             assert self.is_accepted(find_signed(mock.Mock(content=page.encode())), Client())
             assert Client().get("/live/live.js").status_code == 200
 
+    def test_a_dict_as_session_renders_and_grants_nothing(self):
+        for data in [{}, {"timeframe": 60}]:
+            for headers in [{}, {"Tidegate-Refresh": "1"}]:
+                request = RequestFactory().get("/", headers=headers)
+                request.session = dict(data)
+                template = Template('{% live "news" %}Hello{% endlive %}')
+                page = template.render(RequestContext(request))
+                assert "Hello" in page
+                assert request.session == data
+                signed = find_signed(mock.Mock(content=page.encode()))
+                assert not self.is_accepted(signed, Client())
+
     def test_a_refresh_leaves_messages_for_the_next_page(self):
         self.client.get("/notify")
         self.client.get("/desk", headers={"Tidegate-Refresh": "1"})
