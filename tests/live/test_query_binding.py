@@ -5,12 +5,12 @@ import functools
 import pytest
 import wrapt
 
-from tests.live import test_query_fields
-from tests.live.test_query_fields import ANN, ROW, drop, hide_secret
+from tests.live import query_models
+from tests.live.query_models import ANN, ROW, drop, hide_secret
 from tidegate import Live, bind
 from tidegate.errors import ConfigError
 
-site = test_query_fields.site
+site = query_models.site
 
 
 def declare():
