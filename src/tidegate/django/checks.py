@@ -72,7 +72,8 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[A
 
 
 def _check_sqlite_driver(connection: Any) -> Iterator[Any]:
-    if connection.vendor != "sqlite" or (path := read_name(connection)) == IN_MEMORY:
+    path = read_name(connection)
+    if connection.vendor != "sqlite" or path == IN_MEMORY:
         return
     from tidegate.backends.sql import sqlite_library  # noqa: PLC0415 - needs sqlite3
 
@@ -84,10 +85,11 @@ def _check_sqlite_driver(connection: Any) -> Iterator[Any]:
 
 
 def _check_serving(connection: Any) -> Iterator[Any]:
+    settings = read_settings()
     if not all(map(find_spec, ["sqlalchemy", "starlette", _DRIVERS[connection.vendor]])):
         hint = f"Run pip install 'tidegate[{_EXTRAS[connection.vendor]}]'."
         yield checks.Error("A package that streams need is missing.", hint, id="tidegate.E003")
-    elif ((given := read_settings()).broker or given.options) and not _is_unrelated_command():
+    elif (settings.broker or settings.options) and not _is_unrelated_command():
         from tidegate.django.service import ProjectService  # noqa: PLC0415 - slow to import
 
         try:

@@ -67,17 +67,19 @@ def find_log(connection: Any) -> Log | None:
     """Return the log that takes a SQLite database's events if the settings are the defaults."""
     from tidegate.events.outbox.log import Log  # noqa: PLC0415 - slow to import
 
-    given, first = read_settings(), connections[list_aliases()[0]]
-    if given.broker or given.options.get("routes"):
+    settings = read_settings()
+    first = connections[list_aliases()[0]]  # the history lies beside it
+    if settings.broker or settings.options.get("routes"):
         return None
-    for database in connection, first:
-        if (
-            database.vendor != "sqlite"
-            or is_test_database(database)
-            or read_name(database) == IN_MEMORY
-        ):
-            return None
+    if not _is_real_sqlite_file(connection) or not _is_real_sqlite_file(first):
+        return None
     return Log.beside(read_name(connection), read_name(first))
+
+
+def _is_real_sqlite_file(connection: Any) -> bool:
+    if connection.vendor != "sqlite" or is_test_database(connection):
+        return False
+    return read_name(connection) != IN_MEMORY
 
 
 def read_name(connection: Any) -> str:
@@ -124,24 +126,30 @@ def build_url(connection: Any) -> str:
     # isort: split
     import sqlalchemy as sa  # noqa: PLC0415
 
-    vendor, given, name = connection.vendor, connection.settings_dict, read_name(connection)
+    vendor = connection.vendor
+    given = connection.settings_dict
+    name = read_name(connection)
     if vendor == "sqlite":
         return sa.URL.create(vendor, database=name).render_as_string()
     options = dict(given["OPTIONS"])
-    if isinstance(tls := options.get("ssl"), dict):
+    tls = options.get("ssl")
+    if isinstance(tls, dict):
         options |= {f"ssl_{key}": value for key, value in tls.items()}
     query = {key: str(options[key]) for key in _PASSED[vendor] if options.get(key)}
     if "assume_role" in query:
         query["role"] = query.pop("assume_role")
-    host, port = given["HOST"] or None, str(given["PORT"] or "")
+    host = given["HOST"] or None
+    port = str(given["PORT"] or "")
     # A URL's host cannot be a socket's path or a list of servers, so those go into its query.
     if vendor == "postgresql" and host and (host.startswith("/") or "," in host):
         query["host"] = host
         if port:
             query["port"] = port
-        host, port = None, ""
+        host = None
+        port = ""
     elif host and host.startswith("/"):
-        query["unix_socket"], host = host, None
+        query["unix_socket"] = host
+        host = None
     return sa.URL.create(
         vendor,
         query.pop("user", given["USER"]) or None,

@@ -36,8 +36,11 @@ class Outbox:
     def __init__(self, connection: Any) -> None:
         self._name = read_name(connection)
         self._writer = _create_writer(connection)
-        # On PostgreSQL, the first write finds it.
-        self._schema = {"mysql": self._name, "sqlite": "main"}.get(connection.vendor)
+        self._schema: str | None = None  # on PostgreSQL, the first write finds it
+        if connection.vendor == "mysql":
+            self._schema = self._name
+        elif connection.vendor == "sqlite":
+            self._schema = "main"
 
     def write(self, connection: Any, frames: Iterable[Frame]) -> None:
         """Insert frames in the connection's transaction.
@@ -62,13 +65,15 @@ class Outbox:
 
 def get_outbox(connection: Any) -> Outbox:
     """Return the outbox of a connection's current database, which a test runner may replace."""
-    given = connection.settings_dict
-    identity = given["NAME"], given["HOST"], given["PORT"], given["USER"]
-    return _get_outbox(connection.alias, *identity, given["OPTIONS"].get("options"))
+    settings = connection.settings_dict
+    address = settings["NAME"], settings["HOST"], settings["PORT"], settings["USER"]
+    server_options = settings["OPTIONS"].get("options")  # they may set the search path
+    return _get_outbox(connection.alias, *address, server_options)
 
 
 @lru_cache(maxsize=64)
 def _get_outbox(alias: str, *_identity: object) -> Outbox:
+    """The further arguments only give each database of an alias its own entry in the cache."""
     return Outbox(connections[alias])
 
 

@@ -41,7 +41,8 @@ def get_service() -> ProjectService:
     """Return the process's service, without starting anything."""
     with _lock:
         if _process.service is None or (_process.runtime and not _process.runtime.usable):
-            _process.service, _process.runtime = ProjectService(), None
+            _process.service = ProjectService()
+            _process.runtime = None
             _process.service.gateway.start_elsewhere = _submit
         return _process.service
 

@@ -51,7 +51,8 @@ class ProjectService(LiveService):
             "poll_interval": given.poll_interval,
             **given.options,
         }
-        broker, connection = broker or given.broker, connections[urls[first]]
+        broker = broker or given.broker
+        connection = connections[urls[first]]
         if not broker and connection.vendor != "postgresql" and is_test_database(connection):
             broker = "memory:"  # the test runner would not delete a history file
         super().__init__(first, broker=broker, max_age=given.max_age, **options)
@@ -81,7 +82,8 @@ class ProjectService(LiveService):
     async def stop(self) -> None:
         """Wait for this process's runs, close all streams and stop."""
         await self.gateway.close_runs()
-        supervisor, self._supervisor = self._supervisor, None
+        supervisor = self._supervisor
+        self._supervisor = None
         if supervisor is not None:
             supervisor.cancel()
             await asyncio.wait([supervisor])
@@ -91,11 +93,13 @@ class ProjectService(LiveService):
         """See `LiveService.flush_outboxes`."""
         await super().flush_outboxes()
         for url in self._secondary:
-            async with self._create_bus(outbox := self._create_outbox(url)):
+            outbox = self._create_outbox(url)
+            async with self._create_bus(outbox):
                 await outbox.flush_backlog()
 
     async def _supervise(self) -> None:
-        chain, relays = chain_of_loop(), _Relays(self.bus)
+        chain = chain_of_loop()
+        relays = _Relays(self.bus)
         chain.add(relays)
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -121,10 +125,12 @@ class ProjectService(LiveService):
         return bus
 
     async def _relay(self, url: str, alias: str, relays: _Relays) -> None:
-        reported, caught_up = "", self._caught_up.get(url, asyncio.Event())
+        reported = ""  # the latest error, which is logged only once
+        caught_up = self._caught_up.get(url, asyncio.Event())
         while True:
             try:
-                async with self._create_bus(outbox := self._create_outbox(url)) as bus:
+                outbox = self._create_outbox(url)
+                async with self._create_bus(outbox) as bus:
                     relays.buses.append(bus)
                     await outbox.catch_up()
                     caught_up.set()
@@ -134,11 +140,12 @@ class ProjectService(LiveService):
                 if self._supervisor is None or asyncio.current_task().cancelling():  # type: ignore[union-attr]
                     return
                 if str(error) != reported:
+                    reported = str(error)
                     _LOG.warning(
                         "Events in the database %r are not relayed. If it has none, leave it out "
                         'of TIDEGATE["DATABASES"]. %s',
                         alias,
-                        reported := str(error),
+                        reported,
                         exc_info=not isinstance(error, TidegateError),
                     )
             await asyncio.sleep(_RETRY_SECONDS)

@@ -127,14 +127,14 @@ class Binding:
 
         if describe_engine(self._engine).database == MEMORY:
             return operations.submit_in_test(self.service.gateway, operation)
-        if not ((flask := sys.modules.get("flask")) and flask.has_request_context()):
+        if _find_flask_environ() is None:
             operations.check_broker_is_shared(self.service.gateway)
         return operations.submit_to_runtime(lambda: self.get_runtime(for_clients=False), operation)
 
     def _start_relay(self) -> bool:
         """Start the relay for overdue rows if this is a server. Under ASGI, its lifespan does."""
-        flask = sys.modules.get("flask")
-        if not (flask and flask.has_request_context() and is_from_server(flask.request.environ)):
+        environ = _find_flask_environ()
+        if environ is None or not is_from_server(environ):
             return False
         from tidegate.live import operations  # noqa: PLC0415 - imports the gateway
 
@@ -146,6 +146,15 @@ class Binding:
         for declaration in self._watches:
             check_declaration(declaration)
         warn_about_cascades(connection, self._watches)
+
+
+def _find_flask_environ() -> dict[str, Any] | None:
+    """Return the WSGI environment if this code runs in a request of Flask."""
+    flask = sys.modules.get("flask")
+    if flask is None or not flask.has_request_context():
+        return None
+    environ: dict[str, Any] = flask.request.environ
+    return environ
 
 
 def _use_sqlite_driver(engine: sa.Engine, url: str) -> None:

@@ -39,9 +39,10 @@ def create_default_gateway(url: str, schema: str | None, **options: Any) -> Host
 
 def choose_log(url: str, *, broker: object, routes: object) -> Log | None:
     """Return the log of a SQLite file, which takes the events if the settings are the defaults."""
-    if broker or routes or (path := _find_sqlite_file(url)) is None:
+    if broker or routes:
         return None
-    return Log.beside(path)
+    path = _find_sqlite_file(url)
+    return None if path is None else Log.beside(path)
 
 
 def _find_sqlite_file(url: str) -> str | None:

@@ -70,7 +70,8 @@ class AppBindings:
         return binding
 
     def _find(self) -> Binding | None:
-        if (found := self._note_app() or self._latest) is None:
+        found = self._note_app() or self._latest
+        if found is None:
             return None
         app, engine = found
         with self._lock:
@@ -86,7 +87,8 @@ class AppBindings:
         app = flask.current_app._get_current_object()  # type: ignore[attr-defined]  # noqa: SLF001
         if app.extensions.get("sqlalchemy") is not self._db or None not in self._db.engines:
             return None
-        self._latest = found = app, self._db.engine
+        found = (app, self._db.engine)
+        self._latest = found
         return found
 
 
@@ -145,7 +147,9 @@ def add_routes(
 
 def list_route_urls(request: flask.Request) -> set[str]:
     """Return the URLs of the routes above that can be built from a page's path parameters."""
-    app, given, urls = flask.current_app, request.view_args or {}, set()
+    app = flask.current_app
+    given = request.view_args or {}
+    urls = set()
     for name, view in app.view_functions.items():
         if view is _serve_blocks:
             for rule in app.url_map.iter_rules(name.removesuffix("_blocks")):

@@ -35,6 +35,9 @@ _LOG: Final = logging.getLogger("tidegate.live")
 SELECT_OUTBOX_ROW: Final = """
 SELECT id, channels, frame FROM tidegate_outbox
 WHERE id = (SELECT max(id) - (max(id) - :short_id) % 4294967296 FROM tidegate_outbox)"""
+STORE_ID: Final = ""
+"""Among a history's checkpoints, the key of the id that changes whenever it is cleared."""
+
 _COUNT_REVOCATIONS: Final = "SELECT count(*) FROM revocations WHERE until > ?"
 
 
@@ -51,7 +54,8 @@ class HistoryFileGateway(HostedGateway):
         try:
             broker = create()
         except ConfigError as error:
-            broker, self._fallback_reason = MemoryBroker(), str(error)
+            broker = MemoryBroker()
+            self._fallback_reason = str(error)
         super().__init__(broker, **options)
 
     async def __aenter__(self) -> Self:
@@ -60,7 +64,9 @@ class HistoryFileGateway(HostedGateway):
                 return await super().__aenter__()
             except _Unusable as error:
                 self._fallback_reason = str(error)
-            self._broker = self.node.broker = broker = MemoryBroker()
+            broker = MemoryBroker()
+            self._broker = broker
+            self.node.broker = broker
             self.node.losses = LossMonitor(broker, self.namespaces, self._clock, monotonic)
         _LOG.warning(
             "History stays in memory, so only one process can serve live updates: %s. "
@@ -76,6 +82,7 @@ class HistoryFile(SharedSqliteBroker):
     def __init__(self, path: str | Path) -> None:
         # No fsync competes with the application's. What a power failure loses is sent again.
         super().__init__(path, synchronous="normal")
+        self._opened = False  # the current start has read the file, so a later error is not its own
 
     async def start(self, sink: BrokerSink) -> None:
         """See `SharedSqliteBroker.start`."""
@@ -119,14 +126,15 @@ class SqliteHistoryFile(HistoryFile):
         """Also find a restore that has lost a relay's rows. `LogReader` checks the logged ones."""
         for source in [name for name in checkpoints if name.startswith(f"{LOG_SOURCE}-")]:
             del checkpoints[source]  # that of a Django project's other database
-        if not any(checkpoints):
-            return
-        if (change := await self._read(lambda *_: self._find_change(checkpoints))) is None:
+        if not checkpoints.keys() - {STORE_ID}:
+            return  # the history is empty
+        change = await self._read(lambda *_: self._find_change(checkpoints))
+        if change is None:
             return
 
         def clear(store: SharedStore, now: float) -> int:
             """Return the number of revocations that were still in force, and are now lifted."""
-            if store.read_checkpoint("").store != checkpoints[""]:
+            if store.read_checkpoint(STORE_ID).store != checkpoints[STORE_ID]:
                 return 0  # another process was faster
             if change == "was restored":
                 store.clear(revocations=False)
@@ -184,7 +192,8 @@ def report_lifted_revocations(database: object, count: int) -> None:
 def _has_same_log(database: sqlite3.Connection, checkpoints: dict[str, str]) -> bool:
     """Return whether the history has read the log of this database, or of a backup of it."""
     ids = database.execute(f"SELECT destination {FROM_LOG_ROW}").fetchall()
-    if (position := Position.parse(checkpoints.get(LOG_SOURCE))) is None:
+    position = Position.parse(checkpoints.get(LOG_SOURCE))
+    if position is None:
         return bool(ids) and LOG_SOURCE in checkpoints  # its first append was interrupted
     return (position.database_id,) in ids
 

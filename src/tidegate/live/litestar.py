@@ -101,7 +101,8 @@ def add_routes(
 
 def list_route_urls(request: Request[Any, Any, Any]) -> set[str]:
     """Return the URLs of the routes above that can be built from a page's path parameters."""
-    root, urls = request.scope.get("root_path", "").rstrip("/"), set()
+    root = request.scope.get("root_path", "").rstrip("/")
+    urls = set()
     for route in request.app.routes:
         if any(_IS_STREAM in handler.opt for handler in getattr(route, "route_handlers", ())):
             with suppress(KeyError):

@@ -107,13 +107,17 @@ def _find_configs(app: Litestar) -> list[Any]:
     for route in app.routes:
         for handler in getattr(route, "route_handlers", ()):
             for middleware in handler.resolve_middleware():
-                options = getattr(middleware, "kwargs", {})
-                config = getattr(options.get("backend"), "config", None) or getattr(
-                    options.get("config"), "session_backend_config", None
-                )
+                config = _read_config(middleware)
                 if isinstance(config, BaseBackendConfig):
                     configs[id(config)] = config
     return list(configs.values())
+
+
+def _read_config(middleware: object) -> object:
+    """``SessionMiddleware`` has a backend with the settings, and ``SessionAuth`` has a config."""
+    options = getattr(middleware, "kwargs", {})
+    backend_config = getattr(options.get("backend"), "config", None)
+    return backend_config or getattr(options.get("config"), "session_backend_config", None)
 
 
 def _is_server_side(config: Any) -> bool:

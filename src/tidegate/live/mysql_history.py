@@ -26,6 +26,7 @@ from tidegate.gateway.brokers.sqlite.shared_files import lock_for_setup
 from tidegate.gateway.brokers.sqlite.shared_workers import SharedWriter
 from tidegate.live.history_file import (
     SELECT_OUTBOX_ROW,
+    STORE_ID,
     HistoryFile,
     clear_for_new_database,
     has_lost_rows,
@@ -41,7 +42,7 @@ _LOG: Final = logging.getLogger("tidegate.live")
 _ID_SOURCE: Final = "@history"
 """Names the id's checkpoint in the file, and its row in ``tidegate_outbox_target``."""
 
-_STORE_ID: Final = sa.text("""
+_INSERT_ID: Final = sa.text("""
 INSERT INTO tidegate_outbox_target (name, source, destination, batch, partitions)
 VALUES (:name, :name, :id, 0, '') ON DUPLICATE KEY UPDATE name = name""")
 _SELECT_ID: Final = sa.text("SELECT destination FROM tidegate_outbox_target WHERE name = :name")
@@ -85,7 +86,7 @@ class MySqlHistoryFile(HistoryFile):
         try:
             async with database.begin() as connection:
                 await connection.execute(
-                    _STORE_ID, {"name": _ID_SOURCE, "id": secrets.token_hex(8)}
+                    _INSERT_ID, {"name": _ID_SOURCE, "id": secrets.token_hex(8)}
                 )
                 database_id = await connection.scalar(_SELECT_ID, {"name": _ID_SOURCE})
             async with database.connect() as connection:
@@ -104,7 +105,7 @@ class MySqlHistoryFile(HistoryFile):
             if stored.value not in ("", database_id):
                 lifted = clear_for_new_database(store, now)
                 _LOG.info("The database %s is new, so its history starts again.", database)
-            elif was_restored and stored.store == checkpoints[""]:  # no other process was faster
+            elif was_restored and stored.store == checkpoints[STORE_ID]:  # nobody was faster
                 store.clear(revocations=False)
                 _LOG.warning("The database %s was restored, so its history starts again.", database)
             store.write_checkpoint(_ID_SOURCE, database_id)

@@ -80,11 +80,14 @@ async def _relay_backlog(service: LiveService) -> None:
     except Exception:  # noqa: BLE001 - the service has logged it, and the next check tries again
         return
     node = service.gateway.node
-    # The start may have fallen back to the memory broker.
-    if node.broker.capabilities.shared and not isinstance(node.broker, MySqlHistoryFile):
+    # A shared broker is the same for every server, so this relay can keep running. That is not so
+    # for the memory broker, to which the start may have fallen back, or for a host's history file.
+    is_shared = node.broker.capabilities.shared
+    is_host_local = isinstance(node.broker, MySqlHistoryFile)
+    if is_shared and not is_host_local:
         return
-    # The clients may use another host's history, which this relay would keep on standby.
-    if node.broker.capabilities.shared and node.standby is None:
+    # Relay only the backlog. The clients may use another host, which we would keep on standby.
+    if is_shared and node.standby is None:
         with node.keep_awake(), suppress(TimeoutError, TidegateError):  # the relay logs faults
             await asyncio.wait_for(service.flush_outboxes(), _FLUSH_SECONDS)
     has_clients = service.interim_runtime is None or node.activity.is_used()

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 _MAX_INTERVAL: Final = 60.0
-_MAX_SHARE: Final = 0.2
+_MAX_SHARE: Final = 0.2  # of the process's time that polls may take
 _MIN_WINDOW: Final = 4.0
 _SLOW_POLL: Final = 0.25
 _MAX_OUTLIERS: Final = 2
@@ -64,8 +64,10 @@ class PollMeter:
             for name in channels:
                 if name in self._polls or len(self._polls) < _MAX_CHANNELS:
                     self._polls[name] += 1
-                so_far = self._polls[name] * self.interval / self._window
-                if size := round_audience(round(max(so_far, self._clients.get(name, 0)))):
+                clients_so_far = self._polls[name] * self.interval / self._window
+                clients = max(clients_so_far, self._clients.get(name, 0))
+                size = round_audience(round(clients))
+                if size:
                     audiences[name] = size
             return Pace(self.interval, audiences)
 
@@ -87,4 +89,6 @@ class PollMeter:
         # Clients learn of a shorter interval only at their next poll, so it falls gradually.
         lowest = max(self._min_interval, self.interval * 0.7**rounds)
         self.interval = max(min(needed, _MAX_INTERVAL), lowest)
-        self._window_start, self._busy, self._polls = now, 0.0, Counter()
+        self._window_start = now
+        self._busy = 0.0
+        self._polls = Counter()

@@ -125,6 +125,7 @@ class _Poll:
         client = read_client_options(
             environ.get("QUERY_STRING", ""), environ.get("HTTP_ACCEPT", "")
         )
+        # A query's poll waits for a result only if it holds no connection that the query may need.
         waits = selection.query is None or release_login()
         self._poll = partial(self._responder.poll, grant, selection, client=client, waits=waits)
         self._waiting_since = monotonic()  # an attempt to stream counts against the timeout
@@ -204,12 +205,13 @@ def _refuse(environ: Mapping[str, Any], seconds: float, problem: str) -> PollRes
 
 def find_thread_problem() -> str | None:
     """Return why this server cannot run an event loop in a thread, if it cannot."""
-    if (uwsgi := sys.modules.get("uwsgi")) and not getattr(uwsgi, "has_threads", True):
+    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
         return "Live updates need a thread. Set enable-threads = true in uWSGI's configuration."
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
-    if (gevent and gevent.is_module_patched("threading")) or (
-        eventlet and eventlet.is_monkey_patched("thread")
-    ):
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
+    gevent_has_threads = gevent is not None and gevent.is_module_patched("threading")
+    eventlet_has_threads = eventlet is not None and eventlet.is_monkey_patched("thread")
+    if gevent_has_threads or eventlet_has_threads:
         # Every greenlet would see the running loop, and Django would refuse their queries.
         return (
             "Live updates need a real thread, but gevent or eventlet has replaced threads. "

@@ -87,7 +87,9 @@ class TrackedRequest(Origin):
     def note_stream(self, route: str) -> None:
         """Record that this address serves a stream, and mark the rest of this request."""
         _remember(self.stream_key, route)
-        self.mark, self.route, self.is_stream = SECOND_ORDER, route, True
+        self.mark = SECOND_ORDER
+        self.route = route
+        self.is_stream = True
         if self.reauthorizing_type:  # published before the request was known to be a stream
             log_loop(self, self.reauthorizing_type, reauthorize=True)
 
@@ -146,12 +148,17 @@ def _track(path: str, query: str, get_header: Callable[[str], str]) -> TrackedRe
         page_key=hash((host, path, query)),
         stream_key=hash((host, path, stream_query)),
     )
+    page_route = _routes.get(tracked.page_key) if tracked.is_refresh else None
+    stream_route = _routes.get(tracked.stream_key) if asks_for_stream else None
     # A forged header can delay only the side effects of a known page.
-    if tracked.is_refresh and (route := _routes.get(tracked.page_key)) is not None:
+    if page_route is not None:
         is_echo = get_header("tidegate-cause") == "side-effect"
-        tracked.mark, tracked.route = SECOND_ORDER if is_echo else FIRST_ORDER, route
-    elif asks_for_stream and (route := _routes.get(tracked.stream_key)) is not None:
-        tracked.mark, tracked.route, tracked.is_stream = SECOND_ORDER, route, True
+        tracked.mark = SECOND_ORDER if is_echo else FIRST_ORDER
+        tracked.route = page_route
+    elif stream_route is not None:
+        tracked.mark = SECOND_ORDER
+        tracked.route = stream_route
+        tracked.is_stream = True
     elif tracked.is_refresh:
         # Another process may have rendered the page. This mark delays nothing, and with it the
         # loop slows down at the first process that knows the address.

@@ -109,7 +109,9 @@ def add_routes(
             note_request_start(request.scope)
             try:
                 chosen = await run_in_threadpool(choose, request)
-                chosen = await read_choice(await chosen if inspect.isawaitable(chosen) else chosen)
+                if inspect.isawaitable(chosen):
+                    chosen = await chosen
+                chosen = await read_choice(chosen)
             except UnbindableArgument as error:
                 return deny(request.scope, 400, "bad_request", str(error))
             return await respond(request, chosen)
@@ -132,7 +134,8 @@ def add_routes(
 
 def list_route_urls(request: Request) -> set[str]:
     """Return the URLs of the routes above that can be built from a page's path parameters."""
-    given, urls = request.path_params.items(), set[str]()
+    given = request.path_params.items()
+    urls: set[str] = set()
     # Middleware runs before the router.
     router = request.scope.get("router") or getattr(request.scope.get("app"), "router", None)
     if router is None:
@@ -152,7 +155,8 @@ def list_route_urls(request: Request) -> set[str]:
 
 def describe_request(request: Request) -> PageRequest:
     """Return what a block needs to know about its request, and note that it has a block."""
-    root, path = _get_root_path(request), request.scope["path"]
+    root = _get_root_path(request)
+    path = request.scope["path"]
     # Servers differ in whether the path includes the root path.
     path = path if f"{path}/".startswith(f"{root}/") else root + path
     query = request.scope["query_string"].decode("latin-1")
@@ -255,7 +259,8 @@ async def _limit_logins(
 async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Response | None:
     """Take one of the event loop's ``limit`` turns until ``turn`` closes, or return a refusal."""
     if (logins := _logins.get(None)) is None:
-        _logins.set(logins := asyncio.Semaphore(limit))
+        logins = asyncio.Semaphore(limit)
+        _logins.set(logins)
     try:
         async with asyncio.timeout(_LOGIN_WAIT_SECONDS):
             await logins.acquire()

@@ -152,11 +152,14 @@ class LiveService:
         self.responder.meter = PollMeter(monotonic(), self.poll_interval)
         self.interim_runtime: Runtime[Any] | None = None
         """A thread that runs the service only for gateway operations. An ASGI server takes over."""
-        self._url, self._schema = url, schema
-        self._routes, self._transports = [*routes, _ROUTE], [*transports]
-        self._log = choose_log(url, broker=broker, routes=self._routes[:-1])
+        self._url = url
+        self._schema = schema
+        own_routes = list(routes)
+        self._routes = [*own_routes, _ROUTE]
+        self._transports = list(transports)
+        self._log = choose_log(url, broker=broker, routes=own_routes)
         self._task: asyncio.Task[None] | None = None
-        self._problem = ""
+        self._problem = ""  # why the latest start failed, so that a retry does not log it again
         self._in_lifespan = False
         if runs:
             self.runs = self._create_runs(runs)  # now, to report a wrong option at import
@@ -391,13 +394,15 @@ class LiveService:
                 return await self.start()
 
     def _report(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) and str(error) != self._problem:
-            self._problem = str(error)
-            trace = None if isinstance(error, TidegateError) else error
-            problem = self._problem
-            if isinstance(error, TablesMissing):
-                problem = f"{error.problem} {self.migration_advice}"
-            _LOG.error("Live updates are not running: %s", problem, exc_info=trace)
+        error = None if task.cancelled() else task.exception()
+        if error is None or str(error) == self._problem:
+            return
+        self._problem = str(error)
+        trace = None if isinstance(error, TidegateError) else error
+        problem = self._problem
+        if isinstance(error, TablesMissing):
+            problem = f"{error.problem} {self.migration_advice}"
+        _LOG.error("Live updates are not running: %s", problem, exc_info=trace)
 
 
 def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:

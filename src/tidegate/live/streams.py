@@ -60,7 +60,8 @@ class AuthorizedSource(StreamSubscription):
         syncs: bool = False,
     ) -> None:
         super().__init__(gateway.node, request, drain=gateway.drain)
-        self._query, self._results = query, results
+        self._query = query
+        self._results = results
         self._authorized_at = authorized_at
         self._reports_quiet = reports_quiet
         self._takes_differences = takes_differences
