@@ -7,11 +7,12 @@ driver's cursor keeps as much of the state as it can, and answers whatever is no
 
 from __future__ import annotations
 
+import logging
 import sqlite3
 from collections import deque, namedtuple
 from contextlib import ExitStack, closing, contextmanager
 from copy import copy
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from tidegate.capture.returning import LABEL, move_to_end
@@ -51,7 +52,7 @@ class _Summary(NamedTuple):
 class HidingCursor:
     """A DBAPI cursor that behaves as if `build_returning` had appended nothing.
 
-    Creating one selects the subclass for the driver.
+    `create_hiding_cursor` selects the subclass for the driver.
 
     Args:
         cursor: the driver's.
@@ -75,23 +76,13 @@ class HidingCursor:
         "has_written",
     )
 
-    def __new__(cls, cursor: Any, *_: Any) -> Any:
-        """Choose by behaviour, because tracing libraries wrap the drivers' classes."""
-        if isinstance(cursor, sqlite3.Cursor):
-            return object.__new__(_SqliteCursor)
-        # Before the drivers, because an adapter may pass on the attributes of its async cursor.
-        if cursor.__class__.__name__.startswith("AsyncAdapt_") and hasattr(cursor, "_rows"):
-            return object.__new__(_AdapterCursor)
-        if hasattr(cursor, "pgresult"):
-            return object.__new__(_PsycopgCursor)
-        if hasattr(cursor, "scroll"):
-            return object.__new__(_ScrollingCursor)
-        return object.__new__(_BufferingCursor)
-
     def __init__(self, cursor: Any, appended: str, returned: list[Row]) -> None:
-        self._cursor, self._appended, self._returned = cursor, appended, returned
+        self._cursor = cursor
+        self._appended = appended
+        self._returned = returned
         self._summary: _Summary | None = None  # replaces the driver's until the next statement
-        self.has_written = self.has_returned = False
+        self.has_written = False
+        self.has_returned = False
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cursor, name)
@@ -133,7 +124,8 @@ class HidingCursor:
     @property
     def rowcount(self) -> Any:
         """The number of written rows."""
-        count, summary = self._cursor.rowcount, self._summary
+        count = self._cursor.rowcount
+        summary = self._summary
         if summary is not None and count == summary.driver_rowcount:
             return summary.rowcount
         return count
@@ -146,8 +138,10 @@ class HidingCursor:
 
     def collect_for(self, appended: str, returned: list[Row]) -> None:
         """Start again with the constructor's last two arguments, for a retry of the statement."""
-        self._appended, self._returned = appended, returned
-        self.has_written = self.has_returned = False
+        self._appended = appended
+        self._returned = returned
+        self.has_written = False
+        self.has_returned = False
 
     def execute(self, sql: Any, *args: Any, **options: Any) -> Any:
         """Run the write, or a hook's own statement."""
@@ -161,12 +155,13 @@ class HidingCursor:
 
     def executemany(self, sql: Any, parameters: Iterable[Any], **options: Any) -> Any:
         """Run the write once for each set of parameters, or the driver would discard its rows."""
-        lastrowid, total = getattr(self, "lastrowid", None), 0  # a batch leaves it as it is
+        lastrowid = getattr(self, "lastrowid", None)  # a batch leaves it as it is
         if not self._is_write(sql):
             result = self._cursor.executemany(sql, parameters, **options)
             if self._summary is not None:
                 self._summarize(self._cursor.rowcount, lastrowid)
             return self._replace_cursor(result)
+        total = 0
         for values in parameters:
             self.execute(sql, values)
             total += self.rowcount
@@ -275,7 +270,8 @@ class _SqliteCursor(_BufferingCursor):
         return min(self._cursor.rowcount, 0) if self._rows else super().rowcount
 
     def _pop_row(self) -> Any:
-        row, factory = self._rows.popleft(), self._cursor.row_factory
+        row = self._rows.popleft()
+        factory = self._cursor.row_factory
         if factory is None:
             return row
         if isinstance(factory, type) and issubclass(factory, sqlite3.Row):
@@ -284,7 +280,8 @@ class _SqliteCursor(_BufferingCursor):
         return factory(self, row)
 
     def _fetch_tuples(self) -> Sequence[Any]:
-        factory, self._cursor.row_factory = self._cursor.row_factory, None
+        factory = self._cursor.row_factory
+        self._cursor.row_factory = None
         try:
             with accept_any_text(self._cursor.connection):
                 return super()._fetch_tuples()
@@ -380,14 +377,27 @@ class _PsycopgCursor(HidingCursor):
 
     def _take_appended(self) -> None:
         if self._cursor.pgresult is None:  # the application has opened a pipeline
-            self._cursor._fetch_pipeline()  # noqa: SLF001 - its public callers consume a row
+            self._wait_for_pipeline()
         self._read_results()
         self._rewind()
 
+    def _wait_for_pipeline(self) -> None:
+        """Receive the statement's result. Unlike a fetch, scrolling by zero consumes no row."""
+        try:
+            self._cursor.scroll(0)
+        except IndexError:
+            pass  # the result has no rows
+        except self._cursor.connection.ProgrammingError as error:
+            is_from_server = error.sqlstate is not None
+            if is_from_server:  # the driver's own error says that the result has no columns
+                raise
+
     def _read_results(self) -> int:
         """Record the rows of all results, and return the sum of their row counts."""
-        cursor, total = self._cursor, 0
-        hiding, cursor.row_factory = cursor.row_factory, lambda _: tuple
+        cursor = self._cursor
+        total = 0
+        hiding_factory = cursor.row_factory
+        cursor.row_factory = lambda _: tuple
         try:
             has_result = cursor.pgresult is not None
             while has_result:
@@ -398,7 +408,7 @@ class _PsycopgCursor(HidingCursor):
                 total += max(cursor.rowcount, 0)
                 has_result = bool(cursor.nextset())
         finally:
-            cursor.row_factory = hiding
+            cursor.row_factory = hiding_factory
         return total
 
     def _rewind(self) -> None:
@@ -410,13 +420,50 @@ class _PsycopgCursor(HidingCursor):
             self._cursor._select_current_result(0)  # noqa: SLF001 - its name before psycopg 3.3
 
 
+class _Driver(NamedTuple):
+    """A family of drivers. They are recognized by behaviour, because tracers wrap their classes."""
+
+    recognizes: Callable[[Any], bool]
+    cursor_class: type[HidingCursor]
+
+
+def _is_known_adapter(cursor: Any) -> bool:
+    """Return whether the cursor has the private names that `_AdapterCursor` uses."""
+    if not cursor.__class__.__name__.startswith("AsyncAdapt_") or not hasattr(cursor, "_rows"):
+        return False
+    is_psycopg = hasattr(cursor, "pgresult")
+    return hasattr(cursor, "_cursor") if is_psycopg else True
+
+
+# The first match counts.
+_SYNC_DRIVERS: Final = (
+    _Driver(lambda cursor: isinstance(cursor, sqlite3.Cursor), _SqliteCursor),
+    _Driver(lambda cursor: hasattr(cursor, "pgresult"), _PsycopgCursor),
+    _Driver(lambda cursor: hasattr(cursor, "scroll"), _ScrollingCursor),
+)
+# Separate, because an adapter may pass on the attributes of its async cursor, such as `scroll`.
+_ASYNC_DRIVERS: Final = (_Driver(_is_known_adapter, _AdapterCursor),)
+
+
+def create_hiding_cursor(
+    cursor: Any, appended: str, returned: list[Row], *, is_async: bool
+) -> HidingCursor:
+    """Wrap a driver's cursor. ``is_async`` says that it is SQLAlchemy's adapter of an async one."""
+    for driver in _ASYNC_DRIVERS if is_async else _SYNC_DRIVERS:
+        if driver.recognizes(cursor):
+            return driver.cursor_class(cursor, appended, returned)
+    return _BufferingCursor(cursor, appended, returned)  # which needs only the DBAPI
+
+
 class _ResultView:
     """The first columns of a libpq result."""
 
     def __init__(self, whole: Any, width: int) -> None:
-        self.whole, self.nfields = whole, width
+        self.whole = whole
+        self.nfields = width
         if width == 0:
-            self.status, self.ntuples = _COMMAND_OK, 0
+            self.status = _COMMAND_OK
+            self.ntuples = 0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.whole, name)
@@ -485,8 +532,18 @@ def _shorten(row: Any, width: int) -> Any:
         short._index = {name: index for name, index in row._index.items() if index < width}  # noqa: SLF001
         return short
     if hasattr(row, "keys"):
+        if type(row).__module__ == "psycopg2.extras":
+            _warn_about_dict_row()
         return _Record(list(row.keys())[:width], row[:width])
     return row[:width]
+
+
+@cache
+def _warn_about_dict_row() -> None:
+    logging.getLogger("tidegate.live").warning(
+        "psycopg2's DictRow no longer has _index, so the rows that a watched write returns are "
+        "read-only tuples with the same keys. Upgrade Tidegate, or use an earlier psycopg2."
+    )
 
 
 @lru_cache(maxsize=256)

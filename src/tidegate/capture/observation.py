@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.capture.cascades import Children, read_cascades
-from tidegate.capture.cursors import HidingCursor
+from tidegate.capture.cursors import HidingCursor, create_hiding_cursor
 from tidegate.capture.database import freeze
 from tidegate.capture.graph import Column, is_assigned
 from tidegate.capture.locks import Lock, choose_lock
@@ -69,10 +69,10 @@ class Observation:
             self._is_ready = True
         return expressions
 
-    def wrap_cursor(self, cursor: Any, appended: str) -> HidingCursor:
+    def wrap_cursor(self, cursor: Any, appended: str, *, is_async: bool = False) -> HidingCursor:
         """Return the cursor on which to run the statement, given the SQL that was appended."""
         if not isinstance(cursor, HidingCursor):
-            hiding = HidingCursor(cursor, appended, self._returned)
+            hiding = create_hiding_cursor(cursor, appended, self._returned, is_async=is_async)
         elif cursor in self._cursors:  # it already collects for this observation
             return cursor
         else:  # another observation has wrapped it

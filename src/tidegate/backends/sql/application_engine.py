@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import secrets
 import ssl
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
@@ -49,11 +51,29 @@ def read_connect_args(engine: sa.Engine) -> dict[str, Any] | None:
 
 def read_positional_args(engine: sa.Engine) -> Sequence[Any]:
     """Return the positional arguments with which an engine calls its driver."""
+    if (arguments := _find_positional_args(engine)) is not None:
+        return arguments
+    _warn_if_arguments_are_hidden()
+    return engine.dialect.create_connect_args(engine.url)[0]
+
+
+def _find_positional_args(engine: sa.Engine) -> list[Any] | None:
     variables = _read_closure(engine)
     for name in "cargs_tup", "cargs":  # SQLAlchemy 2.1 and 2.0
         if name in variables:
             return list(variables[name])
-    return engine.dialect.create_connect_args(engine.url)[0]
+    return None
+
+
+@cache
+def _warn_if_arguments_are_hidden() -> None:
+    """Ask a plain engine, because an engine with ``creator=`` never has such arguments."""
+    if _find_positional_args(sa.create_engine("sqlite://")) is None:
+        logging.getLogger("tidegate.live").warning(
+            "SQLAlchemy %s no longer shows which SQLite file an engine opens, so Tidegate resolves "
+            "a relative path in the current directory. Use an absolute path, or upgrade Tidegate.",
+            sa.__version__,
+        )
 
 
 def _read_closure(engine: sa.Engine) -> Mapping[str, Any]:
@@ -64,10 +84,13 @@ def _read_closure(engine: sa.Engine) -> Mapping[str, Any]:
 
 def read_asyncpg_objects(engine: sa.Engine) -> dict[str, Any]:
     """Return the engine's TLS context and password function as arguments for asyncpg."""
-    arguments, objects = read_connect_args(engine) or {}, {}
-    if isinstance(context := arguments.get("ssl", arguments.get("ssl_context")), ssl.SSLContext):
+    arguments = read_connect_args(engine) or {}
+    objects: dict[str, Any] = {}
+    context = arguments.get("ssl", arguments.get("ssl_context"))
+    if isinstance(context, ssl.SSLContext):
         objects["ssl"] = context
-    if callable(password := arguments.get("password")):
+    password = arguments.get("password")
+    if callable(password):
         objects["password"] = password
     return objects
 

@@ -360,12 +360,16 @@ class Database:
 
     def _create_sqlite_engine(self, url: sa.URL, options: dict[str, Any]) -> AsyncEngine:
         """Keep no idle connection; ``sqlite_watcher.py`` explains their harm."""
-        from tidegate.backends.sql.sqlite_driver import QuietConnection  # noqa: PLC0415 - an extra
+        from tidegate.backends.sql import sqlite_driver  # noqa: PLC0415 - an extra
 
+        sqlite_driver.check_aiosqlite()
         search_application(self.name)
         options = {name: options[name] for name in options.keys() - {"pool_size", "max_overflow"}}
         options["poolclass"] = sa.NullPool
-        arguments = {"timeout": CONNECT_TIMEOUT, "async_creator_fn": QuietConnection.open}
+        arguments = {
+            "timeout": CONNECT_TIMEOUT,
+            "async_creator_fn": sqlite_driver.QuietConnection.open,
+        }
         engine = create_async_engine(url, connect_args=arguments, **options)
         follow_file(engine.sync_engine, self.name)
         return engine

@@ -5,6 +5,7 @@ Django replaces a broken connection only between requests, and a worker has none
 
 from __future__ import annotations
 
+import logging
 import sys
 import threading
 import traceback
@@ -15,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from asgiref.sync import sync_to_async
-from django import conf
+from django import conf, get_version
 from django.db import Error, IntegrityError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from tidegate.backends.sql.watchdog import PROBE_TIMEOUT, ConnectionWatch, Watchdog
@@ -59,7 +61,8 @@ class _Guard:
 
     def __init__(self, wrapper: Any) -> None:
         driver = wrapper.connection
-        self._wrapper_id, self._thread = id(wrapper), threading.get_ident()
+        self._wrapper_id = id(wrapper)
+        self._thread = threading.get_ident()
         self._handlers: set[int] = set()  # async ones share a connection
         self.watch = ConnectionWatch(_get_watchdog(wrapper.alias), driver)
         self.failed = self._busy = False
@@ -159,8 +162,21 @@ def _replace_broken() -> list[_Guard]:
 
 @cache
 def _get_watchdog(alias: str) -> Watchdog:
+    _warn_about_missing_methods()
     query = partial(_query, alias)  # an alias often leads to one of several replicas
     return Watchdog(f"{alias!r} of Django", connections[alias].vendor, query, max_misses=20)
+
+
+@cache
+def _warn_about_missing_methods() -> None:
+    missing = [name for name in _UNWRAPPED if not hasattr(BaseDatabaseWrapper, name)]
+    if missing:
+        logging.getLogger("tidegate.events").warning(
+            "Django %s no longer has %s, so Tidegate does not notice a handler's connection that "
+            "hangs at the start or end of a transaction. Upgrade Tidegate.",
+            get_version(),
+            ", ".join(missing),
+        )
 
 
 def _query(alias: str, statement: str) -> Sequence[Any]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
@@ -33,7 +35,7 @@ def watch_engine(engine: sa.Engine, watchdog: Watchdog) -> None:
     def identify(connection: Any, record: Any) -> None:
         driver = dialect.get_driver_connection(connection)
         if dialect.driver == "pymysql":
-            driver._read_timeout = None  # noqa: SLF001 - it has no timeout for only the login
+            _remove_read_timeout(driver)
         watch = record.info[_KNOWN] = _create_watch(watchdog, dialect, driver)
         with suppress(dialect.loaded_dbapi.Error):  # the session list may be restricted
             watch.identify(connection, driver)
@@ -117,8 +119,25 @@ def _connect_in_time(dialect: Any, _record: object, args: Any, options: dict[str
         return dialect.connect(*args, **limits | options)
     driver = dialect.connect(*args, **limits | {"read_timeout": CONNECT_TIMEOUT} | options)
     if "read_timeout" not in options:
-        driver._read_timeout = None  # noqa: SLF001 - it has no timeout for only the login
+        _remove_read_timeout(driver)
     return driver
+
+
+def _remove_read_timeout(driver: Any) -> None:
+    """End the limit after the login. PyMySQL has no timeout for only that step."""
+    if hasattr(driver, "_read_timeout"):
+        driver._read_timeout = None  # noqa: SLF001
+    else:
+        _warn_about_read_timeout()
+
+
+@cache
+def _warn_about_read_timeout() -> None:
+    logging.getLogger("tidegate.events").warning(
+        "PyMySQL no longer has _read_timeout, so a handler's statement fails if it takes more than "
+        "%g seconds. Upgrade Tidegate, or use an earlier PyMySQL.",
+        CONNECT_TIMEOUT,
+    )
 
 
 def _create_watch(watchdog: Watchdog, dialect: sa.Dialect, driver: Any) -> ConnectionWatch:

@@ -10,16 +10,32 @@ import asyncio
 import sqlite3
 import threading
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import aiosqlite
 
 from tidegate.backends.sql.sqlite_library import translate_error
+from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+
+_PRIVATE_NAMES: Final = ("_connection", "_connector", "_execute", "_running", "_tx")
+
+
+@cache
+def check_aiosqlite() -> None:
+    """Raise `ConfigError` if `QuietConnection` would fail or hang with this aiosqlite."""
+    unopened = aiosqlite.Connection(partial(sqlite3.connect, ":memory:"), iter_chunk_size=64)
+    missing = [name for name in _PRIVATE_NAMES if not hasattr(unopened, name)]
+    if missing:
+        raise ConfigError(
+            f"aiosqlite {aiosqlite.__version__} no longer has {', '.join(missing)}, which Tidegate "
+            "needs to open SQLite databases. Upgrade Tidegate, or use an earlier aiosqlite."
+        )
 
 
 class QuietConnection(aiosqlite.Connection):
@@ -67,7 +83,8 @@ class QuietConnection(aiosqlite.Connection):
         self._connection = self._connector()
 
     def _close(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             connection.close()
 

@@ -19,6 +19,7 @@ import time
 from collections import deque
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate._internal.clock import monotonic
@@ -39,6 +40,9 @@ _UNSURE_TICKS: Final = 20
 _MAX_UNANSWERED: Final = 2
 _PING_AFTER: Final = 5.0
 _MAX_ORPHANS: Final = 1000
+# These drivers have no `fileno()`, and keep their socket in one of these attributes.
+_PRIVATE_SOCKET_DRIVERS: Final = ("aiomysql", "asyncmy", "asyncpg", "pymysql")
+_SOCKET_ATTRIBUTES: Final = ("_transport", "_writer", "_sock")
 
 # A session's key is its id and a value that another server's session with that id will not have.
 _POSTGRES_KEY: Final = "pid || '/' || coalesce(extract(epoch FROM backend_start)::text, '')"
@@ -78,9 +82,7 @@ class ConnectionWatch:
         self._opened_at = self._used_at = monotonic()
         self._socket: tuple[int, int] | None = None
         if sys.platform != "win32":
-            with suppress(AttributeError, OSError):
-                fd = _find_socket(driver).fileno()
-                self._socket = fd, os.fstat(fd).st_ino
+            self._socket = _identify_socket(driver)
 
     def __enter__(self) -> None:
         self.begin()
@@ -355,6 +357,30 @@ def _parse_sessions(dialect: str, rows: Sequence[Any]) -> dict[str, tuple[bool, 
 def _is_not_about_probe(record: logging.LogRecord) -> bool:
     """MySQL 8 warns about its own default implementation of SHOW PROCESSLIST."""
     return "PROCESSLIST' is deprecated" not in record.getMessage()
+
+
+def _identify_socket(driver: Any) -> tuple[int, int] | None:
+    """Return the descriptor and the inode of a connection's socket, if it can be found."""
+    try:
+        fd = _find_socket(driver).fileno()
+        return fd, os.fstat(fd).st_ino
+    except (AttributeError, OSError):
+        # A closed connection still has its attribute. Other drivers have never been watched.
+        if not any(hasattr(driver, name) for name in _SOCKET_ATTRIBUTES):
+            packages = {base.__module__.partition(".")[0] for base in driver.__class__.__mro__}
+            for package in packages.intersection(_PRIVATE_SOCKET_DRIVERS):
+                _warn_about_hidden_socket(package)
+        return None
+
+
+@cache
+def _warn_about_hidden_socket(package: str) -> None:
+    _LOG.warning(
+        "Tidegate cannot find the socket of a connection in this version of %s, so it does not "
+        "notice a connection that hangs. Upgrade Tidegate, or use an earlier %s.",
+        package,
+        package,
+    )
 
 
 def _find_socket(driver: Any) -> Any:

@@ -6,6 +6,7 @@ A compiler receives only its query, so `find_origin` reads the call stack to lea
 from __future__ import annotations
 
 import inspect
+import logging
 from contextlib import contextmanager
 from functools import cache
 from importlib.util import find_spec
@@ -13,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import django
 from django.apps import apps
-from django.db.models import Model
+from django.db.migrations.state import StateApps
+from django.db.models import Model, QuerySet
 from django.db.models.deletion import Collector
 from django.db.models.sql import UpdateQuery, compiler
 
@@ -21,10 +23,14 @@ from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from types import CodeType
 
 
 SAVE_TABLE: Final = "_save_table"
 """The method of a model that writes one of its tables."""
+
+_SAVE_ARGUMENTS: Final = {"raw": 1, "cls": 2, "using": 5}
+"""The arguments of that method that ``broadcasting.py`` reads, with their positions."""
 
 _EXECUTORS: Final = ("execute_sql", "execute_returning_sql")
 _SIGNALS: Final = "django.dispatch.dispatcher"
@@ -63,18 +69,21 @@ def find_origin(model: Any = None) -> Origin:
     """Return the origin of the caller's statement, which writes ``model``."""
     save, delete = _get_code_objects()
     instance = collector = None
-    is_migrating = getattr(model, "__module__", None) == "__fake__"  # a historical model
+    is_migrating = model is not None and isinstance(model._meta.apps, StateApps)  # a historical one
     changes_schema = is_migrating
-    is_direct, frame = True, inspect.currentframe()
+    is_direct = True  # until a frame shows that the outer operations are not this statement's
+    frame = inspect.currentframe()
     while frame is not None:
         module = frame.f_globals.get("__name__")
         if module in _MAINTENANCE:
             is_migrating = True
             changes_schema |= module in _MIGRATIONS
         elif is_direct and frame.f_code is save:
-            instance, is_direct = frame.f_locals["self"], False
+            instance = frame.f_locals["self"]
+            is_direct = False
         elif is_direct and frame.f_code is delete:
-            collector, is_direct = frame.f_locals["self"], False
+            collector = frame.f_locals["self"]
+            is_direct = False
         elif module == _SIGNALS:
             is_direct = False
         frame = frame.f_back
@@ -120,20 +129,65 @@ def check_internals() -> None:
         ConfigError: it does.
     """
     owners = {
-        Model: (SAVE_TABLE,),
-        UpdateQuery: ("get_related_updates",),
+        Model: (SAVE_TABLE, "save_base"),
+        UpdateQuery(None): ("get_related_updates", "related_updates"),
         Collector: ("delete",),
         apps: ("_pending_operations",),
-        compiler.SQLInsertCompiler: ("assemble_as_sql", "as_sql", "execute_sql"),
+        compiler.SQLInsertCompiler: (
+            "assemble_as_sql",
+            "as_sql",
+            "execute_sql",
+            "returning_fields",
+        ),
         compiler.SQLDeleteCompiler: ("single_alias",),
     }
     missing = [name for owner in owners for name in owners[owner] if not hasattr(owner, name)]
     missing += [module for module in (_SIGNALS, *sorted(_MAINTENANCE)) if not find_spec(module)]
+    if SAVE_TABLE not in missing and _have_save_arguments_moved():
+        missing.append(f"the same arguments for {SAVE_TABLE}")
     if missing:
         raise ConfigError(
             f"Django {django.get_version()} no longer has {', '.join(missing)}, which Tidegate "
             "needs to watch models. Upgrade Tidegate, or use an earlier Django."
         )
+    _warn_about_missing_calls()
+
+
+def _have_save_arguments_moved() -> bool:
+    code = _find_django_code(getattr(Model, SAVE_TABLE))
+    if code is None:
+        return False
+    positions = {name: index for index, name in enumerate(code.co_varnames[: code.co_argcount])}
+    return any(positions.get(name) != index for name, index in _SAVE_ARGUMENTS.items())
+
+
+def _warn_about_missing_calls() -> None:
+    """Warn if a name still exists, but the method that has to use it no longer mentions it."""
+    for owner, method, used in (
+        (Model, "save_base", SAVE_TABLE),
+        (Model, "delete", "Collector"),
+        (QuerySet, "delete", "Collector"),
+        (compiler.SQLInsertCompiler, "as_sql", "assemble_as_sql"),
+    ):
+        code = _find_django_code(getattr(owner, method))
+        if code is not None and used not in code.co_names:
+            logging.getLogger("tidegate.live").warning(
+                "Django %s no longer uses %s in %s.%s, so writes of watched models may have no "
+                "event. Upgrade Tidegate, or use an earlier Django.",
+                django.get_version(),
+                used,
+                owner.__name__,
+                method,
+            )
+
+
+def _find_django_code(method: Any) -> CodeType | None:
+    """Return a method's code, or ``None`` if another library has replaced the method."""
+    function = inspect.unwrap(method)
+    if not inspect.isfunction(function):
+        return None
+    is_original = function.__globals__.get("__name__", "").startswith("django.db.")
+    return function.__code__ if is_original else None
 
 
 @cache

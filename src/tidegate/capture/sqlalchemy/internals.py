@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 from functools import cache
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -15,15 +16,22 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 
+_PARAMETERS_POSITION: Final = 5
+"""Where ``parameters`` stands among the arguments of ``_init_compiled``."""
+
+_UPDATING_CLAUSES: Final = ("on_conflict_do_update", "on_duplicate_key_update")
+
+
 class RemembersParameters:
     """Extends an execution context, which otherwise replaces the parameters that it was given."""
 
-    given_parameters: Sequence[dict[str, Any]] = ()
+    # No default: if SQLAlchemy stops calling the method below, reading this is reported as a miss.
+    given_parameters: Sequence[dict[str, Any]]
 
     @classmethod
     def _init_compiled(cls, *args: Any, **options: Any) -> Any:
         context = super()._init_compiled(*args, **options)  # type: ignore[misc]
-        context.given_parameters = args[5]
+        context.given_parameters = args[_PARAMETERS_POSITION]
         return context
 
 
@@ -42,12 +50,6 @@ def read_parameters(context: Any) -> Sequence[dict[str, Any]]:
 def is_streamed(context: Any) -> bool:
     """Return whether a statement runs on a server-side cursor."""
     return bool(context._is_server_side)
-
-
-def keep_rowcount(context: Any) -> None:
-    """Remember an insert's count, which psycopg forgets on closing. Watched inserts have had it."""
-    if getattr(context, "_rowcount", None) is None:
-        context._rowcount = context.cursor.rowcount
 
 
 def strip_annotations(element: Any) -> Any:
@@ -83,6 +85,23 @@ def list_value_rows(state: Any) -> Sequence[dict[Any, Any]]:
 def get_conflict_clause(statement: Any) -> Any:
     """Return an insert's ``ON CONFLICT`` or ``ON DUPLICATE KEY``, if it has one."""
     return statement._post_values_clause
+
+
+def list_conflict_updates(clause: Any) -> list[Any]:
+    """Return the keys of ``ON CONFLICT DO UPDATE`` or ``ON DUPLICATE KEY UPDATE``.
+
+    Raises:
+        AttributeError: the clause keeps them elsewhere. It must not pass for ``DO NOTHING``.
+    """
+    if clause is None:
+        return []
+    if hasattr(clause, "clauses"):  # SQLite allows several
+        return [key for part in clause.clauses for key in list_conflict_updates(part)]
+    values = getattr(clause, "update_values_to_set", None) or vars(clause).get("update", ())
+    keys = list(dict(values))
+    if not keys and getattr(clause, "__visit_name__", None) in _UPDATING_CLAUSES:
+        raise AttributeError(f"SQLAlchemy {sa.__version__} no longer shows what an upsert sets")
+    return keys
 
 
 def list_prefixes(statement: Any) -> Sequence[tuple[Any, str | None]]:
@@ -163,8 +182,18 @@ def check_internals() -> None:
     }
     missing = [name for owner in owners for name in owners[owner] if not hasattr(owner, name)]
     registry.dispose()
+    if "_init_compiled" not in missing and _have_parameters_moved():
+        missing.append("the same arguments for _init_compiled")
     if missing:
         raise ConfigError(
             f"SQLAlchemy {sa.__version__} no longer has {', '.join(missing)}, which Tidegate needs "
             "to watch models. Upgrade Tidegate, or use an earlier SQLAlchemy."
         )
+
+
+def _have_parameters_moved() -> bool:
+    method = inspect.getfullargspec(inspect.unwrap(DefaultExecutionContext._init_compiled))
+    if method.varargs:  # another library's wrapper hides the names
+        return False
+    names = method.args[1:]  # without `cls`
+    return "parameters" not in names or names.index("parameters") != _PARAMETERS_POSITION

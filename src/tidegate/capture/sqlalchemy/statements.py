@@ -79,7 +79,8 @@ class _Observing(internals.RemembersParameters):
         if self.observations and self.isinsert:
             self.inserted_rowid = getattr(self.cursor, "lastrowid", None)
             if self.dialect.name == "postgresql":
-                internals.keep_rowcount(self)
+                # psycopg forgets the count on closing, and watched inserts have always had it.
+                self.execution_options = self.execution_options.union({"preserve_rowcount": True})
         if self.observations:
             # sqlite3 counts a returned row only when it is fetched.
             is_unfetched = isinstance(self.cursor, sqlite3.Cursor) and self.cursor.description
@@ -130,7 +131,8 @@ def _observe(context: Any) -> None:
             if write.can_cause_events():
                 if table.is_per_schema:
                     database.pin_schemas(table)
-                observations.append(observation := Observation(write, changes))
+                observation = Observation(write, changes)
+                observations.append(observation)
                 if expressions := observation.prepare():
                     _append_returning(context, observation, expressions)
     context.observations = observations
@@ -143,7 +145,8 @@ def _append_returning(context: Any, observation: Observation, expressions: list[
     has_returning = bool(internals.list_returned(context.compiled))
     appended = database.format_for_driver(build_returning(expressions, has_returning=has_returning))
     context.statement += appended
-    context.cursor = observation.wrap_cursor(context.cursor, appended)
+    is_async = context.dialect.is_async
+    context.cursor = observation.wrap_cursor(context.cursor, appended, is_async=is_async)
 
 
 def _find_targets(context: Any) -> list[_Target]:

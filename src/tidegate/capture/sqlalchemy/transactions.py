@@ -123,10 +123,21 @@ def note_function_call(connection: sa.Connection) -> None:
 
 def is_migrating(connection: sa.Connection) -> bool:
     """Return whether Alembic or ``create_all`` is running, so the schema may be an older one."""
-    if getattr(sys.modules.get("alembic.op"), "_proxy", None) is not None:
+    if _is_alembic_running():
         return True
     transaction = _find(connection)
     return transaction is not None and transaction.creates_tables
+
+
+def _is_alembic_running() -> bool:
+    get_context = getattr(sys.modules.get("alembic.op"), "get_context", None)
+    if get_context is None:  # Alembic has not been imported
+        return False
+    try:
+        get_context()
+    except Exception:  # noqa: BLE001 - NameError before a migration, and AttributeError after it
+        return False
+    return True
 
 
 def _has_outbox(connection: sa.Connection, outbox: Outbox) -> bool:

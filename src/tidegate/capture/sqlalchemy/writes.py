@@ -305,7 +305,7 @@ class SqlalchemyWrite(Write):
         if "REPLACE" in prefixes:
             self.conflict = Conflict.REPLACE
             self._set_assigned([*self._stored.c])
-        elif keys := _list_conflict_updates(clause):
+        elif keys := internals.list_conflict_updates(clause):
             self.conflict = Conflict.UPDATE
             self._set_assigned([self._find_column(key, by_name=True) for key in keys])
         elif clause is not None or "IGNORE" in prefixes:
@@ -434,12 +434,3 @@ def _combine_key_terms(terms: list[_KeyTerm], key_names: list[str]) -> list[Key]
             values = [value for part in parts for value in part]
             keys.append(tuple([values[index] for index in order]))
     return keys
-
-
-def _list_conflict_updates(clause: Any) -> list[Any]:
-    """Return the keys of ``ON CONFLICT DO UPDATE`` or ``ON DUPLICATE KEY UPDATE``."""
-    if clause is None:
-        return []
-    if hasattr(clause, "clauses"):  # SQLite allows several
-        return [key for part in clause.clauses for key in _list_conflict_updates(part)]
-    return [*dict(getattr(clause, "update_values_to_set", None) or vars(clause).get("update", ()))]
