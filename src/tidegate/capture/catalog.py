@@ -154,7 +154,8 @@ class Facts:
         """Return whether a query for these columns would succeed."""
         for column in columns:
             for name in column.inputs:
-                if (name.lower() if self.ignores_case else name) not in self.readable:
+                stored_name = name.lower() if self.ignores_case else name
+                if stored_name not in self.readable:
                     return False
         return True
 

@@ -251,8 +251,10 @@ class Changes:
             new = self._read_values(watch, sources, new_row, NEW, location) if new_row else None
             if not watch.has_paths and old_row and new_row and _are_same(old_row, new_row):
                 old = new  # the usual update, which changes no sent column and no channel
+            elif old_row:
+                old = self._read_values(watch, sources, old_row, OLD, location)
             else:
-                old = self._read_values(watch, sources, old_row, OLD, location) if old_row else None
+                old = None
             if not (values := new or old):  # neither version is a row of this model
                 continue
             key = tuple(values[name] for name in watch.events.keys)
@@ -363,8 +365,10 @@ class Changes:
 
 def _are_same(old: Row, new: Row) -> bool:
     """Compare only types whose equal values also have equal text, unlike ``1.0`` and ``1.00``."""
-    types = [*map(type, old)]
-    return _EXACT_TYPES.issuperset(types) and types == [*map(type, new)] and old == new
+    old_types = list(map(type, old))
+    if not _EXACT_TYPES.issuperset(old_types):
+        return False
+    return old_types == list(map(type, new)) and old == new
 
 
 def _select_routing_sources(watch: Watch) -> dict[str, Source]:

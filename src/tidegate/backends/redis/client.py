@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from tidegate._internal.extras import needs_extra
@@ -119,51 +119,26 @@ class RedisUrl:
             ConfigError: the URL is invalid. The message quotes no part of it, because an
                 unescaped password can end up in any part.
         """
-        scheme, _, rest = url.strip().partition("://")
-        scheme = scheme.lower().replace("valkey", "redis").replace("+socket", "+unix")
-        if scheme not in _SCHEMES:
-            raise _invalid(f"it must start with one of {', '.join(f'{s}://' for s in _SCHEMES)}")
-        topology = _SCHEMES[scheme]
-        rest, _, query = rest.partition("?")
-        authority, _, path = rest.partition("/")
-        if "#" in url or "@" in path + query:
-            raise _invalid("percent-encode / ? # and @ in passwords as %2F %3F %23 and %40")
-        userinfo, _, hosts = authority.rpartition("@")
-        username, _, password = map(unquote, userinfo.partition(":"))
-        options = dict(parse_qsl(query.replace("+", "%2B"), keep_blank_values=True))
-        if not scheme.endswith("unix") and _parse_boolean("ssl", options.pop("ssl", "false")):
-            scheme = re.sub(r"^redis\b", "rediss", scheme)
-        _check_options(options, scheme)
-        username = username or options.get("username", "")
-        password = password or options.get("password", "")
-        service = ""
-        if scheme.endswith("unix"):
-            if hosts or not path:
-                raise _invalid("a Unix socket needs an absolute path, as in redis+unix:///PATH")
-            addresses, path = [("/" + unquote(path), 0)], ""
-        else:
-            port = 26379 if topology == "sentinel" else 6379
-            addresses = [_parse_address(host, port) for host in hosts.split(",")]
-        if topology == "standalone" and len(addresses) > 1:
-            raise _invalid("several hosts need redis+sentinel:// or redis+cluster://")
-        if topology == "sentinel":
-            service, _, path = path.partition("/")
-            if not service:
-                raise _invalid("add the service name, as in redis+sentinel://HOST:PORT/SERVICE")
-        db = path.rstrip("/") or options.get("db", options.get("virtual_host", "0"))
-        if not re.fullmatch(r"[0-9]{1,9}", db) or (topology == "cluster" and int(db)):
-            raise _invalid("the database must be a number, and 0 in Redis Cluster")
+        parts = _split_url(url)
+        options = parts.options
+        topology = _SCHEMES[parts.scheme]
+        location = _parse_location(parts, topology)
+        username, _, password = map(unquote, parts.userinfo.partition(":"))
         return cls(
-            scheme=scheme,
+            scheme=parts.scheme,
             topology=topology,
-            addresses=tuple(addresses),
-            service=unquote(service),
-            db=int(db),
+            addresses=location.addresses,
+            service=location.service,
+            db=_parse_db(location.db, options, topology),
             prefix=options.get("prefix", "tidegate:"),
-            tls=_parse_tls(options) if scheme.startswith("rediss") else {},
-            credentials={"username": username or None, "password": password or None},
+            tls=_parse_tls(options) if parts.scheme.startswith("rediss") else {},
+            credentials={
+                "username": username or options.get("username") or None,
+                "password": password or options.get("password") or None,
+            },
             sentinel_credentials={
-                name: options.get(f"sentinel_{name}") for name in ("username", "password")
+                "username": options.get("sentinel_username"),
+                "password": options.get("sentinel_password"),
             },
             wait_replicas=int(options.get("wait_replicas", 0)),
             ignored=tuple(sorted(_IGNORED_OPTIONS.intersection(options))),
@@ -177,8 +152,74 @@ class RedisUrl:
         return f"{self.scheme}://{hosts}/{self.service}".removesuffix("/")
 
 
+class _UrlParts(NamedTuple):
+    """The parts of a URL. Only the options are decoded."""
+
+    scheme: str  # a key of `_SCHEMES`
+    userinfo: str
+    hosts: str
+    path: str  # without its first slash
+    options: dict[str, str]
+
+
+class _Location(NamedTuple):
+    """What a URL's hosts and path mean for its topology."""
+
+    addresses: tuple[Address, ...]
+    service: str = ""
+    db: str = ""  # empty unless the path names it
+
+
 def _invalid(fix: str) -> ConfigError:
     return ConfigError(f"invalid Redis URL: {fix}")
+
+
+def _split_url(url: str) -> _UrlParts:
+    """Split a URL, and check its scheme and the names of its options."""
+    scheme, _, rest = url.strip().partition("://")
+    scheme = scheme.lower().replace("valkey", "redis").replace("+socket", "+unix")
+    if scheme not in _SCHEMES:
+        accepted = ", ".join(f"{name}://" for name in _SCHEMES)
+        raise _invalid(f"it must start with one of {accepted}")
+    rest, _, query = rest.partition("?")
+    authority, _, path = rest.partition("/")
+    if "#" in url or "@" in path + query:
+        raise _invalid("percent-encode / ? # and @ in passwords as %2F %3F %23 and %40")
+    userinfo, _, hosts = authority.rpartition("@")
+    options = dict(parse_qsl(query.replace("+", "%2B"), keep_blank_values=True))
+    if not scheme.endswith("unix"):
+        wants_tls = _parse_boolean("ssl", options.pop("ssl", "false"))
+        if wants_tls:
+            scheme = re.sub(r"^redis\b", "rediss", scheme)
+    _check_options(options, scheme)
+    return _UrlParts(scheme, userinfo, hosts, path, options)
+
+
+def _parse_location(parts: _UrlParts, topology: _Topology) -> _Location:
+    if parts.scheme.endswith("unix"):
+        if parts.hosts or not parts.path:
+            raise _invalid("a Unix socket needs an absolute path, as in redis+unix:///PATH")
+        address = "/" + unquote(parts.path), 0
+        return _Location((address,))
+
+    default_port = 26379 if topology == "sentinel" else 6379
+    addresses = tuple(_parse_address(host, default_port) for host in parts.hosts.split(","))
+    if topology == "sentinel":
+        service, _, db = parts.path.partition("/")
+        if not service:
+            raise _invalid("add the service name, as in redis+sentinel://HOST:PORT/SERVICE")
+        return _Location(addresses, unquote(service), db)
+    if topology == "standalone" and len(addresses) > 1:
+        raise _invalid("several hosts need redis+sentinel:// or redis+cluster://")
+    return _Location(addresses, db=parts.path)
+
+
+def _parse_db(in_path: str, options: dict[str, str], topology: _Topology) -> int:
+    db = in_path.rstrip("/") or options.get("db", options.get("virtual_host", "0"))
+    is_number = re.fullmatch(r"[0-9]{1,9}", db) is not None
+    if not is_number or (topology == "cluster" and int(db) != 0):
+        raise _invalid("the database must be a number, and 0 in Redis Cluster")
+    return int(db)
 
 
 def _parse_address(text: str, default_port: int) -> Address:

@@ -32,5 +32,7 @@ def is_missing_table(error: BaseException) -> bool:
     """Return whether an error of any driver reports a missing Tidegate table."""
     cause = getattr(error, "orig", None) or error.__cause__ or error
     state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
-    missing = state == "42P01" or cause.args[:1] == (1146,) or "no such table" in str(cause)
-    return missing and "tidegate_" in str(cause)
+    on_postgres = state == "42P01"
+    on_mysql = cause.args[:1] == (1146,)
+    on_sqlite = "no such table" in str(cause)
+    return (on_postgres or on_mysql or on_sqlite) and "tidegate_" in str(cause)

@@ -29,7 +29,8 @@ _watched: Final[WeakSet[sa.Engine]] = WeakSet()  # the engines that report their
 def find_path(engine: sa.Engine) -> str:
     """Return the absolute path of a SQLite engine's file, or `MEMORY`."""
     name = _read_name(engine)
-    is_memory = name.partition("?")[0].removeprefix("file:") in ("", MEMORY)
+    without_options, _, _ = name.partition("?")
+    is_memory = without_options.removeprefix("file:") in ("", MEMORY)
     if is_memory or engine.url.query.get("mode") == "memory":
         return MEMORY
     return sqlite_library.resolve_path(name)
@@ -70,7 +71,8 @@ def search_application(path: str) -> None:
     is_known = sqlite_library.find_library(path) is not sqlite_library.STANDARD
     if is_known or not sqlite_library.is_second_copy_loaded():
         return
-    for engine in [found for found in gc.get_objects() if type(found) is sa.Engine]:
+    engines = [found for found in gc.get_objects() if type(found) is sa.Engine]
+    for engine in engines:
         if engine.dialect.name == "sqlite" and find_path(engine) == path:
             use_engines_driver(engine, path)
 
@@ -122,8 +124,10 @@ def _list_django_databases() -> list[tuple[str, Any]]:
     from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
     from django.db.utils import load_backend  # noqa: PLC0415
 
+    if not settings.configured:
+        return []
     found = []
-    for database in settings.DATABASES.values() if settings.configured else ():
+    for database in settings.DATABASES.values():
         with suppress(ImproperlyConfigured, ImportError, KeyError):  # an alias that is never used
             wrapper = load_backend(database["ENGINE"]).DatabaseWrapper
             if wrapper.vendor == "sqlite":

@@ -80,7 +80,8 @@ class _Connection:
         if self.is_closed or self.file.is_old():  # the path leads to another file's WAL
             close()
         else:
-            close_connection(self.file.path, close, type(self).__bases__[1])
+            _, connection_class = type(self).__bases__  # see `_combine`
+            close_connection(self.file.path, close, connection_class)
         self.is_closed = True
 
 

@@ -65,21 +65,28 @@ def use_module(path: str, module: Any) -> None:
     """Note the application's DB-API module. Raises `ConfigError` if Tidegate cannot use it."""
     if module.Error is sqlite3.Error:
         return
-    for library in filter(None, map(_load_library, _list_connection_classes())):
-        if library.exceptions["Error"] is module.Error:
+    for connection_class in _list_connection_classes():
+        library = _load_library(connection_class)
+        if library is not None and library.exceptions["Error"] is module.Error:
             _choices[path] = library
             return
-    raise ConfigError(_refuse(path, getattr(module, "__name__", module.Error.__module__)))
+    driver = getattr(module, "__name__", module.Error.__module__)
+    refusal = _describe_refusal(path, driver)
+    _choices[path] = refusal
+    raise ConfigError(refusal)
 
 
 def use_connection(path: str, connection: object) -> None:
     """Note the driver of an application's connection. `find_library` raises any refusal."""
     chosen = _choices.get(path, STANDARD)
-    if isinstance(chosen, str) or isinstance(connection, chosen.connection_class):
+    if isinstance(chosen, str):  # already refused
+        return
+    if isinstance(connection, chosen.connection_class):
         return
     for connection_class in _list_connection_classes():
         if isinstance(connection, connection_class):
-            _choices[path] = _load_library(connection_class) or _refuse(path, "of your engine")
+            library = _load_library(connection_class)
+            _choices[path] = library or _describe_refusal(path, "of your engine")
 
 
 def resolve_path(name: str) -> str:
@@ -114,18 +121,18 @@ def translate_error(error: Exception) -> Exception:
     """Return the `sqlite3` exception for that of another copy, and any other error unchanged."""
     if isinstance(error, sqlite3.Error) or not hasattr(error, "sqlite_errorcode"):
         return error
-    translated = STANDARD.exceptions.get(type(error).__name__, sqlite3.Error)(*error.args)
+    standard_class = STANDARD.exceptions.get(type(error).__name__, sqlite3.Error)
+    translated = standard_class(*error.args)
     vars(translated).update(vars(error))
     return translated
 
 
-def _refuse(path: str, driver: str) -> str:
-    _choices[path] = reason = (
+def _describe_refusal(path: str, driver: str) -> str:
+    return (
         f"The driver {driver} has its own copy of SQLite, which Tidegate cannot use. Opening "
         f"{path} with a second copy could lose commits. Use the driver sqlite3 or pysqlite3, or "
         "use PostgreSQL or MySQL."
     )
-    return reason
 
 
 def _list_connection_classes() -> list[type]:
@@ -148,7 +155,7 @@ def _load_library(connection_class: Any) -> Library | None:
             exceptions = {name: getattr(connection, name) for name in _EXCEPTIONS}
             try:
                 connection.execute("SELECT missing")
-            except exceptions["Error"] as error:
+            except exceptions["Error"] as error:  # its code tells a busy database from a fault
                 if hasattr(error, "sqlite_errorcode"):
                     return Library(connection_class, exceptions)
     return None

@@ -134,9 +134,10 @@ def fetch_row(
             if is_replaced():  # ``sqlite_file.py`` explains the danger
                 raise sqlite3.OperationalError("the file was replaced")
             try:
-                return next(iter(connection.execute(query, values).fetchall()), None)
+                rows = connection.execute(query, values).fetchall()
+                return rows[0] if rows else None
             except connection.Error as error:
-                if not (attempts_left and is_busy(error)):
+                if attempts_left == 0 or not is_busy(error):
                     raise
             time.sleep(_RETRY_SECONDS)
         return None

@@ -19,7 +19,7 @@ import sys
 import threading
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if sys.platform != "win32":
     import fcntl
@@ -33,9 +33,15 @@ _IN_USE_BYTE: Final = 128
 
 _ATTACH_SECONDS: Final = 1.0
 
-# Descriptors of ``-shm`` files, by device and inode. Closing one would drop this process's own
-# locks, so it stays open until SQLite has deleted its file.
-_descriptors: Final[dict[tuple[int, int], int]] = {}
+
+class _FileId(NamedTuple):
+    device: int
+    inode: int
+
+
+# Descriptors of ``-shm`` files. Closing one would drop this process's own locks, so it stays open
+# until SQLite has deleted its file.
+_descriptors: Final[dict[_FileId, int]] = {}
 # Guards them. By process id, because a fork may copy a lock that another thread holds.
 _locks: Final[dict[int, threading.Lock]] = {}
 
@@ -98,12 +104,11 @@ def _get_lock() -> threading.Lock:
 
 def _open_shared_memory(path: str) -> int:
     name = f"{path}-shm"
-    found = Path(name).stat()
-    descriptor = _descriptors.get((found.st_dev, found.st_ino))
-    if descriptor is None or not _leads_to(descriptor, (found.st_dev, found.st_ino)):
+    identity = _identify(Path(name).stat())
+    descriptor = _descriptors.get(identity)
+    if descriptor is None or not _leads_to(descriptor, identity):
         descriptor = os.open(name, os.O_RDONLY)
-        opened = os.fstat(descriptor)
-        _descriptors[opened.st_dev, opened.st_ino] = descriptor
+        _descriptors[_identify(os.fstat(descriptor))] = descriptor  # the file may be a newer one
     return descriptor
 
 
@@ -115,13 +120,16 @@ def _close_deleted_files() -> None:
             os.close(_descriptors.pop(identity))
 
 
-def _leads_to(descriptor: int, identity: tuple[int, int]) -> bool:
+def _identify(status: os.stat_result) -> _FileId:
+    return _FileId(status.st_dev, status.st_ino)
+
+
+def _leads_to(descriptor: int, identity: _FileId) -> bool:
     """Return false after a daemon has closed all descriptors, or reused this number."""
     try:
-        found = os.fstat(descriptor)
+        return _identify(os.fstat(descriptor)) == identity
     except OSError:
         return False
-    return (found.st_dev, found.st_ino) == identity
 
 
 def _is_locked(descriptor: int) -> bool:
@@ -129,9 +137,11 @@ def _is_locked(descriptor: int) -> bool:
     if sys.platform == "linux":
         layout = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
         request = layout.pack(fcntl.F_WRLCK, os.SEEK_SET, _IN_USE_BYTE, 1, 0)
-        lock_type = layout.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, request))[0]
+        response = fcntl.fcntl(descriptor, fcntl.F_GETLK, request)
+        lock_type, _whence, _start, _length, _pid = layout.unpack(response)
     else:
         layout = struct.Struct("qqihh8x")  # macOS and BSD: start, length, pid, type, whence
         request = layout.pack(_IN_USE_BYTE, 1, 0, fcntl.F_WRLCK, os.SEEK_SET)
-        lock_type = layout.unpack(fcntl.fcntl(descriptor, fcntl.F_GETLK, request))[3]
+        response = fcntl.fcntl(descriptor, fcntl.F_GETLK, request)
+        _start, _length, _pid, lock_type, _whence = layout.unpack(response)
     return bool(lock_type != fcntl.F_UNLCK)

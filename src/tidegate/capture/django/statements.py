@@ -82,10 +82,12 @@ class _Run:
     """One observed call of a compiler. Its connection points to it from `as_sql` to its end."""
 
     def __init__(self, write: DjangoWrite, batch: Batch) -> None:
-        self.write, self.observation = write, Observation(write, batch.changes)
+        self.write = write
+        self.observation = Observation(write, batch.changes)
         self.appended: str | None = None  # to each statement; None until `as_sql` has run
         self.statements: list[str] = []  # as `as_sql` has returned them
-        self.rowcount, self.lastrowid = 0, None
+        self.rowcount = 0
+        self.lastrowid: int | None = None
 
     def is_write(self, sql: Any) -> bool:
         """Return false for the queries that a profiler adds to a compiler, such as ``EXPLAIN``."""
@@ -167,7 +169,8 @@ class _Compiler:
         if run.appended is None:
             run.write.is_many = len(statements) > 1
             run.write.fields, run.write.rows = self._assembled
-            expressions, has_own = run.observation.prepare(), run.write.has_returning
+            expressions = run.observation.prepare()
+            has_own = run.write.has_returning
             run.appended = (
                 build_returning(expressions, has_returning=has_own) if expressions else ""
             )
@@ -181,8 +184,10 @@ class _Compiler:
         if self._is_running:
             return execute()
         connection = self.connection
-        outer, connection.tidegate_run = connection.tidegate_run, None
-        token, self._is_running = in_orm.set(True), True
+        outer_run = connection.tidegate_run
+        connection.tidegate_run = None
+        token = in_orm.set(True)
+        self._is_running = True
         try:
             table = None if is_suppressed() else find_table(self.query.model)
             if table is None:
@@ -192,8 +197,11 @@ class _Compiler:
                 return self._observe_with_retries(table, execute)
             return self._observe(table, execute)
         finally:
-            connection.tidegate_run, self._run, self._is_running = outer, None, False
-            self._compiled, self._is_replaying = None, False
+            connection.tidegate_run = outer_run
+            self._run = None
+            self._is_running = False
+            self._compiled = None
+            self._is_replaying = False
             in_orm.reset(token)
 
     def _list_statements(self, compiled: Any) -> Any:
@@ -212,7 +220,8 @@ class _Compiler:
             error = failure.error
         if self.verb == "insert" and len(self._compiled or ()) > 1:
             raise error  # in autocommit, the statements before the failed one would remain
-        self._run, self._is_replaying = None, True
+        self._run = None
+        self._is_replaying = True
         replay = Replay(
             self.connection,
             error,
@@ -257,12 +266,13 @@ class _Compiler:
             return execute()
         write, batch = described
         transaction = enclose_statement(self.connection)
-        is_own = needs_own_transaction(self.connection)
-        if attempt is not None and is_own:
+        has_own_transaction = needs_own_transaction(self.connection)
+        if attempt is not None and has_own_transaction:
             transaction = attempt.hold_errors(transaction)
         if not has_others:  # the usual case
             with transaction:
-                if is_own and getattr(self.connection, "transaction_mode", None) == "IMMEDIATE":
+                mode = getattr(self.connection, "transaction_mode", None)  # only SQLite has it
+                if has_own_transaction and mode == "IMMEDIATE":
                     batch.database.note_write_lock()
                 with self._publish_afterwards(write, batch):
                     return execute()
@@ -281,7 +291,8 @@ class _Compiler:
             write = DjangoWrite(self, table, self.verb)
             if not (write.links or write.list_cascades() or shares):
                 return None  # without the cost of finding its origin
-            write.apply_origin(origin := find_origin(self.query.model))
+            origin = find_origin(self.query.model)
+            write.apply_origin(origin)
             batch = choose_batch(self.connection, origin, is_retry=self._is_replaying)
         except Exception:  # noqa: BLE001 - the write must run
             report_miss(table.name, Cause.ERROR, table.reported)
