@@ -9,6 +9,7 @@ import pytest
 import sqlalchemy as sa
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from tidegate._internal.private_names import warn_about_private_name
 from tidegate.backends.sql import application_engine, django, pool, sqlite_driver, watchdog
 from tidegate.backends.sql.database import Database
 from tidegate.backends.sql.sqlite_application import find_path
@@ -20,10 +21,8 @@ def repeat_checks():
     """Each check runs once per process."""
     checks = (
         application_engine._warn_if_arguments_are_hidden,
-        django._warn_about_missing_methods,
-        pool._warn_about_read_timeout,
         sqlite_driver.check_aiosqlite,
-        watchdog._warn_about_hidden_socket,
+        warn_about_private_name,
     )
     for check in checks:
         check.cache_clear()
@@ -44,7 +43,7 @@ def test_hidden_arguments_of_an_engine_are_reported(tmp_path, monkeypatch, caplo
     for _ in range(2):
         assert find_path(sa.create_engine(f"sqlite:///{path}")) == str(path)
     (warning,) = caplog.messages
-    assert "no longer shows which SQLite file an engine opens" in warning
+    assert "SQLAlchemy no longer uses cargs_tup" in warning
 
 
 async def test_a_changed_aiosqlite_is_refused(tmp_path, monkeypatch):
@@ -57,12 +56,12 @@ async def test_a_changed_aiosqlite_is_refused(tmp_path, monkeypatch):
 
 
 def test_a_missing_method_of_djangos_connection_is_reported(monkeypatch, caplog):
-    django._warn_about_missing_methods.__wrapped__()
+    django._warn_about_missing_methods()
     assert not caplog.messages
     monkeypatch.delattr(BaseDatabaseWrapper, "_commit")
     django._warn_about_missing_methods()
     (warning,) = caplog.messages
-    assert "no longer has _commit" in warning
+    assert "no longer uses DatabaseWrapper._commit" in warning
 
 
 def test_a_missing_read_timeout_is_reported(caplog):
@@ -72,7 +71,7 @@ def test_a_missing_read_timeout_is_reported(caplog):
     del driver._read_timeout
     pool._remove_read_timeout(driver)
     (warning,) = caplog.messages
-    assert "no longer has _read_timeout" in warning
+    assert "no longer uses _read_timeout" in warning
 
 
 @pytest.mark.linux
@@ -96,4 +95,4 @@ def test_a_hidden_socket_is_reported(monkeypatch, caplog):
     watch(driver)
     watch(driver)
     (warning,) = caplog.messages
-    assert "cannot find the socket of a connection in this version of pymysql" in warning
+    assert "pymysql no longer uses _transport or _writer or _sock" in warning

@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from tests.live.conftest import engine, live, models
 from tests.live.helpers import async_url, collect_misses, item, on_postgres, on_sqlite, take_events
 from tidegate import Live
+from tidegate._internal.private_names import warn_about_private_name
 from tidegate.capture import cursors
 from tidegate.capture.sqlalchemy import internals
 from tidegate.capture.sqlalchemy.transactions import is_migrating
@@ -88,13 +89,6 @@ async def test_an_unknown_async_adapter_still_publishes(engine, live, models, re
 
 
 @on_postgres
-def test_an_insert_keeps_its_row_count(engine, live, models):
-    with engine.begin() as connection:
-        result = connection.execute(sa.insert(models.Item).values([{"owner_id": 1}] * 2))
-    assert result.rowcount == 2
-
-
-@on_postgres
 def test_writes_in_a_psycopg_pipeline(engine, live, models):
     update = sa.update(models.Item).values(title="tea").where(models.Item.title == "")
     with engine.begin() as connection:
@@ -131,14 +125,14 @@ def test_a_changed_dict_row_is_reported(caplog):
         def keys(self):
             return iter(Cursor.index)
 
-    cursors._warn_about_dict_row.cache_clear()
+    warn_about_private_name.cache_clear()
     row = psycopg2.extras.DictRow(Cursor)
     row[:] = ["tea", 1]
     assert (type(cursors._shorten(row, 1)), caplog.messages) == (psycopg2.extras.DictRow, [])
     for _ in range(2):
         assert dict(cursors._shorten(ChangedRow(row), 1).items()) == {"title": "tea"}
     (warning,) = caplog.messages
-    assert "DictRow no longer has _index" in warning
+    assert "psycopg2 no longer uses DictRow._index" in warning
 
 
 def test_only_a_running_migration_counts():

@@ -7,6 +7,7 @@ import wrapt
 from django.db.models import Model, QuerySet
 from django.db.models.sql.compiler import SQLInsertCompiler
 
+from tidegate._internal.private_names import warn_about_private_name
 from tidegate.capture.django.internals import check_internals
 from tidegate.errors import ConfigError
 
@@ -17,6 +18,11 @@ CALLS = [
     (SQLInsertCompiler, "as_sql", "assemble_as_sql"),
 ]
 check = check_internals.__wrapped__  # without its cache
+
+
+@pytest.fixture(autouse=True)
+def repeat_warnings():
+    warn_about_private_name.cache_clear()
 
 
 def wrap_plainly(method):

@@ -7,14 +7,14 @@ driver's cursor keeps as much of the state as it can, and answers whatever is no
 
 from __future__ import annotations
 
-import logging
 import sqlite3
 from collections import deque, namedtuple
 from contextlib import ExitStack, closing, contextmanager
 from copy import copy
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
+from tidegate._internal.private_names import warn_about_private_name
 from tidegate.capture.returning import LABEL, move_to_end
 
 if TYPE_CHECKING:
@@ -533,17 +533,10 @@ def _shorten(row: Any, width: int) -> Any:
         return short
     if hasattr(row, "keys"):
         if type(row).__module__ == "psycopg2.extras":
-            _warn_about_dict_row()
+            effect = "a watched write returns read-only tuples with the same keys"
+            warn_about_private_name("psycopg2", "DictRow._index", effect)
         return _Record(list(row.keys())[:width], row[:width])
     return row[:width]
-
-
-@cache
-def _warn_about_dict_row() -> None:
-    logging.getLogger("tidegate.live").warning(
-        "psycopg2's DictRow no longer has _index, so the rows that a watched write returns are "
-        "read-only tuples with the same keys. Upgrade Tidegate, or use an earlier psycopg2."
-    )
 
 
 @lru_cache(maxsize=256)

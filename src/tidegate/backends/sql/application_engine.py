@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import secrets
 import ssl
 from functools import cache
@@ -17,6 +16,8 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
+
+from tidegate._internal.private_names import warn_about_private_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -69,11 +70,8 @@ def _find_positional_args(engine: sa.Engine) -> list[Any] | None:
 def _warn_if_arguments_are_hidden() -> None:
     """Ask a plain engine, because an engine with ``creator=`` never has such arguments."""
     if _find_positional_args(sa.create_engine("sqlite://")) is None:
-        logging.getLogger("tidegate.live").warning(
-            "SQLAlchemy %s no longer shows which SQLite file an engine opens, so Tidegate resolves "
-            "a relative path in the current directory. Use an absolute path, or upgrade Tidegate.",
-            sa.__version__,
-        )
+        effect = "a relative SQLite path is resolved in the directory that is current now"
+        warn_about_private_name("SQLAlchemy", "cargs_tup in pool._creator", effect)
 
 
 def _read_closure(engine: sa.Engine) -> Mapping[str, Any]:

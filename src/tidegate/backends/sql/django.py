@@ -5,7 +5,6 @@ Django replaces a broken connection only between requests, and a worker has none
 
 from __future__ import annotations
 
-import logging
 import sys
 import threading
 import traceback
@@ -16,11 +15,12 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from asgiref.sync import sync_to_async
-from django import conf, get_version
+from django import conf
 from django.db import Error, IntegrityError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
+from tidegate._internal.private_names import warn_about_private_name
 from tidegate.backends.sql.watchdog import PROBE_TIMEOUT, ConnectionWatch, Watchdog
 
 if TYPE_CHECKING:
@@ -167,16 +167,11 @@ def _get_watchdog(alias: str) -> Watchdog:
     return Watchdog(f"{alias!r} of Django", connections[alias].vendor, query, max_misses=20)
 
 
-@cache
 def _warn_about_missing_methods() -> None:
-    missing = [name for name in _UNWRAPPED if not hasattr(BaseDatabaseWrapper, name)]
-    if missing:
-        logging.getLogger("tidegate.events").warning(
-            "Django %s no longer has %s, so Tidegate does not notice a handler's connection that "
-            "hangs at the start or end of a transaction. Upgrade Tidegate.",
-            get_version(),
-            ", ".join(missing),
-        )
+    for name in _UNWRAPPED:
+        if not hasattr(BaseDatabaseWrapper, name):
+            effect = "a handler's connection that hangs in that call is not noticed"
+            warn_about_private_name("Django", f"DatabaseWrapper.{name}", effect)
 
 
 def _query(alias: str, statement: str) -> Sequence[Any]:

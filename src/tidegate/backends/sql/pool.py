@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
 
+from tidegate._internal.private_names import warn_about_private_name
 from tidegate.backends.sql.drivers import CONNECT_TIMEOUT
 from tidegate.backends.sql.watchdog import ConnectionWatch
 
@@ -128,16 +127,8 @@ def _remove_read_timeout(driver: Any) -> None:
     if hasattr(driver, "_read_timeout"):
         driver._read_timeout = None  # noqa: SLF001
     else:
-        _warn_about_read_timeout()
-
-
-@cache
-def _warn_about_read_timeout() -> None:
-    logging.getLogger("tidegate.events").warning(
-        "PyMySQL no longer has _read_timeout, so a handler's statement fails if it takes more than "
-        "%g seconds. Upgrade Tidegate, or use an earlier PyMySQL.",
-        CONNECT_TIMEOUT,
-    )
+        effect = f"a handler's statement may fail after {CONNECT_TIMEOUT} seconds"
+        warn_about_private_name("PyMySQL", "_read_timeout", effect)
 
 
 def _create_watch(watchdog: Watchdog, dialect: sa.Dialect, driver: Any) -> ConnectionWatch:

@@ -19,10 +19,10 @@ import time
 from collections import deque
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
-from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate._internal.clock import monotonic
+from tidegate._internal.private_names import warn_about_private_name
 
 if TYPE_CHECKING:
     import asyncio
@@ -365,22 +365,17 @@ def _identify_socket(driver: Any) -> tuple[int, int] | None:
         fd = _find_socket(driver).fileno()
         return fd, os.fstat(fd).st_ino
     except (AttributeError, OSError):
-        # A closed connection still has its attribute. Other drivers have never been watched.
-        if not any(hasattr(driver, name) for name in _SOCKET_ATTRIBUTES):
-            packages = {base.__module__.partition(".")[0] for base in driver.__class__.__mro__}
-            for package in packages.intersection(_PRIVATE_SOCKET_DRIVERS):
-                _warn_about_hidden_socket(package)
+        _warn_if_socket_is_hidden(driver)
         return None
 
 
-@cache
-def _warn_about_hidden_socket(package: str) -> None:
-    _LOG.warning(
-        "Tidegate cannot find the socket of a connection in this version of %s, so it does not "
-        "notice a connection that hangs. Upgrade Tidegate, or use an earlier %s.",
-        package,
-        package,
-    )
+def _warn_if_socket_is_hidden(driver: Any) -> None:
+    if any(hasattr(driver, name) for name in _SOCKET_ATTRIBUTES):
+        return  # the connection is merely closed
+    packages = {base.__module__.partition(".")[0] for base in driver.__class__.__mro__}
+    for package in packages.intersection(_PRIVATE_SOCKET_DRIVERS):
+        names = " or ".join(_SOCKET_ATTRIBUTES)
+        warn_about_private_name(package, names, "a connection that hangs is not noticed")
 
 
 def _find_socket(driver: Any) -> Any:

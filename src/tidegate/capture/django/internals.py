@@ -6,7 +6,6 @@ A compiler receives only its query, so `find_origin` reads the call stack to lea
 from __future__ import annotations
 
 import inspect
-import logging
 from contextlib import contextmanager
 from functools import cache
 from importlib.util import find_spec
@@ -19,6 +18,7 @@ from django.db.models import Model, QuerySet
 from django.db.models.deletion import Collector
 from django.db.models.sql import UpdateQuery, compiler
 
+from tidegate._internal.private_names import warn_about_private_name
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -171,14 +171,8 @@ def _warn_about_missing_calls() -> None:
     ):
         code = _find_django_code(getattr(owner, method))
         if code is not None and used not in code.co_names:
-            logging.getLogger("tidegate.live").warning(
-                "Django %s no longer uses %s in %s.%s, so writes of watched models may have no "
-                "event. Upgrade Tidegate, or use an earlier Django.",
-                django.get_version(),
-                used,
-                owner.__name__,
-                method,
-            )
+            name = f"{used} in {owner.__name__}.{method}"
+            warn_about_private_name("Django", name, "writes of watched models may have no event")
 
 
 def _find_django_code(method: Any) -> CodeType | None:

@@ -164,8 +164,9 @@ def check_internals() -> None:
         ConfigError: it does.
     """
     table = sa.Table("probe", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
-    state = table.update().values(id=1).compile().dml_compile_state
-    mapper: Any = (registry := orm.registry()).map_imperatively(type("Probe", (), {}), table)
+    compiled = table.update().values(id=1).compile()
+    registry = orm.registry()
+    mapper: Any = registry.map_imperatively(type("Probe", (), {}), table)
     owners: dict[Any, Sequence[str]] = {
         DefaultExecutionContext: ("_init_compiled", "_is_server_side"),
         sa.Connection: ("_handle_dbapi_exception",),
@@ -173,7 +174,8 @@ def check_internals() -> None:
         table.update(): ("_where_criteria", "_returning"),
         table.insert(): ("_post_values_clause", "_prefixes"),
         table.select(): ("_for_update_arg", "_prefixes", "_suffixes"),
-        state: ("_extra_froms", "_multi_parameters", "_dict_parameters"),
+        compiled: ("ctes",),
+        compiled.dml_compile_state: ("_extra_froms", "_multi_parameters", "_dict_parameters"),
         mapper: ("_props",),
         orm.relationship(): ("_init_args",),
         orm.mapperlib: ("_all_registries",),
