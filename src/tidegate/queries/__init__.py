@@ -9,6 +9,7 @@
    `filtering` walks the result beside the `shapes` that `annotations` reads. It takes each value
    apart with `values` and `rows`, and asks `selection` which fields stay. Where `hooks` finds code
    that can hide a value, `validation` produces that part, and `key_names` restores its keys.
+   `pydantic_check` refuses the annotation if `hooks` no longer understands pydantic.
 5. `outcomes` builds the frames, with the edits from `difference`.
 6. `feed` adds the newest result to a stream, and `polling` to a poll. `logins` frees a poll's
    database connection first.

@@ -19,6 +19,8 @@ import msgspec
 import sqlalchemy as sa
 
 from tidegate.queries import hooks
+from tidegate.queries.errors import ResultError
+from tidegate.queries.pydantic_check import check_pydantic
 from tidegate.queries.shapes import ANY, Model, Shape, Spellings, list_members
 
 if TYPE_CHECKING:
@@ -33,7 +35,11 @@ _FIELDLESS_PACKAGES: Final = ("builtins", "collections", "typing", "sqlalchemy")
 
 
 def read_return_shape(function: Callable[..., Any]) -> tuple[Shape, list[str]]:
-    """Return the shape of a function's result, and the unresolved names, which count as `ANY`."""
+    """Return the shape of a function's result, and the unresolved names, which count as `ANY`.
+
+    Raises:
+        ResultError: a library has changed, so that a model might not hide what it should.
+    """
     annotation = inspect.signature(function).return_annotation
     inner: Any = inspect.unwrap(function)
     while isinstance(inner, functools.partial):
@@ -44,7 +50,15 @@ def read_return_shape(function: Callable[..., Any]) -> tuple[Shape, list[str]]:
             with suppress(ValueError):  # an empty cell
                 names[name] = cell.cell_contents
     reader = _Reader()
-    return reader.read(annotation, _Scope(names, {})), reader.unresolved
+    shape = reader.read(annotation, _Scope(names, {}))
+    if reader.has_models:
+        check_pydantic()
+    if reader.unreadable:
+        raise ResultError(
+            "its return annotation might not hide a value, because Tidegate cannot read the model "
+            f"{reader.unreadable[0]}. Upgrade Tidegate, or pass response_model"
+        )
+    return shape, reader.unresolved
 
 
 def read_shape(annotation: object) -> Shape:
@@ -67,7 +81,11 @@ class _Unresolved:
 
 
 class _Names(ChainMap[str, Any]):
-    missing: list[str]
+    """The names for one string annotation. It collects those that are missing."""
+
+    def __init__(self, names: Any) -> None:
+        super().__init__(names, vars(builtins))
+        self.missing: list[str] = []
 
     def __missing__(self, name: str) -> Any:
         """Stand in for an import under ``TYPE_CHECKING``, which is often just ``Sequence``."""
@@ -78,12 +96,22 @@ class _Names(ChainMap[str, Any]):
 
 
 class _Reader:
+    """Reads one annotation.
+
+    Attributes:
+        unresolved: the names and expressions that it could not evaluate.
+        has_models: it has met a class with fields.
+        unreadable: the models that lack an attribute of their library, each with that attribute.
+    """
+
     def __init__(self) -> None:
         # Each is added before its parts are read, because they may refer to it.
         self._named: dict[object, Shape] = {}
         self._scopes: list[_Scope] = []  # kept, because those keys contain their ids
-        self._depth = 0
+        self._depth = 0  # the nested calls of `read`
         self.unresolved: list[str] = []
+        self.has_models = False
+        self.unreadable: list[str] = []
 
     def read(self, annotation: Any, scope: _Scope) -> Shape:
         if self._depth > _MAX_DEPTH:
@@ -115,7 +143,7 @@ class _Reader:
             return Shape(annotation, literals=arguments)
         if origin is Annotated:
             return self._read_annotated(annotation, scope)
-        if getattr(origin, "_name", None) in _QUALIFIERS and arguments:
+        if arguments and _is_qualifier(origin):
             return self.read(arguments[0], scope)
         shapes = [self.read(argument, scope) for argument in arguments if argument is not ...]
         annotation = _resolve(annotation, scope)
@@ -128,12 +156,12 @@ class _Reader:
     def _read_string(self, text: str, scope: _Scope) -> Shape:
         key = text, id(scope.names), *scope.variables.values()
         if key not in self._named:
-            names = _Names(scope.names, vars(builtins))  # type: ignore[arg-type]
-            names.missing = []
+            names = _Names(scope.names)
             annotation = eval(text, {}, names)  # noqa: S307 - as typing.get_type_hints does
             # With arguments, as in ``QuerySet[Public]``, a missing name may still filter.
             self.unresolved += [name for name in names.missing if f"{name}[" not in text]
-            self._named[key] = shape = Shape(_resolve(annotation, scope))
+            shape = Shape(_resolve(annotation, scope))
+            self._named[key] = shape
             self._scopes.append(scope)
             shape.members.append(self.read(annotation, scope))
         return self._named[key]
@@ -155,7 +183,8 @@ class _Reader:
         key = cls, *arguments
         if key in self._named:
             return self._named[key]
-        self._named[key] = shape = Shape(annotation)
+        shape = Shape(annotation)
+        self._named[key] = shape
         parameters = getattr(cls, "__type_params__", ()) or getattr(cls, "__parameters__", ())
         variables = dict(zip(parameters, arguments, strict=False))
         if type(cls).__name__ == "TypeAliasType":
@@ -163,16 +192,26 @@ class _Reader:
             shape.members.append(self.read(cls.__value__, scope))
         elif not isinstance(cls, type) or cls in (str, bytes):
             pass
-        elif hooks.is_root_model(cls):
-            self._read_root_model(shape, cls, variables)
         elif _has_named_fields(cls):
-            shape.model = Model(cls, annotation)
-            self._read_model(shape.model, variables)
+            self._read_class_with_fields(shape, cls, variables)
         elif hooks.is_hook(cls):
             shape.has_hooks = True
         else:
             self._read_container(shape, cls, arguments, variables)
         return shape
+
+    def _read_class_with_fields(
+        self, shape: Shape, cls: type, variables: dict[object, Shape]
+    ) -> None:
+        self.has_models = True
+        try:
+            if hooks.is_root_model(cls):
+                self._read_root_model(shape, cls, variables)
+            else:
+                shape.model = Model(cls, shape.annotation)
+                self._read_model(shape.model, variables)
+        except AttributeError as error:
+            self.unreadable.append(f"{cls.__name__} ({error})")
 
     def _read_root_model(self, shape: Shape, cls: Any, variables: dict[object, Shape]) -> None:
         info = cls.model_fields["root"]
@@ -218,7 +257,7 @@ class _Reader:
         cls: Any = model.cls
         model.has_hooks = hooks.has_class_hooks(cls)
         model.allows_extra = hooks.get_config(cls).get("extra") == "allow"
-        if hooks.is_pydantic_model(cls) or "__pydantic_fields__" in vars(cls):
+        if hooks.has_pydantic_fields(cls):
             self._read_pydantic_fields(model, variables)
             return
         attributes = self._read_attributes(cls, variables)
@@ -266,7 +305,9 @@ class _Reader:
                 if is_dataclass and name not in cls.__dataclass_fields__:  # type: ignore[attr-defined]
                     continue
                 # A TypedDict has copied its bases' annotations, which may be from another module.
-                module = sys.modules.get(getattr(annotation, "__forward_module__", None) or "")
+                module = None
+                if isinstance(annotation, typing.ForwardRef):
+                    module = sys.modules.get(annotation.__forward_module__ or "")
                 if module is None or module.__name__ == base.__module__:
                     shapes[name] = self.read(annotation, scope)
                 else:
@@ -283,7 +324,9 @@ def _add_dataclass_fields(model: Model, attributes: dict[str, Shape]) -> None:
     for field in dataclasses.fields(model.cls):
         if field.name in relationships:
             continue
-        is_required = field.default is field.default_factory is dataclasses.MISSING
+        is_required = (
+            field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
+        )
         info = field.default if hooks.is_field_info(field.default) else None
         shape = attributes.get(field.name, ANY)
         _add_field(model, field.name, shape, is_required=is_required, info=info)
@@ -382,6 +425,12 @@ def _says_nothing(cls: Any, arguments: list[Shape]) -> bool:
     return cls is getattr(sys.modules.get("pydantic.types"), "JsonValue", Any)
 
 
+def _is_qualifier(origin: object) -> bool:
+    """Return whether a form such as ``Required[...]`` stands for the type inside it."""
+    modules = [typing, sys.modules.get("typing_extensions")]
+    return any(origin is getattr(module, name, None) for module in modules for name in _QUALIFIERS)
+
+
 def _has_named_fields(cls: type) -> bool:
     if hooks.is_pydantic_model(cls) or issubclass(cls, msgspec.Struct):
         return True
@@ -397,7 +446,7 @@ def _is_orm_or_class_attribute(annotation: object) -> bool:
 
 def _get_limit(variable: typing.TypeVar) -> object:
     """Return what an unbound type variable stands for."""
-    if getattr(variable, "has_default", bool)():
+    if hasattr(variable, "has_default") and variable.has_default():  # since Python 3.13
         return variable.__default__  # type: ignore[attr-defined]
     if variable.__constraints__:
         return typing.Union[variable.__constraints__]  # noqa: UP007 - built at run time

@@ -172,7 +172,8 @@ class _Walker:
         kind = classify(type(value))
         selection = self._select_keys(owner, shape)
         model = selection.model
-        if type(value) is not Dumped or not value.is_final:
+        have_hooks_run = type(value) is Dumped and value.is_final
+        if not have_hooks_run:
             if model and needs_pydantic(owner, model) and not _dumps_itself(owner, model):
                 return self._produce_model(owner, model)
             if not model and _may_belong_to_hooked_model(owner, shape):
@@ -186,7 +187,7 @@ class _Walker:
         is_cycle = visit in self._open
         fields = self._reader.read(value, selection, is_cycle=is_cycle)
         if kind is Kind.OBJECT and not fields and not rows.is_row(value):
-            return value  # likewise
+            return value  # the encoder rejects it, with advice
         if model is None and rows.is_row(owner):
             self._warnings.warn_of_columns(owner, [field.key for field in fields])
 
@@ -323,7 +324,7 @@ def _check_own_hooks(value: object, model: Model) -> None:
 
 def _list_missed_aliases(value: Any, validated: object, model: Model) -> list[str]:
     """Return the fields that got their default, because the value has their name but no alias."""
-    given = getattr(validated, "__pydantic_fields_set__", None)
+    given = getattr(validated, "model_fields_set", None)
     if given is None or not model.aliases or model.cls in type(value).__mro__:
         return []
     names = [
@@ -352,7 +353,7 @@ class _Warnings:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._logged: set[object] = set()
+        self._logged: set[object] = set()  # a key for each warning, such as the class that it names
 
     def warn_of_unresolved(self, names: list[str]) -> None:
         self._warn(

@@ -2,10 +2,13 @@
 
 An unknown type that defines its own pydantic schema counts as such a hook. Constraints do not: they
 reject a value, but never change it into another.
+
+Only this module reads pydantic's private attributes. `pydantic_check` tests that they still work.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -26,9 +29,20 @@ _DECORATOR_KINDS: Final = (
 )
 _CHECKS: Final = frozenset(
     {
-        *("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"),
-        *("PastDate", "FutureDate", "ByteSize", "PaymentCardNumber", "PathType", "UuidVersion"),
-        *("Tag", "SerializeAsAny", "SkipValidation", "InstanceOf"),
+        "AwareDatetime",
+        "NaiveDatetime",
+        "PastDatetime",
+        "FutureDatetime",
+        "PastDate",
+        "FutureDate",
+        "ByteSize",
+        "PaymentCardNumber",
+        "PathType",
+        "UuidVersion",
+        "Tag",
+        "SerializeAsAny",
+        "SkipValidation",
+        "InstanceOf",
     }
 )
 """pydantic's own types and markers that hide nothing, beside those for URLs and addresses."""
@@ -45,9 +59,20 @@ def is_pydantic_model(cls: type) -> bool:
     return hasattr(cls, "model_fields") and hasattr(cls, "model_dump")
 
 
-def is_ninja_schema(cls: type) -> bool:
+def has_pydantic_fields(cls: type) -> bool:
+    """Return whether a class is a pydantic model, or has itself been made a pydantic dataclass."""
+    return is_pydantic_model(cls) or "__pydantic_fields__" in vars(cls)
+
+
+def inherits(cls: object, module: str, name: str) -> bool:
+    """Return whether a class inherits from a library's public class, without importing that."""
+    base = getattr(sys.modules.get(module), name, None)
+    return isinstance(cls, type) and base in cls.__mro__
+
+
+def is_ninja_schema(cls: object) -> bool:
     """Return whether a class inherits from Django Ninja's ``Schema``."""
-    return hasattr(cls, "_ninja_resolvers")
+    return inherits(cls, "ninja", "Schema")
 
 
 def is_field_info(marker: object) -> bool:
@@ -67,9 +92,9 @@ def get_config(cls: type) -> dict[str, Any]:
 
 def get_pydantic_fields(cls: Any) -> dict[str, Any]:
     """Return the ``FieldInfo`` of each field of a pydantic model or a pydantic dataclass."""
-    fields: dict[str, Any] = getattr(cls, "model_fields", None) or getattr(
-        cls, "__pydantic_fields__", {}
-    )
+    fields: dict[str, Any] | None = getattr(cls, "model_fields", None)
+    if not fields:
+        return getattr(cls, "__pydantic_fields__", {})
     return fields
 
 
@@ -87,7 +112,21 @@ def unwrap_root(value: Any) -> Any:
 @cache_by_class
 def is_root_model(cls: type) -> bool:
     """Return whether a class is a ``RootModel``."""
-    return bool(getattr(cls, "__pydantic_root_model__", False))
+    return is_pydantic_model(cls) and inherits(cls, "pydantic", "RootModel")
+
+
+def get_extra_fields(value: Any) -> dict[str, Any]:
+    """Return what a pydantic instance with ``extra="allow"`` has beside its fields."""
+    if not is_pydantic_model(type(value)):
+        return {}
+    return value.model_extra or {}
+
+
+@cache_by_class
+def has_model_serializer(cls: type) -> bool:
+    """Return whether a pydantic model or a pydantic dataclass has a ``model_serializer``."""
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    return decorators is not None and bool(decorators.model_serializers)
 
 
 @cache_by_class
@@ -118,7 +157,7 @@ def is_hook(marker: Any) -> bool:
 def has_class_hooks(cls: type) -> bool:
     """Return whether a class with fields has code or options that can hide their values."""
     config = get_config(cls)
-    if config.get("json_encoders") or getattr(cls, "_ninja_resolvers", None):
+    if config.get("json_encoders") or _has_resolvers(cls):
         return True
     if any(map(_is_application_code, _list_decorated(cls))):
         return True
@@ -135,17 +174,27 @@ def has_class_hooks(cls: type) -> bool:
     return bool(config.get("alias_generator")) and not hasattr(cls, "__pydantic_fields__")
 
 
+def _has_resolvers(cls: type) -> bool:
+    """Return whether a Ninja schema computes a field with a method such as ``resolve_email``."""
+    if not is_ninja_schema(cls):
+        return False
+    return any(
+        name.startswith("resolve_") and callable(getattr(cls, name, None)) for name in dir(cls)
+    )
+
+
 def has_post_init(cls: type) -> bool:
     """Return whether a route would run a dataclass's ``__post_init__`` on the fields of a dict."""
-    is_dataclass = hasattr(cls, "__dataclass_fields__")
+    is_dataclass = dataclasses.is_dataclass(cls)
     return is_dataclass and hasattr(cls, "__post_init__") and "pydantic" in sys.modules
 
 
 def overrides(cls: type, name: str) -> bool:
     """Return whether the application has defined a method, rather than pydantic or an ORM."""
     for base in cls.__mro__[:-1]:
-        method = vars(base).get(name)
-        method = getattr(method, "_sa_original_init", method)  # SQLAlchemy wraps a table's own
+        method: Any = vars(base).get(name)
+        if getattr(method, "__module__", None) == "sqlalchemy.orm.instrumentation":
+            method = method._sa_original_init  # noqa: SLF001 - what a table's `__init__` wraps
         if method is not None and _is_application_code(method):
             return True
     return False
@@ -184,8 +233,9 @@ def _list_decorated(cls: type) -> list[object]:
     """Return a class's validators and serializers."""
     functions: list[object] = []
     decorators = getattr(cls, "__pydantic_decorators__", None)
-    for kind in _DECORATOR_KINDS:
-        functions += [decorator.func for decorator in getattr(decorators, kind, {}).values()]
+    if decorators is not None:
+        for kind in _DECORATOR_KINDS:
+            functions += [decorator.func for decorator in getattr(decorators, kind).values()]
     # In other classes than its own, pydantic leaves its markers in place.
     for base in _list_bases(cls):
         for attribute in vars(base).values():

@@ -15,6 +15,8 @@ from tidegate.queries import hooks, rows
 
 
 class _Field(NamedTuple):
+    """A model's field, with the other keys under which a result may have it."""
+
     name: str
     aliases: tuple[str, ...]
 
@@ -29,12 +31,23 @@ def restore_keys(dumped: Any, validated: Any, source: Any) -> Any:
         count = len(dumped)
         return [*map(restore_keys, dumped, _align(validated, count), _align(source, count))]
     if isinstance(validated, Mapping):
-        sources = source if isinstance(source, Mapping) else {}
-        keys = _align(list(validated), len(dumped))
-        return {
-            key: restore_keys(value, validated.get(original), sources.get(original))
-            for (key, value), original in zip(dumped.items(), keys, strict=True)
-        }
+        return _restore_mapping(dumped, validated, source)
+    return _restore_fields(dumped, validated, source)
+
+
+def _restore_mapping(
+    dumped: dict[Any, Any], validated: Mapping[Any, Any], source: Any
+) -> dict[Any, Any]:
+    """A mapping keeps its keys. They have become strings, so match them by position."""
+    sources = source if isinstance(source, Mapping) else {}
+    originals = _align(list(validated), len(dumped))
+    restored = {}
+    for key, original in zip(dumped, originals, strict=True):
+        restored[key] = restore_keys(dumped[key], validated.get(original), sources.get(original))
+    return restored
+
+
+def _restore_fields(dumped: dict[Any, Any], validated: Any, source: Any) -> dict[Any, Any]:
     fields = _map_output_keys(type(validated))
     restored = {}
     for key, value in dumped.items():

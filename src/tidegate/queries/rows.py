@@ -5,14 +5,16 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from contextlib import ExitStack, contextmanager
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+import sqlalchemy as sa
 from sqlalchemy.engine import FilterResult, Result
 from sqlalchemy.orm import Query
+from sqlalchemy.orm import attributes as orm_attributes
 from sqlalchemy.orm.exc import DetachedInstanceError
 
 from tidegate.queries.errors import ResultError
+from tidegate.queries.hooks import cache_by_class, inherits
 from tidegate.queries.sqlalchemy import StatementForbidden, forbid_statements
 
 if TYPE_CHECKING:
@@ -36,14 +38,16 @@ def has_rows(value: object) -> bool:
     return is_row(value)
 
 
+@cache_by_class
 def is_queryset(cls: type) -> bool:
     """Return whether a class is a Django queryset."""
-    return _inherits(cls, "django.db.models.query.QuerySet")
+    return inherits(cls, "django.db.models", "QuerySet")
 
 
+@cache_by_class
 def is_manager(cls: type) -> bool:
     """Return whether a class is a Django manager, such as that of a related set."""
-    return _inherits(cls, "django.db.models.manager.BaseManager")
+    return inherits(cls, "django.db.models.manager", "BaseManager")
 
 
 def is_unread_result(cls: type) -> bool:
@@ -53,14 +57,16 @@ def is_unread_result(cls: type) -> bool:
 
 def list_columns(queryset: Any) -> list[str]:
     """Return the names of the items in a tuple of Django's ``values_list``."""
-    query, given = queryset.query, list(queryset._fields or ())
+    query = queryset.query
+    given = list(queryset._fields or ())
     selected = [*query.extra_select, *query.values_select, *query.annotation_select]
     return given + [name for name in selected if name not in given]
 
 
+@cache_by_class
 def is_lazy_text(cls: type) -> bool:
     """Return whether a class is one of Django's lazy translations."""
-    return _inherits(cls, "django.utils.functional.Promise")
+    return inherits(cls, "django.utils.functional", "Promise")
 
 
 def is_relationship(row: object, name: str) -> bool:
@@ -180,18 +186,22 @@ class _DjangoRow:
 
 
 def _get_state(value: object) -> Any:
-    return getattr(value, "__dict__", {}).get("_sa_instance_state")
+    """Return a SQLAlchemy row's ``InstanceState``, or ``None`` for any other value."""
+    if not hasattr(value, "__dict__"):
+        return None
+    # Ask about the class first, because another object's `__getattr__` can do anything.
+    if sa.inspect(value.__class__, raiseerr=False) is None:
+        return None
+    try:
+        return orm_attributes.instance_state(value)
+    except AttributeError:  # it was created without its constructor, or before its mapping
+        return None
 
 
 def _is_django_row(value: object) -> bool:
-    return _inherits(type(value), "django.db.models.base.Model")
+    return _is_django_model(type(value))
 
 
-def _inherits(cls: type, base: str) -> bool:
-    return base in _list_bases(cls)
-
-
-@lru_cache(maxsize=1024)
-def _list_bases(cls: type) -> frozenset[str]:
-    """Return a class's bases by name, so that Django need not be imported."""
-    return frozenset(f"{base.__module__}.{base.__name__}" for base in cls.__mro__)
+@cache_by_class
+def _is_django_model(cls: type) -> bool:
+    return inherits(cls, "django.db.models", "Model")

@@ -57,8 +57,10 @@ def select_keys(value: Any, shape: Shape, *, needs_model: bool = False) -> Selec
         return Selection(others=shape, is_envelope=True)
     model = choose_model(value, shape)
     if model is None:
+        if mapping_value is not None:
+            return Selection(others=mapping_value)
         # Hooks apply to the values of a dict that has come in place of their collection.
-        return Selection(others=mapping_value or (shape if summary.contains_hooks else ANY))
+        return Selection(others=shape if summary.contains_hooks else ANY)
     if mapping_value is not None and not needs_model:
         is_instance = model.cls in type(value).__mro__
         if not summary.names_model or not (is_instance or _fits(value, model)):
@@ -67,7 +69,7 @@ def select_keys(value: Any, shape: Shape, *, needs_model: bool = False) -> Selec
         return Selection(model)
     if isinstance(value, Mapping):
         return Selection(model, extra_keys=value)
-    return Selection(model, extra_keys=getattr(value, "__pydantic_extra__", None) or ())
+    return Selection(model, extra_keys=hooks.get_extra_fields(value))
 
 
 def is_envelope(value: object, shape: Shape) -> bool:
@@ -117,7 +119,11 @@ def choose_model(value: Any, shape: Shape) -> Model | None:
             if model.cls is cls:
                 return model
     candidates = _ask_pydantic(value, models) or models
-    return max(candidates, key=lambda model: (_fits(value, model), len(_read_fields(value, model))))
+
+    def rank(model: Model) -> tuple[bool, int]:
+        return _fits(value, model), len(_read_fields(value, model))
+
+    return max(candidates, key=rank)
 
 
 def needs_pydantic(value: Any, model: Model) -> bool:

@@ -54,9 +54,9 @@ class Schema:
     """
 
     def __init__(self, adapter: Any, shape: Shape, subject: str) -> None:
-        self._adapter = adapter
+        self._adapter = adapter  # pydantic's TypeAdapter
         self._subject = subject  # what error messages call the type
-        self._models = list_all_models(shape)
+        self._models = list_all_models(shape)  # at any depth
         self.is_ninja = any(hooks.is_ninja_schema(model.cls) for model in self._models)
         # Ninja's context, without the request: a resolver that needs it fails with a KeyError.
         self._options = {"context": {"response_status": 200}} if self.is_ninja else {}
@@ -86,14 +86,9 @@ class Schema:
             return self._adapter.validate_python(value, **options)
         except sys.modules["pydantic_core"].ValidationError as error:
             problems = error.errors()
-            has_django_values = any(
-                rows.is_manager(type(problem["input"])) or rows.is_lazy_text(type(problem["input"]))
-                for problem in problems
-            )
+            has_django_values = any(_is_django_value(problem["input"]) for problem in problems)
             is_missing = any(problem["type"] == "missing" for problem in problems)
-            only_respells = not any(model.source_keys for model in self._models)
-            has_aliases = any(model.aliases for model in self._models)
-            tries_names = accepts_names and is_missing and has_aliases and only_respells
+            tries_names = accepts_names and is_missing and self._has_only_respelling_aliases()
             if not has_django_values and not tries_names:
                 raise
         if has_django_values:
@@ -101,6 +96,11 @@ class Schema:
         if tries_names:
             options["by_name"] = True
         return self._adapter.validate_python(value, **options)
+
+    def _has_only_respelling_aliases(self) -> bool:
+        """Return whether there are aliases, and all are like ``firstName`` for ``first_name``."""
+        has_aliases = any(model.aliases for model in self._models)
+        return has_aliases and not any(model.source_keys for model in self._models)
 
     def _dump(self, validated: object, exclude: set[str]) -> object:
         options = {
@@ -250,6 +250,11 @@ def build_schema(shape: Shape) -> Schema | None:
     return Schema(adapter, shape, f"{names} in its return annotation")
 
 
+def _is_django_value(value: object) -> bool:
+    """Return whether pydantic can read a value only after `rows.adapt_django_values`."""
+    return rows.is_manager(type(value)) or rows.is_lazy_text(type(value))
+
+
 def _convert_unknown(value: object) -> object:
     """Convert a value that pydantic has left unfiltered, unless it may have fields."""
     if type(value).__module__.partition(".")[0] != "numpy" and not isinstance(value, msgspec.Raw):
@@ -288,7 +293,8 @@ def _read_iterators(result: Any) -> object:
 def _load_querysets(value: Any) -> None:
     """Run the querysets that a function has returned. They are its own statements."""
     if type(value) in (dict, list, tuple):
-        for part in value.values() if type(value) is dict else value:
+        parts = value.values() if type(value) is dict else value
+        for part in parts:
             if type(part) not in _SCALARS:
                 _load_querysets(part)
     elif rows.is_queryset(type(value)):
@@ -306,12 +312,7 @@ def _prepare_table_rows(value: Any, visited: set[int]) -> None:
     elif rows.is_row(value):
         if rows.is_expired(value):
             raise rows.build_unloaded_error(value)
-        # pydantic dumps in the order of this dict, which varies between processes. Equal results
-        # would get different digests.
-        loaded = vars(value)
-        names = hooks.list_field_names(type(value))
-        ordered = {name: loaded[name] for name in names if name in loaded}
-        object.__setattr__(value, "__dict__", ordered | loaded)
+        _sort_columns(value)
         return
     else:
         visited.add(id(value))
@@ -320,3 +321,15 @@ def _prepare_table_rows(value: Any, visited: set[int]) -> None:
         for part in parts:
             if type(part) not in _SCALARS:
                 _prepare_table_rows(part, visited)
+
+
+def _sort_columns(row: object) -> None:
+    """Put a row's attributes in the order of its fields.
+
+    pydantic dumps them in the order of the row's dict, which varies between processes. Equal
+    results would get different digests.
+    """
+    loaded = vars(row)
+    names = hooks.list_field_names(type(row))
+    ordered = {name: loaded[name] for name in names if name in loaded}
+    object.__setattr__(row, "__dict__", ordered | loaded)

@@ -170,10 +170,11 @@ class FieldReader:
         if shape is not ANY and not hooks.overrides_dump(cls):
             excluded = _find_dropped(instance, shape)
         computed = hooks.get_computed_fields(cls)
+        is_row = rows.is_row(instance)
         if computed:
-            selection = select_keys(instance, shape, needs_model=rows.is_row(instance))
+            selection = select_keys(instance, shape, needs_model=is_row)
             excluded |= {name: True for name in computed if selection.find_shape(name) is None}
-        if computed and rows.is_row(instance):
+        if computed and is_row:
             for name, field in rows.read_loaded(instance, computed.keys() - excluded.keys()):
                 if field is rows.UNLOADED:
                     self._omit(instance, name, "it needs data that is not loaded")
@@ -306,7 +307,9 @@ def _read_dumped(dumped: Dumped, owner: Any, selection: Selection) -> list[Field
     fields = []
     for key, output in dumped.output.items():
         name = names.get(key, key)
-        shape = selection.find_shape(name) or (ANY if is_own_class else None)
+        shape = selection.find_shape(name)
+        if shape is None and is_own_class:
+            shape = ANY
         if shape is None:
             continue
         if type(output) not in SCALARS:
@@ -323,25 +326,8 @@ def _find_dropped(value: Any, shape: Shape) -> dict[Any, Any]:
     """Return pydantic's ``exclude`` for a value. The walker still filters the output."""
     if not summarize(shape).models:
         return {}
-    value = hooks.unwrap_root(value)
-    kind = classify(type(value))
-    parts: Iterable[tuple[Any, Any, Shape | None]]
-    if isinstance(value, list | tuple):
-        shapes = list_item_shapes(len(value), shape)
-        parts = zip(range(len(value)), value, shapes, strict=True)
-    elif kind in (Kind.MAPPING, Kind.PYDANTIC, Kind.DATACLASS) and not _has_serializer(type(value)):
-        selection = select_keys(value, shape, needs_model=rows.is_row(value))
-        if kind is Kind.MAPPING:
-            fields = value
-        else:
-            attributes = getattr(value, "__dict__", {})
-            names = _list_dumped_names(value)
-            fields = {name: attributes.get(name) for name in names}
-        parts = [(key, part, selection.find_shape(key)) for key, part in fields.items()]
-    else:
-        return {}
     dropped: dict[Any, Any] = {}
-    for key, part, part_shape in parts:
+    for key, part, part_shape in _list_parts(hooks.unwrap_root(value), shape):
         if part_shape is None:
             dropped[key] = True
         elif type(part) not in SCALARS:
@@ -351,20 +337,33 @@ def _find_dropped(value: Any, shape: Shape) -> dict[Any, Any]:
     return dropped
 
 
+def _list_parts(value: Any, shape: Shape) -> Iterable[tuple[Any, Any, Shape | None]]:
+    """Return the key, value and shape of each part that ``exclude`` can name."""
+    if isinstance(value, list | tuple):
+        shapes = list_item_shapes(len(value), shape)
+        return zip(range(len(value)), value, shapes, strict=True)
+    kind = classify(type(value))
+    if kind not in (Kind.MAPPING, Kind.PYDANTIC, Kind.DATACLASS):
+        return []
+    if hooks.has_model_serializer(type(value)):
+        return []  # it may read any field from the output of its handler
+    selection = select_keys(value, shape, needs_model=rows.is_row(value))
+    if kind is Kind.MAPPING:
+        fields = value
+    else:
+        attributes = getattr(value, "__dict__", {})
+        fields = {name: attributes.get(name) for name in _list_dumped_names(value)}
+    return [(key, part, selection.find_shape(key)) for key, part in fields.items()]
+
+
 def _list_dumped_names(value: Any) -> list[str]:
     if not hooks.is_pydantic_model(type(value)):
         return _list_field_names(value)
     return [
         *hooks.list_field_names(type(value)),
         *hooks.get_computed_fields(type(value)),
-        *(value.model_extra or ()),
+        *hooks.get_extra_fields(value),
     ]
-
-
-@hooks.cache_by_class
-def _has_serializer(cls: Any) -> bool:
-    """A model serializer may read any field from the output of its handler."""
-    return bool(getattr(getattr(cls, "__pydantic_decorators__", None), "model_serializers", None))
 
 
 def _dump_instance(instance: Any, excluded: dict[Any, Any]) -> object:
