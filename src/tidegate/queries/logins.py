@@ -3,6 +3,13 @@
 The request would keep it until its teardown, and the query may need that very connection.
 A login that has done anything but read keeps it, because the request may continue with that work.
 
+Two checks decide, because each sees what the other cannot:
+
+- `_is_plain_select` reads each statement. A rollback would undo ``SET LOCAL``, ``NOTIFY`` or a
+  lock, and the database counts none of those as a write.
+- `_may_have_written` asks the database. No listener sees a driver's own cursor or what a view
+  calls.
+
 This concerns only SQLAlchemy. In Django, a query opens connections of its own, outside any pool.
 """
 
@@ -12,7 +19,7 @@ import re
 from contextlib import closing
 from contextvars import ContextVar
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 import sqlalchemy as sa
@@ -20,9 +27,6 @@ from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from tidegate.capture.sqlalchemy.sessions import has_unwritten_events
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _SELECT: Final = re.compile(r"\s*select\b", re.IGNORECASE)
 _LOCKING: Final = re.compile(r"\bfor\s+(update|share|no\s+key|key)\b|\binto\b|;", re.IGNORECASE)
@@ -42,14 +46,14 @@ class _Login:
     Attributes:
         sessions: those whose transaction has started in this request, each with its connections.
             Nobody has seen what an older transaction did, as in WSGI middleware.
-        connections: all that it has used.
-        writers: those among them that have run more than plain reads.
+        connections: all connections that it has used.
+        with_effects: the connections that have run more than a plain ``SELECT``.
     """
 
     def __init__(self) -> None:
         self.sessions = WeakKeyDictionary[Session, WeakSet[sa.Connection]]()
         self.connections = WeakSet[sa.Connection]()
-        self.writers = WeakSet[sa.Connection]()
+        self.with_effects = WeakSet[sa.Connection]()
 
 
 _login: Final[ContextVar[_Login | None]] = ContextVar("tidegate login", default=None)
@@ -80,22 +84,30 @@ def release_login() -> bool:
         return True
     for session, begun in list(login.sessions.items()):
         connections = [connection for connection in begun if not connection.closed]
-        has_only_read = _is_idle(session) and login.writers.isdisjoint(connections)
-        has_options = any(_has_own_options(session, connection) for connection in connections)
-        if has_only_read and not has_options:
-            _end_transaction(session, connections)
+        transaction = session.get_transaction()
+        if transaction is None or not _is_idle(session, transaction):
+            continue
+        if not any(_must_keep(login, session, connection) for connection in connections):
+            # It rolls back. Unlike the session's methods, it neither expires nor detaches objects.
+            transaction.close()
     pools = [connection.engine.pool for connection in login.connections if not connection.closed]
     return not any(map(_is_full, pools))
 
 
-def _is_idle(session: Session) -> bool:
+def _is_idle(session: Session, transaction: SessionTransaction) -> bool:
     """Return whether a session has a transaction that nobody asked for, and nothing to write."""
-    transaction = session.get_transaction()
-    if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
+    if transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
         return False
     if not session.is_active or session.in_nested_transaction() or async_session(session):
         return False
     return not (session.new or session.dirty or session.deleted or has_unwritten_events(session))
+
+
+def _must_keep(login: _Login, session: Session, connection: sa.Connection) -> bool:
+    """Return whether the request could lose anything with this connection's transaction."""
+    if connection in login.with_effects or _has_own_options(session, connection):
+        return True
+    return _may_have_written(connection)
 
 
 def _has_own_options(session: Session, connection: sa.Connection) -> bool:
@@ -105,15 +117,8 @@ def _has_own_options(session: Session, connection: sa.Connection) -> bool:
     return connection.get_execution_options() != inherited
 
 
-def _end_transaction(session: Session, connections: Iterable[sa.Connection]) -> None:
-    transaction = session.get_transaction()
-    if transaction is not None and not any(map(_may_have_written, connections)):
-        # It rolls back. Unlike the session's own methods, it neither expires nor detaches objects.
-        transaction.close()
-
-
 def _may_have_written(connection: sa.Connection) -> bool:
-    """Ask the database, because no listener sees a driver's own cursor or what a view calls."""
+    """Ask the database. If it cannot tell, the transaction counts as having written."""
     try:
         driver_connection: Any = connection.connection
         if connection.dialect.name == "sqlite":
@@ -132,25 +137,30 @@ def _is_full(pool: sa.Pool) -> bool:
 
 
 def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
-    if (login := _login.get()) is not None and transaction.parent is None:
+    login = _login.get()
+    if login is not None and transaction.parent is None:
         login.sessions[session] = WeakSet()
 
 
 def _note_connection(session: Session, _: object, connection: sa.Connection) -> None:
-    if (login := _login.get()) is not None:
+    login = _login.get()
+    if login is not None:
         login.connections.add(connection)
         if session in login.sessions:
             login.sessions[session].add(connection)
 
 
 def _note_statement(connection: sa.Connection, _: object, statement: object, *__: object) -> None:
-    if (login := _login.get()) is not None:
+    login = _login.get()
+    if login is not None:
         login.connections.add(connection)
-        if not _only_reads(str(statement)):
-            login.writers.add(connection)
+        if not _is_plain_select(str(statement)):
+            login.with_effects.add(connection)
 
 
-def _only_reads(statement: str) -> bool:
-    calls = {name.lower() for name in _CALL.findall(statement)}
-    is_plain = bool(_SELECT.match(statement)) and not _LOCKING.search(statement)
-    return is_plain and calls - _KEYWORDS <= _PURE_FUNCTIONS
+def _is_plain_select(statement: str) -> bool:
+    """Return whether a statement certainly has no effect. An unknown function may have any."""
+    if not _SELECT.match(statement) or _LOCKING.search(statement):
+        return False
+    functions = {name.lower() for name in _CALL.findall(statement)} - _KEYWORDS
+    return functions <= _PURE_FUNCTIONS
