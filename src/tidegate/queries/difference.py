@@ -64,7 +64,8 @@ def _match_pieces(old: bytes, new: bytes, offset: int) -> Iterator[Step]:
         if done < start:
             yield new[done:start].decode()
         yield offset + source, end - start
-        done, shift = end, source - start
+        done = end
+        shift = source - start
     if done < len(new):
         yield new[done:].decode()
 
@@ -84,7 +85,8 @@ def _split(text: bytes) -> Iterator[tuple[int, bytes]]:
 def _count_equal(old: bytes, old_start: int, new: bytes, new_start: int) -> int:
     """Return for how many bytes the texts agree from these offsets."""
     limit = min(len(old) - old_start, len(new) - new_start)
-    count, size = 0, 128
+    count = 0
+    size = 128  # of a chunk; it doubles, because most matches are short
     while count < limit:
         size = min(2 * size, _MAX_CHUNK, limit - count)
         old_chunk = old[old_start + count : old_start + count + size]

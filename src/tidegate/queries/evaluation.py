@@ -90,7 +90,8 @@ def _run_in_thread(
     query: BoundQuery, scopes: Scopes, loop: asyncio.AbstractEventLoop, seconds: float
 ) -> bytes:
     with scopes.in_thread(), (query.app_context or nullcontext)():
-        if not inspect.isawaitable(result := query.call()):
+        result = query.call()
+        if not inspect.isawaitable(result):
             return _encode(query, result)
         wait = partial(asyncio.wait_for, result, seconds)
         if query.app_context is not None:  # a loop of its own, as for Flask's async views

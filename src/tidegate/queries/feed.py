@@ -64,7 +64,7 @@ class QueryFeed:
         self._needed = math.inf
         self._takes_differences = takes_differences
         self._sync = _Sync.NONE if sync_ms is None else _Sync.PENDING
-        self._sync_ms = sync_ms or 0
+        self._sync_ms = sync_ms or 0  # unused without a sync
         shared.viewers[self] = None
         if takes_differences:
             shared.keeps_edits = True
@@ -131,17 +131,20 @@ class QueryFeed:
         if self._sync is _Sync.PENDING:
             batch.insert(0, (encode_pending(self._sync_ms), _Token(self._sent, self._sync)))
             self._sync = _Sync.END
-        if (outcome := self._find_unsent()) is not None:
+        outcome = self._find_unsent()
+        if outcome is not None:
             frame = outcome.encode_from(self._sent) if self._takes_differences else outcome.sse
             batch.append((frame, _Token(self._sent, self._sync)))
             self._sent = outcome.digest
-        if (outcome := self._find_synced()) is not None:
+        outcome = self._find_synced()
+        if outcome is not None:
             batch.append((encode_end(outcome, self._sync_ms), _Token(self._sent, self._sync)))
             self._sync = _Sync.NONE
         return batch
 
     def chunk(self) -> bytes:
-        self.written(batch := self.frames(), 1)
+        batch = self.frames()
+        self.written(batch, 1)
         return b"".join([frame for frame, _ in batch])
 
     def written(self, batch: Sequence[tuple[bytes, Any]], streams: int, ago: float = 0.0) -> None:

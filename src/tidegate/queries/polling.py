@@ -60,7 +60,8 @@ class QueryPoll:
         takes_differences: bool,
         sync: SyncRequest | None,
     ) -> None:
-        self._shared, self._polled_ms = shared, polled_ms
+        self._shared = shared
+        self._polled_ms = polled_ms
         held = held or Held("", polled_ms)
         # A time in the future comes from another server's clock.
         self._held = Held(held.digest, min(held.since_ms, polled_ms + 1))
@@ -72,7 +73,8 @@ class QueryPoll:
 
     async def catch_up(self, heads: dict[str, Head], seconds: float) -> None:
         """Start the evaluation that the client needs, and wait briefly for it."""
-        shared, deadline = self._shared, monotonic() + seconds
+        shared = self._shared
+        deadline = monotonic() + seconds
         shared.note_heads(heads)
         if self._sync is not None:
             needed = shared.require_evaluation(self._sync.since_ms)
@@ -99,7 +101,8 @@ class QueryPoll:
 
     def _encode(self, outcome: Outcome | None, cursor: str) -> bytes:
         """Return the frame with the poll's last id, and with the outcome if the client needs it."""
-        shared, held = self._shared, self._held
+        shared = self._shared
+        held = self._held
         frame = stream_cursor(self._polled_ms).sse
         if outcome is None:
             pass
@@ -117,18 +120,19 @@ class QueryPoll:
 
     def _is_newer(self) -> bool:
         """A slow query on busy channels is never current, but still moves the client forward."""
-        shared, held = self._shared, self._held
+        shared = self._shared
+        held = self._held
         if not held.digest and self._is_current:
             return True
-        is_same_evaluation = shared.finished_ms == held.since_ms and held.digest in (
-            FAILED,
-            _UNKNOWN,
-        )
-        return is_same_evaluation or shared.started_ms >= min(held.since_ms, self._polled_ms)
+        lacks_digest = held.digest in (FAILED, _UNKNOWN)
+        if lacks_digest and shared.finished_ms == held.since_ms:
+            return True  # the client's time is that of this very evaluation
+        return shared.started_ms >= min(held.since_ms, self._polled_ms)
 
     def _needs_evaluation(self) -> bool:
         """Return whether the client may lack something, though its result is no older than ours."""
-        outcome, held = self._shared.outcome, self._held
+        outcome = self._shared.outcome
+        held = self._held
         if outcome is None or outcome.failed or outcome.digest == held.digest or self._is_newer():
             return False
         # Without this limit, two processes whose results always differ would never stop.

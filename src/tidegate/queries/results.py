@@ -105,7 +105,9 @@ class Results:
     """
 
     def __init__(self, node: Node, limits: QueryLimits, scopes: Scopes) -> None:
-        self.node, self.limits, self.scopes = node, limits, scopes
+        self.node = node
+        self.limits = limits
+        self.scopes = scopes
         self.max_age = math.inf
 
     def start(self) -> None:
@@ -115,23 +117,26 @@ class Results:
         self._edited: dict[SharedResult, None] = {}  # those that may have edits
         self._shared: dict[BoundQuery, SharedResult] = {}
         self._polled: OrderedDict[SharedResult, float] = OrderedDict()  # the least recent first
-        self._logged: dict[str, float] = {}  # by function name
+        self._logged: dict[str, float] = {}  # when each function's failure was last logged
 
     def find(self, query: BoundQuery) -> SharedResult:
         """Return a query's result. The caller must add a viewer before it suspends."""
-        if (shared := self._shared.get(query)) is None:
-            shared = self._shared[query] = SharedResult(self, query)
-        return shared
+        if query not in self._shared:
+            self._shared[query] = SharedResult(self, query)
+        return self._shared[query]
 
     def find_for_poll(self, query: BoundQuery) -> SharedResult:
         """Return a query's result, and keep it for the next poll."""
-        now, polled = monotonic(), self._polled
-        while (
-            len(polled) >= _MAX_POLLED or now - next(iter(polled.values()), now) > _POLLED_SECONDS
-        ):
-            self.release(polled.popitem(last=False)[0])
-        polled[shared := self.find(query)] = now
-        polled.move_to_end(shared)
+        now = monotonic()
+        while self._polled:
+            oldest, polled_at = next(iter(self._polled.items()))
+            if len(self._polled) < _MAX_POLLED and now - polled_at <= _POLLED_SECONDS:
+                break
+            del self._polled[oldest]
+            self.release(oldest)
+        shared = self.find(query)
+        self._polled[shared] = now
+        self._polled.move_to_end(shared)
         return shared
 
     def is_followed(self, shared: SharedResult) -> bool:
@@ -192,7 +197,8 @@ class Results:
         for shared in list(self._shared.values()):
             shared.stop_aging()
             shared.end_streams()
-        if tasks := [shared.task for shared in self._shared.values() if shared.task is not None]:
+        tasks = [shared.task for shared in self._shared.values() if shared.task is not None]
+        if tasks:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks, timeout=_STOP_SECONDS)
@@ -215,7 +221,10 @@ class SharedResult:
         self.query = query
         self.viewers: dict[Viewer, None] = {}
         self.outcome: Outcome | None = None
-        self.changes = self.seen = self.started_ms = self.finished_ms = 0
+        self.changes = 0
+        self.seen = 0
+        self.started_ms = 0
+        self.finished_ms = 0
         self.keeps_edits = False
         self.task: asyncio.Task[None] | None = None
         self._results = results
@@ -291,7 +300,8 @@ class SharedResult:
     def read_changes(self) -> None:
         """Count what the subscription has received, starting with its ``stream_open``."""
         self._reading = None
-        if (watcher := self._watcher) is None:
+        watcher = self._watcher
+        if watcher is None:
             return
         changed = False
         while (entry := watcher.take_entry()) is not None:
@@ -314,7 +324,8 @@ class SharedResult:
             self._reading = asyncio.get_running_loop().call_soon(self.read_changes)
 
     def _stop_watching(self) -> None:
-        watcher, self._watcher = self._watcher, None
+        watcher = self._watcher
+        self._watcher = None
         if watcher is not None:
             watcher.on_ready = None
             watcher.abort()
@@ -324,7 +335,8 @@ class SharedResult:
     def note_heads(self, heads: dict[str, Head]) -> None:
         """Evaluate if the heads have moved, or the result has aged."""
         if heads != self._heads:
-            self._heads, self._heads_ms = heads, self._results.node.now_ms()
+            self._heads = heads
+            self._heads_ms = self._results.node.now_ms()
             self._note_change()
         elif monotonic() >= self._ages_at:
             self.refresh()
@@ -340,8 +352,11 @@ class SharedResult:
         )
         if self._cost < _QUICK and not self._failures and starts_soon:
             deadline = min(monotonic() + seconds, self._outdated_at + _POLL_WAIT)
-            while self.seen < needed and (left := deadline - monotonic()) > 0:
-                await wait_for_event(self._evaluated, left)
+            while self.seen < needed:
+                seconds_left = deadline - monotonic()
+                if seconds_left <= 0:
+                    break
+                await wait_for_event(self._evaluated, seconds_left)
         return self.seen >= needed
 
     # -- aging -----------------------------------------------------------------------------
@@ -412,7 +427,9 @@ class SharedResult:
 
     async def _update(self) -> None:
         node = self._results.node
-        changes, started_ms, started = self.changes, node.now_ms(), monotonic()
+        changes = self.changes
+        started_ms = node.now_ms()
+        started = monotonic()
         self._is_evaluating = True
         self._is_urgent = False
         self._last_start = _Start(started_ms, changes)
@@ -421,7 +438,8 @@ class SharedResult:
         finished_ms = node.now_ms() + 1
         outcome = await self._build_outcome(encoded, finished_ms)
         self._cost = monotonic() - started
-        self.started_ms, self.finished_ms = started_ms, finished_ms
+        self.started_ms = started_ms
+        self.finished_ms = finished_ms
         self._start_aging(started)
         self._publish(outcome, changes)
 
@@ -447,12 +465,14 @@ class SharedResult:
             evaluation.cancel()
 
     async def _build_outcome(self, encoded: bytes, now_ms: int) -> Outcome:
-        if len(encoded) > (limit := self._results.limits.max_bytes):
+        limit = self._results.limits.max_bytes
+        if len(encoded) > limit:
             raise _LimitExceeded(
                 f"its result has {len(encoded)} bytes, and the limit is {limit}. Return one page "
                 "of it, or raise max_bytes in the option queries"
             )
-        previous, digest = self.outcome, compute_digest(encoded)
+        previous = self.outcome
+        digest = compute_digest(encoded)
         if previous is not None and previous.digest == digest:
             return previous
         outcome = build_result(encoded, digest, now_ms)
@@ -464,15 +484,17 @@ class SharedResult:
 
     def _fail(self, error: BaseException) -> None:
         self._results.log_failure(self.query, error)
-        if (outcome := self.outcome) is None or not outcome.failed:
+        outcome = self.outcome
+        if outcome is None or not outcome.failed:
             outcome = build_failure(self._results.node.now_ms())
         self._publish(outcome, self.changes)
 
     def _publish(self, outcome: Outcome, seen: int) -> None:
         if outcome is not self.outcome:
             self._results.count(self, outcome)
-        self.outcome, self.seen = outcome, seen
-        evaluated, self._evaluated = self._evaluated, asyncio.Event()
-        evaluated.set()
+        self.outcome = outcome
+        self.seen = seen
+        self._evaluated.set()
+        self._evaluated = asyncio.Event()
         for viewer in list(self.viewers):
             viewer.notify()

@@ -72,9 +72,10 @@ class Scheduler:
     """Hands out ``slots`` in one event loop."""
 
     def __init__(self, slots: int) -> None:
-        self._free = slots
+        self._free = slots  # those that no evaluation holds
         self._functions: OrderedDict[Hashable, _Function] = OrderedDict()  # the next in turn first
-        self._slots = self._slots_each = slots
+        self._slots = slots
+        self._slots_each = slots  # the most that one function may hold
         self._first_key: Hashable | None = None  # any other lowers `_slots_each` permanently
         self._timer: asyncio.TimerHandle | None = None  # for the end of a pause
 
@@ -86,9 +87,8 @@ class Scheduler:
             queue_seconds = _ROUND_PER_EVALUATION * function.cost * turns / self._slots_each
             if max(function.resumes_at - monotonic(), 0) + queue_seconds < seconds:
                 return True
-        has_slots = min(self._free, self._slots_each - function.running) >= max(
-            len(function.waiting), 1
-        )
+        available = min(self._free, self._slots_each - function.running)
+        has_slots = available >= max(len(function.waiting), 1)
         return has_slots and function.resumes_at < monotonic() + seconds
 
     def hurry(self, key: Hashable, binding: Hashable) -> None:
@@ -106,8 +106,10 @@ class Scheduler:
             self._first_key = key
         elif key != self._first_key:
             self._slots_each = max(self._slots - 1, 1)
-        if (function := self._functions.get(key)) is None:
-            function = self._functions[key] = _Function()
+        function = self._functions.get(key)
+        if function is None:
+            function = _Function()
+            self._functions[key] = function
             self._functions.move_to_end(key, last=False)  # the others have had a turn
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         function.waiting[binding] = turn
@@ -142,7 +144,10 @@ class Scheduler:
 
     def _dispatch(self) -> None:
         now = monotonic()
-        while self._free and (key := self._find_next(now)) is not None:
+        while self._free:
+            key = self._find_next(now)
+            if key is None:
+                break
             function = self._functions[key]
             self._functions.move_to_end(key)
             function.pop_next().set_result(None)

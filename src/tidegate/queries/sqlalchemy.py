@@ -61,7 +61,8 @@ def forbid_statements() -> Iterator[list[StatementForbidden]]:
 @contextmanager
 def close_sessions() -> Iterator[None]:
     """Close the sessions that a thread leaves open, because no request removes a scoped one."""
-    _sessions.set(used := WeakSet[Session]())
+    used = WeakSet[Session]()
+    _sessions.set(used)
     try:
         with _close_cursors():
             yield
@@ -74,7 +75,8 @@ def close_sessions() -> Iterator[None]:
 @asynccontextmanager
 async def close_async_sessions() -> AsyncIterator[None]:
     """Likewise in the event loop. A sync session there may be in use by a request or a thread."""
-    _sessions.set(used := WeakSet[Session]())
+    used = WeakSet[Session]()
+    _sessions.set(used)
     try:
         with _close_cursors():
             yield
@@ -86,13 +88,15 @@ async def close_async_sessions() -> AsyncIterator[None]:
 @contextmanager
 def _close_cursors() -> Iterator[None]:
     """Close SQLite's cursors. One with unread rows keeps its read lock even after a rollback."""
-    _cursors.set(used := WeakKeyDictionary[sqlite3.Cursor, int]())
+    used = WeakKeyDictionary[sqlite3.Cursor, int]()
+    _cursors.set(used)
     try:
         yield
     finally:
         for reference in used.keyrefs():
+            cursor = reference()
             # A thread that the function has started may still be reading its own.
-            if (cursor := reference()) and used[cursor] == threading.get_ident():
+            if cursor and used[cursor] == threading.get_ident():
                 with suppress(sqlite3.ProgrammingError):  # its connection is closed
                     cursor.close()
 
@@ -108,7 +112,8 @@ def listen_to_connections() -> None:
 
 
 def _note_session(session: Session, *_: object) -> None:
-    if (used := _sessions.get()) is not None:
+    used = _sessions.get()
+    if used is not None:
         used.add(session)
 
 
@@ -120,7 +125,8 @@ def _check_allowed(*_: object) -> None:
 
 
 def _note_cursor(_: object, cursor: object, *__: object) -> None:
-    if isinstance(cursor, sqlite3.Cursor) and (used := _cursors.get(None)) is not None:
+    used = _cursors.get(None)
+    if used is not None and isinstance(cursor, sqlite3.Cursor):
         used[cursor] = threading.get_ident()
 
 
@@ -134,8 +140,10 @@ def _note_setting(connection: sa.Connection, _: object, statement: object, *__: 
 def _may_change_settings(statement: str) -> bool:
     """Return whether SQL may change a setting for longer than its transaction."""
     text = f";{statement.lower()}"
+    if _SETTING.search(text):
+        return True
     calls = _SET_CONFIG.split(text)[1:]  # each is local if its last argument is true
-    return bool(_SETTING.search(text)) or any({*_LAST_FLAG.findall(c)} != {"true"} for c in calls)
+    return any(set(_LAST_FLAG.findall(call)) != {"true"} for call in calls)
 
 
 def _check_settings(_: object, record: Any, __: object) -> None:
