@@ -34,6 +34,7 @@ def copy_attributes(query):
     return call
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decorate", [drop("secret"), hide_secret, copy_attributes])
 def test_a_decorator_applies_under_any_name(site, decorate):
     queries = {"all": declare()}

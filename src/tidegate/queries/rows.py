@@ -187,15 +187,18 @@ class _DjangoRow:
 
 def _get_state(value: object) -> Any:
     """Return a SQLAlchemy row's ``InstanceState``, or ``None`` for any other value."""
-    if not hasattr(value, "__dict__"):
-        return None
-    # Ask about the class first, because another object's `__getattr__` can do anything.
-    if sa.inspect(value.__class__, raiseerr=False) is None:
+    if not hasattr(value, "__dict__") or not _can_ask_for_state(value.__class__):
         return None
     try:
         return orm_attributes.instance_state(value)
-    except AttributeError:  # it was created without its constructor, or before its mapping
+    except AttributeError:
         return None
+
+
+@cache_by_class
+def _can_ask_for_state(cls: type) -> bool:
+    """SQLAlchemy reads an attribute, and an unmapped class's ``__getattr__`` can do anything."""
+    return not hasattr(cls, "__getattr__") or sa.inspect(cls, raiseerr=False) is not None
 
 
 def _is_django_row(value: object) -> bool:
