@@ -35,10 +35,10 @@ class Output:
                 await self.changed.wait()
 
 
-async def end_of(child, patience=10.0, grace=20.0):
+async def end_of(child, silence_timeout=10.0, grace=20.0):
     async with asyncio.timeout(30):
         code = await child.wait()
-        return code, await child.drain(patience, grace)
+        return code, await child.drain(silence_timeout, grace)
 
 
 async def until_gone(pid):
@@ -104,7 +104,7 @@ async def test_buffered_output_is_read_after_exit():
 async def test_silent_orphan_does_not_block_drain():
     output = Output()
     async with Child(shell("sleep 1000 & echo $!"), output) as child:
-        assert await end_of(child, patience=0.1) == (0, False)
+        assert await end_of(child, silence_timeout=0.1) == (0, False)
         child.send_signal(signal.SIGKILL)
     await until_gone(int(output.data[1]))
 
@@ -131,7 +131,7 @@ async def talker():
 
 async def test_noisy_orphan_does_not_block_drain(talker):
     async with Child(TALKER, talker) as child:
-        assert await end_of(child, patience=2.0, grace=0.5) == (0, False)
+        assert await end_of(child, silence_timeout=2.0, grace=0.5) == (0, False)
     # With nobody at the other end of its pipe it could not go on.
     await until_gone(int(talker.data[2].replace(b".", b"")))
 

@@ -19,7 +19,7 @@ def line(number):
 class Rig:
     """A sender, the server at its other end, and a clock that only the waits move."""
 
-    def __init__(self, *answers, patience=10.0, **bounds):
+    def __init__(self, *answers, retry_timeout=10.0, **bounds):
         self.answers = list(answers)  # an exception, or None for success; then success for ever
         self.published = []
         self.rooms = 0
@@ -31,7 +31,7 @@ class Rig:
         self.sender = OutputSender(
             self.queue,
             self.send,
-            patience=patience,
+            retry_timeout=retry_timeout,
             on_room=self.room,
             on_wait=lambda *wait: self.waits.append(wait),
             on_lost=self.told.append,
@@ -95,7 +95,7 @@ async def test_batch_is_retried_until_accepted():
 
 
 async def test_success_resets_the_timeout():
-    rig = Rig(AWAY, None, AWAY, None, patience=1.5, batch_events=1)
+    rig = Rig(AWAY, None, AWAY, None, retry_timeout=1.5, batch_events=1)
     rig.lines(1, 2)
     rig.sender.finish(LAST)
     assert await rig.run() is True
@@ -103,7 +103,7 @@ async def test_success_resets_the_timeout():
 
 
 async def test_timeout_drops_lines_and_reports_loss():
-    rig = Rig(AWAY, AWAY, AWAY, patience=0.5, max_events=2)
+    rig = Rig(AWAY, AWAY, AWAY, retry_timeout=0.5, max_events=2)
     rig.lines(1, 2)
     running = asyncio.create_task(rig.run())
     await eventually(lambda: rig.queue.dropping)
@@ -120,17 +120,17 @@ async def test_timeout_drops_lines_and_reports_loss():
 
 
 async def test_gives_up_on_outage_after_source_ends():
-    rig = Rig(*[AWAY] * 100, patience=0.5)
+    rig = Rig(*[AWAY] * 100, retry_timeout=0.5)
     rig.lines(1, 2)
     rig.sender.finish(LAST)
     assert await rig.run() is False
     assert rig.published == []
     assert rig.queue.lost == 2
-    assert len(rig.answers) == 98  # the second attempt came when the patience was over
+    assert len(rig.answers) == 98  # the second attempt came after the timeout
 
 
 async def test_end_of_source_retries_immediately():
-    rig = Rig(RetryableError("busy", retry_after=1000.0), patience=10_000.0)
+    rig = Rig(RetryableError("busy", retry_after=1000.0), retry_timeout=10_000.0)
     rig.lines(1)
     running = asyncio.create_task(rig.run())
     await rig.asked.wait()
@@ -140,7 +140,7 @@ async def test_end_of_source_retries_immediately():
 
 
 async def test_abandon_ends_the_retry_wait():
-    rig = Rig(RetryableError("busy", retry_after=1000.0), patience=10_000.0)
+    rig = Rig(RetryableError("busy", retry_after=1000.0), retry_timeout=10_000.0)
     rig.lines(1)
     running = asyncio.create_task(rig.run())
     await rig.asked.wait()

@@ -464,7 +464,7 @@ async def test_stalled_server_blocks_the_command(session_id, tmp_path):
 async def test_signal_after_exit_abandons_retries(session_id, capfd):
     app = Stubborn()
     with serve_app(app) as url:
-        async with piping(url, session_id, ["echo", "a"], patience=1000.0) as running:
+        async with piping(url, session_id, ["echo", "a"], retry_timeout=1000.0) as running:
             await eventually(lambda: app.bodies > 2)
             os.kill(os.getpid(), signal.SIGINT)
             assert await ended(running) == 1
@@ -477,7 +477,7 @@ async def test_one_signal_stops_the_pipe_during_an_outage(session_id, number):
     app = Stubborn()
     with serve_app(app) as url:
         command = shell("echo a; exec sleep 1000")
-        async with piping(url, session_id, command, patience=1000.0) as running:
+        async with piping(url, session_id, command, retry_timeout=1000.0) as running:
             await eventually(lambda: app.bodies > 0)
             os.kill(os.getpid(), number)
             assert await ended(running) == 128 + number
@@ -486,7 +486,7 @@ async def test_one_signal_stops_the_pipe_during_an_outage(session_id, number):
 async def test_signal_abandons_report_of_missing_command(session_id):
     app = Stubborn()
     with serve_app(app) as url:
-        async with piping(url, session_id, ["no-such-command"], patience=1000.0) as running:
+        async with piping(url, session_id, ["no-such-command"], retry_timeout=1000.0) as running:
             await eventually(lambda: app.bodies > 0)
             os.kill(os.getpid(), signal.SIGINT)
             assert await ended(running) == 127

@@ -36,7 +36,7 @@ GONE = StreamRefused(404, "session_not_found", "no such session")
 
 async def test_each_outage_is_reported_once_and_resumes():
     stream, said = Script("a", GONE, GONE, "b", GONE, "c"), []
-    events = follow_across_restarts(stream, patience=60, say=said.append, rng=lambda: 1.0)
+    events = follow_across_restarts(stream, retry_timeout=60, say=said.append, rng=lambda: 1.0)
     assert [event async for event in events] == ["a", "b", "c"]
     assert said == ["session is gone; waiting for it"] * 2
     assert stream.reopened == [("e1-7", None)] * 3
@@ -45,7 +45,7 @@ async def test_each_outage_is_reported_once_and_resumes():
 async def test_plain_cursor_keeps_its_epoch():
     stream = Script(GONE)
     stream.cursor = "7"
-    events = follow_across_restarts(stream, patience=60, say=lambda _: None, rng=lambda: 1.0)
+    events = follow_across_restarts(stream, retry_timeout=60, say=lambda _: None, rng=lambda: 1.0)
     assert [event async for event in events] == []
     assert stream.reopened == [("7", "e1")]
 
@@ -54,7 +54,7 @@ async def test_plain_cursor_keeps_its_epoch():
     "refusal", [GONE, StreamRefused(404, None, "a proxy's"), StreamRefused(403, "x", "no")]
 )
 async def test_zero_patience_or_other_refusal_raises(refusal):
-    events = follow_across_restarts(Script(refusal), patience=0, say=lambda _: None)
+    events = follow_across_restarts(Script(refusal), retry_timeout=0, say=lambda _: None)
     with pytest.raises(StreamRefused):
         await anext(events)
 
@@ -67,7 +67,7 @@ async def test_session_is_created_before_each_attempt():
 
     stream = Script(GONE, GONE, "a")
     events = follow_across_restarts(
-        stream, patience=60, make=make, say=lambda _: None, rng=lambda: 1.0
+        stream, retry_timeout=60, make=make, say=lambda _: None, rng=lambda: 1.0
     )
     assert [event async for event in events] == ["a"]
     assert len(made) == 2

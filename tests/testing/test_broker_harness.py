@@ -20,7 +20,7 @@ from tidegate.testing.report import CheckSkipped
 
 
 def bench(make_broker=MemoryBroker, **options):
-    return BrokerHarness(make_broker, faults=None, seed=0, patience=0.05, **options)
+    return BrokerHarness(make_broker, faults=None, seed=0, timeout=0.05, **options)
 
 
 def event(position, prev, epoch="e"):

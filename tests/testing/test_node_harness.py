@@ -9,8 +9,8 @@ from tidegate.testing.broker_harness import BrokerHarness
 from tidegate.testing.node_harness import NodeHarness
 
 
-def bench(make_broker=MemoryBroker, patience=10.0):
-    return BrokerHarness(make_broker, faults=None, seed=0, patience=patience)
+def bench(make_broker=MemoryBroker, timeout=10.0):
+    return BrokerHarness(make_broker, faults=None, seed=0, timeout=timeout)
 
 
 async def test_clients_receive_published_events():
@@ -30,7 +30,7 @@ async def test_clients_receive_published_events():
 
 
 async def test_until_times_out():
-    async with NodeHarness(bench(patience=0.05)) as site:
+    async with NodeHarness(bench(timeout=0.05)) as site:
         watch = StreamWatch()
         site.open(watch, ["check:a"])
         with pytest.raises(AssertionError, match=r"not within 0\.05 s: the impossible"):

@@ -282,9 +282,9 @@ def _arguments(cursor: Cursor) -> tuple[str, str | None]:
     return cursor.text, cursor.epoch if cursor.plain else None
 
 
-def _apply(view: StreamView[S], event: StreamEvent, patience: LoadBackoff) -> bool:
+def _apply(view: StreamView[S], event: StreamEvent, backoff: LoadBackoff) -> bool:
     """Apply an event and return whether the state changed."""
     applied = view.apply(event)
     if applied in {Applied.CHANGED, Applied.CAUGHT_UP}:
-        patience.linked()
+        backoff.linked()
     return applied is Applied.CHANGED

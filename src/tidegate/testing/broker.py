@@ -72,6 +72,6 @@ async def check_broker(
     # Brokers that share a store must share a clock.
     clock = ManualClock(time.time()) if takes_clock(make_broker) else None
     make_harness = partial(
-        BrokerHarness, make_broker, faults=faults, seed=seed, patience=patience, clock=clock
+        BrokerHarness, make_broker, faults=faults, seed=seed, timeout=patience, clock=clock
     )
     return await run_checks(checks, make_harness, check_timeout)

@@ -41,7 +41,7 @@ class BrokerHarness:
         make_broker: returns a new broker.
         faults: injects faults into the broker's store.
         seed: seeds `rng`.
-        patience: seconds to wait for an expected condition.
+        timeout: seconds to wait for an expected condition.
         clock: passed to ``make_broker``; ``None`` if brokers use their own clock.
     """
 
@@ -51,12 +51,12 @@ class BrokerHarness:
         *,
         faults: BrokerFaults | None,
         seed: int,
-        patience: float,
+        timeout: float,
         clock: ManualClock | None = None,
     ) -> None:
         self._make_broker = make_broker
         self._faults = faults
-        self.patience = patience
+        self.timeout = timeout
         self.rng = random.Random(seed)  # noqa: S311 - nothing secret
         # Names are unique per run, so data left in a durable store does not interfere.
         self._run = f"{time.time_ns():x}"
@@ -78,7 +78,7 @@ class BrokerHarness:
             task.cancel()
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
         if running := [task for task in tasks if not task.done()]:
-            await asyncio.wait(running, timeout=self.patience)
+            await asyncio.wait(running, timeout=self.timeout)
 
     def channel(self) -> str:
         """Return an unused channel name."""
@@ -146,20 +146,20 @@ class BrokerHarness:
             await asyncio.sleep(seconds)
 
     async def eventually(self, condition: Callable[[], Awaitable[object]], what: str) -> None:
-        """Poll ``condition``. After `patience` seconds, raise an `AssertionError` with ``what``."""
+        """Poll ``condition``. After `timeout` seconds, raise an `AssertionError` with ``what``."""
         now = asyncio.get_running_loop().time
-        deadline = now() + self.patience
+        deadline = now() + self.timeout
         while not await condition():
-            assert now() < deadline, f"not within {self.patience:g} s: {what}"
+            assert now() < deadline, f"not within {self.timeout:g} s: {what}"
             await asyncio.sleep(0.01)
 
     async def until_delivered(
         self, sink: RecordingSink, channel: str, results: Iterable[PublishResult], what: str
     ) -> None:
-        """Wait up to `patience` seconds until the sink has these events, in any order."""
+        """Wait up to `timeout` seconds until the sink has these events, in any order."""
         wanted = {result.position for result in results}
         await sink.until(
-            lambda: wanted <= {event.position for event in sink.of(channel)}, self.patience, what
+            lambda: wanted <= {event.position for event in sink.of(channel)}, self.timeout, what
         )
 
 

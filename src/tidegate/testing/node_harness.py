@@ -92,20 +92,20 @@ class NodeHarness:
     async def until(self, condition: Callable[[], object], what: str) -> None:
         """Read until ``condition`` holds. Raises `AssertionError` on timeout."""
         now = asyncio.get_running_loop().time
-        deadline = now() + self._harness.patience
+        deadline = now() + self._harness.timeout
         while True:
             self.read()
             if condition():
                 return
-            assert now() < deadline, f"not within {self._harness.patience:g} s: {what}"
+            assert now() < deadline, f"not within {self._harness.timeout:g} s: {what}"
             await asyncio.sleep(0.005)
 
     async def until_at_heads(self, *watches: StreamWatch) -> None:
         """Read until these clients have caught up. Raises `AssertionError` on timeout."""
         now = asyncio.get_running_loop().time
-        deadline = now() + self._harness.patience
+        deadline = now() + self._harness.timeout
         while behind := [text for watch in watches for text in await self._behind(watch)]:
-            assert now() < deadline, f"not within {self._harness.patience:g} s: {behind[0]}"
+            assert now() < deadline, f"not within {self._harness.timeout:g} s: {behind[0]}"
             self.read()
             await asyncio.sleep(0.01)
 

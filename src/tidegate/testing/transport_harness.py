@@ -44,7 +44,7 @@ class FrameReader:
 
     subscription: TransportSubscription
 
-    def __init__(self, patience: float) -> None:
+    def __init__(self, timeout: float) -> None:
         self.frames: list[Frame] = []
         self.attempts: list[tuple[Any, int]] = []
         self.gave_up: list[tuple[BaseException, Frame]] = []
@@ -53,7 +53,7 @@ class FrameReader:
         self.gate.set()
         self.running: list[str | None] = []
         self.overlaps: set[str] = set()
-        self._patience = patience
+        self._timeout = timeout
         self._ids: set[str] = set()
 
     @property
@@ -95,11 +95,11 @@ class FrameReader:
 
     async def until(self, condition: Callable[[], object], what: str) -> None:
         """Poll until ``condition`` holds, or raise `TimeoutError`."""
-        deadline = monotonic() + self._patience
+        deadline = monotonic() + self._timeout
         while not condition():
             if monotonic() > deadline:
                 came = reprlib.repr(self.data)
-                raise TimeoutError(f"not within {self._patience:g} s: {what}; received {came}")
+                raise TimeoutError(f"not within {self._timeout:g} s: {what}; received {came}")
             await asyncio.sleep(0.002)
 
     async def got(self, count: int) -> list[Any]:
@@ -114,15 +114,15 @@ class TransportHarness:
     Args:
         make_transport: returns a fresh transport, not yet started.
         capabilities: the expected capabilities.
-        patience: seconds to wait for an expected condition.
+        timeout: seconds to wait for an expected condition.
     """
 
     def __init__(
-        self, make_transport: Callable[[], Transport], capabilities: Capabilities, patience: float
+        self, make_transport: Callable[[], Transport], capabilities: Capabilities, timeout: float
     ) -> None:
         self.make = make_transport
         self.capabilities = capabilities
-        self.patience = patience
+        self.timeout = timeout
         # Names are unique per run, so data left in a durable store does not interfere.
         self._run = f"check.{time.time_ns():x}"
         self._serial = 0
@@ -155,7 +155,7 @@ class TransportHarness:
             await transport.start()
             yield transport
         finally:
-            await transport.stop(self.patience)
+            await transport.stop(self.timeout)
 
     async def subscribe(
         self,
@@ -169,7 +169,7 @@ class TransportHarness:
         """Subscribe a reader with fast retries. Skips the check for a publish-only transport."""
         if self.capabilities.publish_only:
             raise CheckSkipped("the transport only publishes")
-        reader = FrameReader(self.patience)
+        reader = FrameReader(self.timeout)
         spec = SubscriptionSpec(
             pattern=pattern,
             gave_up=reader.note,

@@ -18,7 +18,7 @@ from tests.events.outbox.support import (
 from tests.support.servers import eventually
 from tidegate.events import Permanent, RawEvent, Route, TransportUnavailable
 from tidegate.events.outbox.notifier import NOTIFY_CHANNEL
-from tidegate.events.outbox.replay import Replay
+from tidegate.events.outbox.replay import ReplaySelector
 from tidegate.events.transports import RedisStreamTransport
 
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
@@ -80,14 +80,14 @@ async def test_replay_keeps_reused_ids_and_the_order_of_delayed_rows(url):
 @sqlite_only
 async def test_replay_orders_concurrently_completed_row(url, monkeypatch):
     errors = {0: TransportUnavailable("down")}
-    one, select = Sink("one"), Replay.select
+    one, select = Sink("one"), ReplaySelector.select
 
     async def select_and_wait(self, *arguments):
         await select(self, *arguments)
         errors.clear()
         await until_status(bus, backlog=0)
 
-    monkeypatch.setattr(Replay, "select", select_and_wait)
+    monkeypatch.setattr(ReplaySelector, "select", select_and_wait)
     async with make_bus(url, one, Sink("two", errors.get)) as bus:
         await bus.publish_batch(map(item, range(2)))
         await until_status(bus, backlog=1)

@@ -58,7 +58,7 @@ class PipeSettings:
     target: Target
     command: Sequence[str]
     token: str | None = None
-    patience: float = 60.0
+    retry_timeout: float = 60.0
     quiet: bool = False
     encoding: str | None = None
 
@@ -133,7 +133,7 @@ async def run_pipe(settings: PipeSettings) -> int:
     meta = {"run": run} if isinstance(settings.target, ChannelTarget) else {}
     async with publisher:
         try:
-            await publisher.attach(settings.patience)
+            await publisher.attach(settings.retry_timeout)
         except (RetryableError, RejectedError) as error:
             raise CommandFailed(f"{error}; the command was not run") from None
         return await _Run(settings, publisher, meta).run()
@@ -151,7 +151,7 @@ class _Run:
         self._sender = OutputSender(
             self._queue,
             publisher.publish,
-            patience=settings.patience,
+            retry_timeout=settings.retry_timeout,
             on_room=self._apply_backpressure,
             on_wait=self._on_wait,
             on_lost=self._on_lost,
@@ -237,7 +237,7 @@ class _Run:
             self._child.resume()
 
     def _on_wait(self, attempt: int, delay: float, why: str) -> None:
-        print_retry(attempt, delay, self._settings.patience, why)
+        print_retry(attempt, delay, self._settings.retry_timeout, why)
 
     def _on_lost(self, why: str) -> None:
         complain(f"the output is no longer published: {why}")

@@ -170,7 +170,7 @@ def tail(
         count=count,
         as_json=as_json,
         create=create,
-        patience=patience,
+        retry_timeout=patience,
         max_event_bytes=max_event_bytes,
     )
     raise typer.Exit(run_command(run_tail(settings)))
@@ -263,7 +263,7 @@ class TailSettings:
     count: int | None = None
     as_json: bool = False
     create: bool = False
-    patience: float = 60.0
+    retry_timeout: float = 60.0
     max_event_bytes: int = DEFAULT_MAX_BYTES
 
 
@@ -284,7 +284,7 @@ async def follow_session(
     async with stream:
         events = follow_across_restarts(
             stream,
-            patience=settings.patience,
+            retry_timeout=settings.retry_timeout,
             make=partial(_recreate_session, publisher) if settings.create else None,
             say=printer.print_status,
         )
@@ -357,7 +357,7 @@ async def _recreate_session(publisher: SessionTargetPublisher) -> None:
 async def follow_across_restarts(
     stream: ClientStream,
     *,
-    patience: float,
+    retry_timeout: float,
     make: Callable[[], Awaitable[None]] | None = None,
     say: Callable[[str], None],
     rng: Callable[[], float] = random.random,
@@ -369,7 +369,7 @@ async def follow_across_restarts(
 
     Args:
         stream: a stream that has connected at least once.
-        patience: total seconds to wait per outage.
+        retry_timeout: total seconds to wait per outage.
         make: recreates the session before each attempt, if given.
         say: receives one status message per outage.
         rng: returns a number in [0, 1), for jitter.
@@ -379,7 +379,7 @@ async def follow_across_restarts(
         ClientError: the stream failed.
     """
     connects = attempt = 0
-    left = patience
+    left = retry_timeout
     while True:
         try:
             event = await anext(stream)
@@ -389,7 +389,9 @@ async def follow_across_restarts(
             if refusal.status != 404 or refusal.code != _NOT_FOUND:
                 raise
             if stream.statistics().connects != connects:
-                connects, attempt, left = stream.statistics().connects, 0, patience
+                connects = stream.statistics().connects
+                attempt = 0
+                left = retry_timeout
                 say("session is gone; " + ("recreating it" if make else "waiting for it"))
             if left <= 0:
                 raise

@@ -116,11 +116,11 @@ class Child:
         await self._exited.wait()
         return cast("int", self._started().get_returncode())
 
-    async def drain(self, patience: float, grace: float) -> bool:
+    async def drain(self, silence_timeout: float, grace: float) -> bool:
         """Read the remaining output after `wait`, and return whether it reached EOF.
 
         The command's own output is always read in full, however long reading is paused. Descendants
-        may keep the pipes open; they are abandoned after `patience` seconds of silence while
+        may keep the pipes open; they are abandoned after `silence_timeout` seconds of silence while
         reading, or `grace` seconds in total. Safe to cancel and call again.
         """
         clock = asyncio.get_running_loop().time
@@ -138,9 +138,9 @@ class Child:
             if held:
                 timeout = None  # nothing is read until the publisher catches up
             elif pending:
-                timeout = patience
+                timeout = silence_timeout
             else:
-                timeout = min(patience, left)
+                timeout = min(silence_timeout, left)
             try:
                 async with asyncio.timeout(timeout):
                     await self._changed.wait()

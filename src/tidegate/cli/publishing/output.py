@@ -145,13 +145,13 @@ class OutputQueue:
 class OutputSender:
     """Publishes a queue in batches. Use it from one event loop.
 
-    After an outage of `patience` seconds, backpressure ends: the queue drops lines while `run`
+    After an outage of `retry_timeout` seconds, backpressure ends: the queue drops lines while `run`
     keeps retrying.
 
     Args:
         queue: the pending output.
         send: publishes a batch.
-        patience: maximum seconds to block the producer during an outage.
+        retry_timeout: maximum seconds to block the producer during an outage.
         on_room: called when ``full`` has become false.
         on_wait: called during that time with the failure count, retry delay and reason.
         on_lost: called with the reason when dropping starts.
@@ -164,7 +164,7 @@ class OutputSender:
         queue: OutputQueue,
         send: Send,
         *,
-        patience: float,
+        retry_timeout: float,
         on_room: Callable[[], None],
         on_wait: Callable[[int, float, str], None],
         on_lost: Callable[[str], None],
@@ -173,7 +173,7 @@ class OutputSender:
     ) -> None:
         self._queue = queue
         self._send = send
-        self._patience = patience
+        self._retry_timeout = retry_timeout
         self._on_room = on_room
         self._on_wait = on_wait
         self._on_lost = on_lost
@@ -247,7 +247,7 @@ class OutputSender:
         now = self._clock()
         if self._outage_start is None:
             self._outage_start = now
-        left = self._outage_start + self._patience - now
+        left = self._outage_start + self._retry_timeout - now
         delay = retry_delay(attempt, error.retry_after, self._rng)
         if left > 0:
             delay = min(delay, left)

@@ -101,18 +101,18 @@ class TargetPublisher(ABC):
 
     async def attach(
         self,
-        patience: float = 0.0,
+        retry_timeout: float = 0.0,
         *,
         clock: Callable[[], float] = monotonic,
         rng: Callable[[], float] = random.random,
     ) -> None:
-        """Wait up to `patience` seconds for the target to be ready, creating a missing session.
+        """Wait up to `retry_timeout` seconds for the target, creating a missing session.
 
         Raises:
             RetryableError: the server is still unavailable.
             RejectedError: the server rejected the request permanently.
         """
-        end = clock() + patience
+        end = clock() + retry_timeout
         for attempt in itertools.count(1):
             problem = await self._probe()
             if problem is None:
@@ -121,7 +121,7 @@ class TargetPublisher(ABC):
             if isinstance(problem, RejectedError) or left <= 0:
                 raise problem
             delay = min(left, retry_delay(attempt, problem.retry_after, rng))
-            print_retry(attempt, delay, patience, str(problem))
+            print_retry(attempt, delay, retry_timeout, str(problem))
             await asyncio.sleep(delay)
 
     @abstractmethod

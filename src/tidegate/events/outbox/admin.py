@@ -311,12 +311,15 @@ class OutboxAdmin:
         Each transport that accepted an event, or only ``transport``, gets it once, in the order of
         its key and channels. That includes rows which another transport has not accepted.
         """
-        from tidegate.events.outbox.replay import Replay  # noqa: PLC0415 - only operators replay
+        # Only operators replay.
+        from tidegate.events.outbox.replay import ReplaySelector  # noqa: PLC0415
         from tidegate.events.outbox.replay_plan import Plan  # noqa: PLC0415
 
         total = 0
         with closing(Plan()) as plan:
-            replay = Replay(self._database, self._tables, plan, journaled=await self.is_upgraded())
+            replay = ReplaySelector(
+                self._database, self._tables, plan, journaled=await self.is_upgraded()
+            )
             await replay.select(as_utc(since), event_type, transport)
             async for rows, count in replay.read_rows():
                 async with self._database.begin() as connection:

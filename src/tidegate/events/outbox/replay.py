@@ -38,8 +38,8 @@ _CLOCK_SKEW: Final = timedelta(minutes=5)
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
-class Replay:
-    """Call `select`, then `read_rows`."""
+class ReplaySelector:
+    """Finds the stored events that a `Plan` replays. Call `select`, then `read_rows`."""
 
     def __init__(self, database: Database, tables: Tables, plan: Plan, *, journaled: bool) -> None:
         self._database = database

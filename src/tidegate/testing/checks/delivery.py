@@ -23,7 +23,7 @@ async def _arrived(
         lambda: (
             linked_from(sink.of(channel), start.epoch, start.position, end.position) is not None
         ),
-        harness.patience,
+        harness.timeout,
         f"every event of {channel} from {start.position!r} to {end.position!r} is delivered; "
         f"{len(sink.of(channel))} were",
     )
@@ -179,7 +179,7 @@ async def a_removed_history_is_a_new_epoch(harness: BrokerHarness) -> None:
             assert await broker.get_snapshot(channel) is None, "the snapshot was not removed"
             await sink.until(
                 lambda head=head: head in sink.resets.get(channel, []),  # type: ignore[misc]
-                harness.patience,
+                harness.timeout,
                 "on_reset reports the new epoch",
             )
         assert len(set(positions)) == len(positions), "a position was handed out twice"
@@ -257,7 +257,7 @@ async def nodes_share_one_history(harness: BrokerHarness) -> None:
         head = await node.remove_history(channel)
         await peer_sink.until(
             lambda: head in peer_sink.resets.get(channel, []),
-            harness.patience,
+            harness.timeout,
             "the other node is notified of the new epoch",
         )
         assert (await peer.heads([channel]))[channel] == head, "the nodes disagree on the head"

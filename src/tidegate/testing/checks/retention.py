@@ -210,7 +210,7 @@ async def a_restart_keeps_what_was_acknowledged(harness: BrokerHarness) -> None:
         (new,) = stored(await broker.publish(requests_for(channel, ["new"], size=4)), 1)
         assert new.prev == before.head.position, "the next event does not link"
         assert new.epoch == before.head.epoch, "the next event began another epoch"
-        await sink.until(lambda: sink.of(channel), harness.patience, "the next event is delivered")
+        await sink.until(lambda: sink.of(channel), harness.timeout, "the next event is delivered")
 
 
 async def a_restart_of_a_broker_that_keeps_nothing_is_a_new_epoch(harness: BrokerHarness) -> None:
@@ -247,7 +247,7 @@ async def stop_leaves_no_task_behind(harness: BrokerHarness) -> None:
         for n in range(5):
             stored(await broker.publish(requests_for(channel, [n])), 1)
         await sink.until(
-            lambda: len(sink.of(channel)) >= 5, harness.patience, "events are delivered"
+            lambda: len(sink.of(channel)) >= 5, harness.timeout, "events are delivered"
         )
         assert sink.strangers == 0, "the sink was called outside the event loop's thread"
     for _ in range(3):

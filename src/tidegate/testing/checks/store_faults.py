@@ -57,7 +57,7 @@ async def _fault_during_burst(harness: BrokerHarness, hurt: str, heal: str) -> N
             await asyncio.wait([reading], timeout=0.3)
             await getattr(harness.faults, heal)()
             with contextlib.suppress(BrokerUnavailable, asyncio.CancelledError):
-                await asyncio.wait_for(reading, harness.patience)
+                await asyncio.wait_for(reading, harness.timeout)
             seen = watch.events[channel]
 
             async def reachable() -> bool:

@@ -212,8 +212,8 @@ async def a_stop_loses_nothing_silently(harness: TransportHarness) -> None:
     await transport.start()
     reader = await harness.subscribe(transport, event_type)
     await harness.publish(transport, *(harness.frame(event_type, number) for number in range(100)))
-    await transport.stop(harness.patience)
-    await transport.stop(harness.patience)
+    await transport.stop(harness.timeout)
+    await transport.stop(harness.timeout)
     seen = {*reader.data, *(frame.envelope.payload for _, frame in reader.gave_up)}
     if harness.capabilities.durable:
         async with harness.started() as again:
@@ -284,14 +284,14 @@ async def a_stop_ends_in_time(harness: TransportHarness) -> None:
         named = error.handlers
     assert "reader" in named, f"ShutdownTimeout must name the running handler, but named {named}"
     took = monotonic() - began
-    assert took < harness.patience, f"stop took {took:.1f} s"
+    assert took < harness.timeout, f"stop took {took:.1f} s"
     await asyncio.sleep(0)
     assert not reader.running, "the handler was not cancelled"
 
 
 async def after_a_stop_nothing_is_accepted(harness: TransportHarness) -> None:
     """A stopped transport refuses events, and one that never ran can be stopped."""
-    await harness.make().stop(harness.patience)
+    await harness.make().stop(harness.timeout)
     async with harness.started() as transport:
         pass
     try:
