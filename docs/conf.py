@@ -51,7 +51,7 @@ SUBPAGES = {
         live extras config events-config cli errors api javascript
         watching live-blocks queries hosting wsgi tables connections sqlite failures
         footprint internals
-        gateway event-bus channel sessions client detach
+        runs event-bus gateway access deployment brokers channel sessions client detach
         glossary ../benchmarks ../upgrading /CHANGELOG ../architecture
     """,
     "docs/upgrading": "releases/faults-of-0.1.0 releases/0.1.0",
