@@ -221,7 +221,8 @@ def _family(name: str, metric: Metric, readings: Sequence[Reading]) -> Family:
 
 
 def _histogram(full: str, metric: Metric, readings: Sequence[Histogram]) -> Family:
-    below, buckets = 0, []
+    below = 0
+    buckets = []
     for number, bound in enumerate([*metric.bounds, float("inf")]):
         below += sum(reading.counts[number] for reading in readings)
         buckets.append(("+Inf" if bound == float("inf") else str(float(bound)), below))

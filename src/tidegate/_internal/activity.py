@@ -174,12 +174,14 @@ class Activity:
             for part in self.parts + self.relays:
                 if part in self.parts + self.relays:  # it may have stopped meanwhile
                     await part.wake()
-            self.awake, self.problem = True, None
+            self.awake = True
+            self.problem = None
         except Exception as error:  # noqa: BLE001 - tried again
             if self.problem is None:
                 trace = not isinstance(error, TidegateError)
                 _LOG.warning("Cannot catch up after sleeping, retrying: %s", error, exc_info=trace)
             self.problem = describe_problem(error)
-        attempted, self._attempted = self._attempted, asyncio.Event()
+        attempted = self._attempted
+        self._attempted = asyncio.Event()
         attempted.set()
         return self.awake

@@ -70,7 +70,8 @@ def _register_hooks() -> None:
 
 
 def _disconnect_all() -> None:
-    deadline, held = monotonic() + _WAIT_SECONDS, vars(_forking).setdefault("held", [])
+    deadline = monotonic() + _WAIT_SECONDS
+    held = vars(_forking).setdefault("held", [])
     for guard in _guards.copy():
         if guard.pid != os.getpid() or guard in held:
             continue

@@ -31,7 +31,8 @@ _WRONG_TEXT: Final = re.compile(  # from PgBouncer, TLS and SQLite, which have n
 
 async def start_when_reachable(start: Callable[[], Awaitable[object]], deadline: float) -> None:
     """Repeat ``start`` during an outage. After the monotonic ``deadline``, raise its error."""
-    pause, log_at = 0.1, 0.0
+    pause = 0.1
+    log_at = 0.0
     while True:
         try:
             await start()

@@ -44,7 +44,8 @@ class Children(NamedTuple):
         if self.may_be_kept:  # the mark may be in any column, so every row counts as changed
             return self.rows, current
         # An action deletes a row or sets its foreign key, which is among the routing columns.
-        key_size, routing_size = len(self.hop.source.key), len(self.hop.source.routing)
+        key_size = len(self.hop.source.key)
+        routing_size = len(self.hop.source.routing)
         before = {row[:key_size]: row for row in self.rows}
         after = {row[:key_size]: row for row in current}
         unchanged = {
@@ -58,7 +59,8 @@ class Children(NamedTuple):
 
     def _read_again(self, new_parents: list[Row]) -> list[Row]:
         """Return the rows as they are after the statement, with the same columns as before."""
-        hop, table = self.hop, self.hop.source
+        hop = self.hop
+        table = self.hop.source
         columns = table.columns[: len(self.rows[0])]
         if table.primary_key:
             keys = [row[: len(table.key)] for row in self.rows]
@@ -161,7 +163,8 @@ def _read_children(
     database: Database, step: _Step, keys: list[Key], links: list[Link]
 ) -> Children | None:
     """Return the rows that refer to these keys, or ``None`` if there are none."""
-    hop, table = step.cascade.hop, step.cascade.hop.source
+    hop = step.cascade.hop
+    table = step.cascade.hop.source
     facts = database.get_facts(table)
     if facts.has_row_security:  # the action also writes the rows that a policy hides from us
         database.report(table, Cause.ROW_SECURITY)

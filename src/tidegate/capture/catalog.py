@@ -185,7 +185,8 @@ class Catalog:
 
     def get_facts(self, database: _Connection, table: Table, *, fresh: bool = False) -> Facts:
         """Return a table's facts. Unless they must be ``fresh``, recent ones are reused."""
-        schema, now = database.find_schema(table), monotonic()
+        schema = database.find_schema(table)
+        now = monotonic()
         # The server finds a name without a schema on the search path, or in the current database.
         is_searched = schema is None and database.vendor != "sqlite"
         if is_searched and (self._switches_paths or table.is_per_schema):
@@ -215,7 +216,8 @@ class Catalog:
 
     def has_outbox(self, database: _Connection, schema: str | None) -> bool:
         """Return whether Tidegate's tables exist yet. Migrations and fixtures may precede them."""
-        entries, now = self._choose_entries(database), monotonic()
+        entries = self._choose_entries(database)
+        now = monotonic()
         key = "outbox", schema
         expiry, facts = entries.get(key, (now, _MISSING))
         if expiry <= now:
@@ -338,7 +340,9 @@ def _read_sqlite(database: _Connection, schema: str | None, name: str) -> Facts:
         "WHERE tbl_name = %s COLLATE NOCASE AND type <> 'index'",
         [name],
     )
-    is_plain, can_return, verbs = True, False, set()
+    is_plain = True
+    can_return = False
+    verbs = set()
     for kind, sql, version in definitions:
         if kind == "trigger":
             verbs |= {verb.lower() for verb in _SQLITE_TRIGGER.findall(sql)[:1]}

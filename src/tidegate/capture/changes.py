@@ -79,7 +79,8 @@ class Changes:
     """
 
     def __init__(self, database: Database, *, summarizes: bool) -> None:
-        self.database, self.summarizes = database, summarizes
+        self.database = database
+        self.summarizes = summarizes
         self._versions = Versions(database)
         # Since the last `take_events`: the keys of each link's rows, and whether they were written.
         self._pending: defaultdict[Link, dict[Key, bool]] = defaultdict(dict)
@@ -107,7 +108,8 @@ class Changes:
         rows = new if old is new else (*old, *new)
         keys = [row[:size] for row in rows]
         for link in links:
-            pending, quiet = self._pending[link], (unchanged or {}).get(link, ())
+            pending = self._pending[link]
+            quiet = (unchanged or {}).get(link, ())
             # These rows only move watched rows: a parent on a channel's path, and a base class's
             # row that is inserted after that of its subclass, as in a fixture.
             is_indirect = link.role is Role.PATH or (link.role is Role.BASE and not old)
@@ -124,7 +126,8 @@ class Changes:
 
     def read_recorded(self) -> None:
         """Read the rows of `record_later`. Call this before a statement that may move them."""
-        postponed, self._postponed = self._postponed, {}
+        postponed = self._postponed
+        self._postponed = {}
         for table, statements in postponed.items():
             with self.database.fail_open(table):
                 self._read_postponed(table, statements)
@@ -331,7 +334,8 @@ class Changes:
         for hop in source.hops:
             if (parent := self._versions.follow(hop, row, version)) is None:
                 return None
-            table, row = hop.table, parent
+            table = hop.table
+            row = parent
         stored = table.pick((source.column,))(row)
         return self._decode(source, stored[0]) if stored else _Unread(table, row[: len(table.key)])
 
@@ -355,7 +359,8 @@ class Changes:
             found = self.database.read(table, table.columns, table.key, keys)
             by_key = {row[: len(table.key)]: row for row in found}
             for values, name, key in fields:
-                source, row = watch.sources[name], by_key.get(key)
+                source = watch.sources[name]
+                row = by_key.get(key)
                 if row is None and self.database.get_facts(table).has_row_security:
                     values.pop(name, None)  # the write has hidden the row; omit the field
                     continue

@@ -75,7 +75,9 @@ class Database(ABC):
     """Its name in Django's ``DATABASES``."""
 
     def __init__(self, vendor: str, catalog: Catalog, *, is_migrating: bool) -> None:
-        self.vendor, self.catalog, self.is_migrating = vendor, catalog, is_migrating
+        self.vendor = vendor
+        self.catalog = catalog
+        self.is_migrating = is_migrating
         self.has_stable_schema = not is_migrating
         self._facts: dict[Table, Facts] = {}
         self._has_write_lock = False
@@ -197,7 +199,8 @@ class Database(ABC):
 
     def format_values(self, table: Table, columns: Iterable[Column], qualifier: str) -> list[str]:
         """Return a select list that the driver can always decode."""
-        types, values = self.get_facts(table).readable, []
+        types = self.get_facts(table).readable
+        values = []
         for column in columns:
             value = self.format_column(column, qualifier)
             if self.vendor == "sqlite":
@@ -257,7 +260,8 @@ class Database(ABC):
             by_nulls[nulls].append([value for value in key if value is not None])
         qualifier = self.quote(table.name)
         for nulls, group in by_nulls.items():
-            null_tests, given = [], []
+            null_tests = []
+            given = []
             for column, is_null in zip(columns, nulls, strict=True):
                 if is_null:
                     null_tests.append(f"{self.format_column(column, qualifier)} IS NULL")

@@ -216,7 +216,8 @@ class Link:
             return True
         if self.role is Role.PATH:  # such a row matters only by moving the watched ones
             return False
-        table, ignored = self.table, self.watch.ignored
+        table = self.table
+        ignored = self.watch.ignored
         return any((table, name) not in ignored for name in assigned)
 
 

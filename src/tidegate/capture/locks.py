@@ -27,7 +27,8 @@ class Lock(Enum):
 
 def choose_lock(write: Write) -> Lock:
     """Return the lock to take before a statement on PostgreSQL."""
-    database, facts = write.database, write.database.get_facts(write.table)
+    database = write.database
+    facts = write.database.get_facts(write.table)
     if write.verb != "update":
         return Lock.NONE
     if write.has_joins() or not facts.is_plain:

@@ -53,7 +53,9 @@ class Lookup:
     def __init__(
         self, write: Write, database: Database, columns: Columns, compared: Sequence[str]
     ) -> None:
-        self._write, self._database, self._table = write, database, write.table
+        self._write = write
+        self._database = database
+        self._table = write.table
         self._columns = (*columns, *(_build_digest(database, name) for name in compared))
         self._highest: Row | None = None  # the counter's maximum before an insert, if needed
         self._updates: int | None = None  # the session's count before an upsert, if needed
@@ -62,7 +64,8 @@ class Lookup:
     def knows_keys(write: Write) -> bool:
         """Return whether reading by the statement's own keys afterwards gives an exact result."""
         if write.verb == "insert":
-            rows, names = write.list_values(), [column.name for column in write.table.key]
+            rows = write.list_values()
+            names = [column.name for column in write.table.key]
             is_complete = rows is not None and _are_given(rows, names)
             return is_complete and write.conflict is Conflict.FAIL
         named = write.find_keys()
@@ -75,7 +78,8 @@ class Lookup:
 
     def read_before(self, *, wants_lock: bool) -> list[Row] | None:
         """Return the rows that the statement may overwrite, or ``None`` if they are unknown."""
-        write, database = self._write, self._database
+        write = self._write
+        database = self._database
         database.take_write_lock()
         if write.verb == "insert":
             return self._read_conflicts()
@@ -131,7 +135,8 @@ class Lookup:
 
     def prepare_insert(self) -> None:
         """Note where the server's counters stand, if the statement will not reveal its rows."""
-        write, database = self._write, self._database
+        write = self._write
+        database = self._database
         may_move = is_assigned(self._table.routing, write.assigned)
         if database.vendor == "mysql" and write.has_returning and may_move:
             # With RETURNING, the row count no longer tells an update from an insert.
@@ -173,15 +178,18 @@ class Lookup:
 
     def _read_sqlite_key(self, key: Key) -> list[Row]:
         """Read one row, which is cheaper than compiling the statement's condition again."""
-        database, table = self._database, self._table
+        database = self._database
+        table = self._table
         name = database.quote(table.name)
         terms = [f"{database.format_column(column, name)} = %s" for column in table.key]
         return database.select(table, self._columns, " AND ".join(terms), key)
 
     def _lock_by_value(self, key: Key) -> list[Row]:
         """Lock a row weakly if the update keeps its unique values, or else strongly."""
-        table, values = self._table, find_unique_values(self._write) or {}
-        columns, wanted = [*table.key, *map(Column.stored, values)], (*key, *values.values())
+        table = self._table
+        values = find_unique_values(self._write) or {}
+        columns = [*table.key, *map(Column.stored, values)]
+        wanted = (*key, *values.values())
         unchanged = self._database.read(table, self._columns, columns, [wanted], Lock.WEAK.value)
         return unchanged or self._read_keys([key], Lock.STRONG.value)
 
@@ -248,7 +256,8 @@ class Lookup:
     def _list_new_keys(self, old_keys: list[Key]) -> list[Key]:
         """Return the keys that an update may have given to these rows. Some have `COMPUTED`."""
         write = self._write
-        assignments, named = write.list_values() or [], write.find_keys()
+        assignments = write.list_values() or []
+        named = write.find_keys()
         pairs: Iterable[tuple[dict[str, Any], Key]]
         if write.is_many and named is not None and len(named.keys) == len(assignments):
             pairs = zip(assignments, named.keys, strict=True)  # each set of parameters names a row
@@ -262,8 +271,10 @@ class Lookup:
 
     def _read_conflicts(self) -> list[Row] | None:
         """Return the existing rows that share a unique value with an inserted row, if known."""
-        write, database = self._write, self._database
-        rows, indexes = write.list_values(), write.list_unique()
+        write = self._write
+        database = self._database
+        rows = write.list_values()
+        indexes = write.list_unique()
         if rows is None or indexes is None:
             return None
         if any(row.get(name) is COMPUTED for names in indexes for name in names for row in rows):
@@ -312,7 +323,8 @@ class Lookup:
 
     def _search_inserted(self, lastrowid: int | None) -> _Inserted:
         """Read an insert's rows by their own values, and any others by their generated keys."""
-        table, rows = self._table, self._write.list_values() or []
+        table = self._table
+        rows = self._write.list_values() or []
         identity = self._find_identity()
         names = identity or [column.name for column in table.key]
         if identity is None and not table.primary_key:  # some columns may be null or omitted
@@ -375,7 +387,9 @@ class Lookup:
 
     def _read_generated(self, count: int, lastrowid: int | None) -> list[Row]:
         """Return the ``count`` inserted rows that the database has numbered."""
-        write, database, table = self._write, self._database, self._table
+        write = self._write
+        database = self._database
+        table = self._table
         if write.counter is None:
             return []
         counter = database.quote(write.counter)

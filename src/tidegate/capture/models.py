@@ -172,7 +172,8 @@ class ChangeSet:
     def add_move(self, old: _Values, new: _Values, tag: Any = None) -> None:
         """Add a row whose parent was written. It notifies the channels that it leaves or enters."""
         events = self._events
-        before, after = events.list_channels(old), events.list_channels(new)
+        before = events.list_channels(old)
+        after = events.list_channels(new)
         left = [channel for channel in before if channel not in after]
         entered = [channel for channel in after if channel not in before]
         self._counts.update([*left, *entered])
@@ -201,7 +202,8 @@ class ChangeSet:
         """Yield each event with its row's tag and its frame. No value of a row makes this fail."""
         from tidegate.capture.frames import LiveEvent  # noqa: PLC0415
 
-        prefix, summarized = self._events.name, set()
+        prefix = self._events.name
+        summarized = set()
         for tag, channel, (action, row, names) in self._changes:
             if (count := self._counts[channel]) <= self._limit:
                 sent = names if with_fields else self._events.keys

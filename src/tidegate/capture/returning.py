@@ -23,7 +23,8 @@ _MAY_FOLLOW: Final = re.compile(r"(?i)\s*(?:\Z|[;)]|--|/\*|ORDER\s|LIMIT\s)")
 def can_append(sql: str, *, has_returning: bool) -> bool:
     """Return whether `build_returning` may follow SQL that text or a custom compiler has ended."""
     for found in _ENDING.finditer(sql, len(sql) - _MAX_ENDING):
-        keyword, rest = (found[1] or "").upper(), sql[found.end() :]
+        keyword = (found[1] or "").upper()
+        rest = sql[found.end() :]
         is_nested = rest.count(")") > rest.count("(")
         is_known = keyword == "RETURNING" and has_returning
         limits_source = keyword == "LIMIT" and "INSERT " in sql  # INSERT ... SELECT

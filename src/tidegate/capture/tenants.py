@@ -41,8 +41,10 @@ def explain_shared_channel(table: str, template: ChannelTemplate, field: str) ->
 
 
 def _find_missing_field(database: Database, watch: Watch, template: ChannelTemplate) -> str | None:
-    table, facts = watch.table, database.get_facts(watch.table)
-    has_schema, has_database = SCHEMA in template.fields, DATABASE in template.fields
+    table = watch.table
+    facts = database.get_facts(watch.table)
+    has_schema = SCHEMA in template.fields
+    has_database = DATABASE in template.fields
     if not has_schema:
         first = database.catalog.first_schemas.setdefault((table.schema, table.name), facts.schema)
         # Copies prove nothing if the model names its schema, or if each alias may have its own.

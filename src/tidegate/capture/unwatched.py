@@ -115,7 +115,8 @@ def log_unwatched(recorder: Recorder, path: str, logged: set[str], setting: str)
     # Created late, because Alembic's default env.py disables the loggers that already exist.
     log = logging.getLogger("tidegate.live.unwatched")
     try:
-        found, unfollowed = list_unwatched(recorder, logged), list_unfollowed(recorder, logged)
+        found = list_unwatched(recorder, logged)
+        unfollowed = list_unfollowed(recorder, logged)
     except Exception:  # advice must not fail the request
         log.exception("Could not check whether the tables of %r are watched.", path)
         return
@@ -188,7 +189,8 @@ def _translate_path(path: str, watched: Model, model: Model) -> str | None:
         if name not in end.parents:
             return None
         end = end.parents[name].model
-    wanted, routes = end.columns.get(last), _find_routes(model)
+    wanted = end.columns.get(last)
+    routes = _find_routes(model)
     is_key = not relations and wanted is watched.key  # a child has that in its own foreign key
     if watched in routes and not routes[watched].is_optional and not is_key:
         # A comment belongs to its card's owner rather than to its own author.

@@ -39,7 +39,8 @@ class Versions:
 
     def add(self, table: Table, old: list[Row], new: list[Row]) -> None:
         """Note a statement's rows. A row keeps its earliest old version."""
-        pairs, size = self.written[table], len(table.key)
+        pairs = self.written[table]
+        size = len(table.key)
         for row in old:
             pairs.setdefault(row[:size], [row, None])[NEW] = None
         for row in new:
@@ -52,7 +53,8 @@ class Versions:
 
     def find_children(self, hop: Hop, parents: Iterable[Row], *, wide: bool) -> list[Row]:
         """Return the rows from which a hop leads to any of these, in either version."""
-        table, database = hop.source, self.database
+        table = hop.source
+        database = self.database
         keys = [key for key in map(hop.table.pick(hop.target), parents) if None not in key]
         index = self._get_index(table, hop.columns)
         rows = [row for key in keys for pair in index.get(key, ()) for row in pair if row]
@@ -67,7 +69,9 @@ class Versions:
 
     def load(self, hop: Hop, children: Iterable[Row], version: int, *, wide: bool) -> None:
         """Read the rows to which a hop leads from these, so that `follow` finds them."""
-        table, database, loaded = hop.table, self.database, self._loaded[hop.table, hop.target]
+        table = hop.table
+        database = self.database
+        loaded = self._loaded[hop.table, hop.target]
         keys = [
             key
             for key in dict.fromkeys(map(hop.source.pick(hop.columns), children))
@@ -89,7 +93,9 @@ class Versions:
         self, hop: Hop, columns: Columns, keys: list[Key], suffix: str = ""
     ) -> list[Key]:
         """Add a hop's rows to `_loaded`, and return the keys that have no row."""
-        table, database, loaded = hop.table, self.database, self._loaded[hop.table, hop.target]
+        table = hop.table
+        database = self.database
+        loaded = self._loaded[hop.table, hop.target]
         pick = table.pick(hop.target)
         found = {pick(row): row for row in database.read(table, columns, hop.target, keys, suffix)}
         missing = [key for key in keys if key not in found]
@@ -120,7 +126,8 @@ class Versions:
             return current
         # The row was written, so the key may not have led to it before. It may also have, under a
         # spelling that `_find_written` does not match.
-        pick, old = hop.table.pick(hop.target), pair[OLD]
+        pick = hop.table.pick(hop.target)
+        old = pair[OLD]
         return old if old is not None and pick(old) == pick(current) else None
 
     def _find_written(self, hop: Hop, key: Key, version: int) -> Row | None:

@@ -21,7 +21,8 @@ def run_command(work: Awaitable[_T]) -> _T:
     """
 
     async def run() -> _T:
-        handler, loop = signal.getsignal(signal.SIGINT), asyncio.get_running_loop()
+        handler = signal.getsignal(signal.SIGINT)
+        loop = asyncio.get_running_loop()
         if not callable(handler) or threading.current_thread() is not threading.main_thread():
             return await work
 

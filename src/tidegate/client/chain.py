@@ -74,7 +74,8 @@ class Chains:
                 self._linked.add(name)
             else:
                 self._linked.discard(name)
-            held, at = self._held.get(name), parse_position(start)
+            held = self._held.get(name)
+            at = parse_position(start)
             if at is not None and (held is None or held.epoch != at.epoch):
                 self._held[name] = at
 
@@ -98,7 +99,9 @@ class Chains:
             self._held[event.channel] = at
 
     def _event(self, event: StreamEvent) -> bool:
-        channel, position, epoch = event.channel, event.position, event.epoch
+        channel = event.channel
+        position = event.position
+        epoch = event.epoch
         if channel is None or position is None or epoch is None:
             return True
         held = self._held.get(channel)

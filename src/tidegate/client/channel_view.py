@@ -221,7 +221,8 @@ class ChannelView(StreamView[S]):
         return self._start_resync(names[0] if names else "", event)
 
     def _snapshot(self, event: StreamEvent) -> Applied:
-        name, data = event.channel, event.data
+        name = event.channel
+        data = event.data
         at = parse_position(data)
         if name is None or at is None or "state" not in data:
             return Applied.NOTHING
@@ -243,7 +244,8 @@ class ChannelView(StreamView[S]):
 
     def _on_control(self, event: StreamEvent) -> None:
         if event.type == "stream_open" and isinstance(event.data, dict):
-            channels, denied = event.data.get("channels"), event.data.get("denied")
+            channels = event.data.get("channels")
+            denied = event.data.get("denied")
             for name in denied if isinstance(denied, dict) else ():
                 self._ahead.pop(name, None)  # the stream will never reach that position
             for name, start in channels.items() if isinstance(channels, dict) else ():

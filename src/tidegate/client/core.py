@@ -461,7 +461,8 @@ class StreamCore:
         self.step = Step.WAIT
         # Warn once per outage. The end of a response is routine.
         level = logging.WARNING if self._failures == 1 else logging.INFO
-        url, attempt = redact_url(self._target.events), self._reconnect.attempt
+        url = redact_url(self._target.events)
+        attempt = self._reconnect.attempt
         what = (url, problem, self.delay)
         # `stream_phase` lets a program that displays the state filter out this record.
         _log.log(level, "%s: %s; retrying in %.1f s", *what, extra={"stream_phase": "waiting"})
@@ -523,7 +524,8 @@ def negotiated_max_queued(max_queued: int, status: int, body: bytes) -> int | No
         ValueError: `max_queued` is outside the server's range.
     """
     payload = _json(body) if status == 200 else None
-    features, limits = _get(payload, "features"), _get(payload, "limits")
+    features = _get(payload, "features")
+    limits = _get(payload, "limits")
     if not isinstance(features, list) or _MAX_QUEUED_FEATURE not in features:
         why = (
             f"the server does not list {_MAX_QUEUED_FEATURE} among its capabilities "

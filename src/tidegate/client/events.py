@@ -69,13 +69,16 @@ def parse_frame(frame: ServerSentEvent, cursor: Cursor | None) -> StreamEvent:
         raise MalformedFrame("the data is not JSON") from None
     if not isinstance(envelope, dict):
         raise MalformedFrame("the data is not a JSON object")
-    version, type_, id_ = envelope.get("v"), envelope.get("type"), envelope.get("id")
+    version = envelope.get("v")
+    type_ = envelope.get("type")
+    id_ = envelope.get("id")
     if version != 1 or isinstance(version, bool):
         raise MalformedFrame("the envelope's v is not 1")
     if not isinstance(type_, str):
         raise MalformedFrame("the envelope's type is not a string")
     fields = _parse_position(envelope, id_)
-    meta, originator = envelope.get("_meta"), envelope.get("originatorClientId")
+    meta = envelope.get("_meta")
+    originator = envelope.get("originatorClientId")
     return StreamEvent(
         id=fields.id,
         cursor=None if cursor is None else cursor.text,
@@ -118,7 +121,8 @@ def _parse_position(envelope: dict[str, Any], id_: object) -> _PositionFields:
         raise MalformedFrame("the envelope's id is neither a positive integer nor a string")
     match envelope:
         case {"channel": str(channel), "epoch": str(epoch), "prev": str(prev)}:
-            tags, version = envelope.get("tags"), envelope.get("version")
+            tags = envelope.get("tags")
+            version = envelope.get("version")
             return _PositionFields(
                 id_,
                 channel,

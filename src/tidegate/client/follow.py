@@ -155,7 +155,8 @@ class Following(Generic[S]):
             await self._stream.aclose()
 
     async def _next(self) -> S:
-        view, stream = self._view, self._stream
+        view = self._view
+        stream = self._stream
         while True:
             if self._load_first or view.awaiting_load:
                 await self._load()
@@ -239,7 +240,8 @@ class SyncFollowing(Generic[S]):
             self._stream.close()
 
     def _next(self) -> S:
-        view, stream = self._view, self._stream
+        view = self._view
+        stream = self._stream
         while not self._closing.is_set():
             if self._load_first or view.awaiting_load:
                 if self._load():

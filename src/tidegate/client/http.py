@@ -257,7 +257,8 @@ def _limit(response: httpx.Response) -> int:
 
 
 def _parse_state(query: StateRequest, response: httpx.Response, body: bytes) -> Any:
-    status, where = response.status_code, redact_url(query.url)
+    status = response.status_code
+    where = redact_url(query.url)
     if status == 200:
         if len(body) > MAX_STATE:
             raise LoadFailed(f"the response from {where} exceeds the limit of {MAX_STATE} bytes")
@@ -371,7 +372,8 @@ class Poster:
                     f"{redact_url(url)} did not respond: {describe_error(error)}"
                 )
                 again = never_sent(error) or (idempotent and final is None)
-                cause, after = error, 0.0 if again else None
+                cause = error
+                after = 0.0 if again else None
             else:
                 if response.is_success:
                     return _read(url, response, received, expected, self._max_response)

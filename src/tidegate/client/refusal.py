@@ -42,7 +42,8 @@ def refusal(reason: str, body: bytes) -> tuple[str | None, str]:
         payload = None
     if not isinstance(payload, dict):
         payload = {}
-    code, message = payload.get("code"), payload.get("error")
+    code = payload.get("code")
+    message = payload.get("error")
     return (
         escape_text(code, _MAX_CODE) if isinstance(code, str) else None,
         escape_text(message if isinstance(message, str) else reason) or "no reason given",
@@ -57,7 +58,8 @@ def parse_rejection_frame(frame: ServerSentEvent) -> str | None:
         return None
     if event.type != "stream_error" or not isinstance(event.data, dict):
         return None
-    kind, message = event.data.get("errorKind"), event.data.get("error")
+    kind = event.data.get("errorKind")
+    message = event.data.get("error")
     if not isinstance(kind, str) or kind not in REFUSING_KINDS:
         return None
     return escape_text(f"{kind}: {message}" if isinstance(message, str) else kind)

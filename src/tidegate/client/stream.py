@@ -274,7 +274,8 @@ class ClientStream(BaseStream):
         return self._client
 
     async def _request(self) -> None:
-        core, client = self._core, self._http()
+        core = self._core
+        client = self._http()
         preflight = core.step is Step.PREFLIGHT
         request = core.request()
         try:
@@ -328,7 +329,8 @@ class ClientStream(BaseStream):
                 await self._drop()
 
     async def _stop(self) -> None:
-        work, self._work = self._work, None
+        work = self._work
+        self._work = None
         try:
             if work is not None:
                 work.cancel()
@@ -339,7 +341,9 @@ class ClientStream(BaseStream):
             await self._drop()
 
     async def _drop(self) -> None:
-        response, self._response, self._chunks = self._response, None, None
+        response = self._response
+        self._response = None
+        self._chunks = None
         if response is not None:
             with contextlib.suppress(httpx.RequestError):
                 await response.aclose()

@@ -243,7 +243,8 @@ class SyncClientStream(BaseStream):
         return self._client
 
     def _request(self) -> None:
-        core, client = self._core, self._http()
+        core = self._core
+        client = self._http()
         preflight = core.step is Step.PREFLIGHT
         request = core.request()
         try:
@@ -298,7 +299,9 @@ class SyncClientStream(BaseStream):
                 self._drop()
 
     def _drop(self) -> None:
-        response, self._response, self._chunks = self._response, None, None
+        response = self._response
+        self._response = None
+        self._chunks = None
         if response is not None:
             with contextlib.suppress(httpx.RequestError):
                 response.close()

@@ -183,7 +183,8 @@ class Target:
             return cls(urlunsplit(parts), channels=_named(parts.query))
         if path[-2:-1] != [_MOUNT] or not path[-1]:
             return cls(urlunsplit(parts))
-        base, session = "/".join(path[:-2]), "/".join(path)
+        base = "/".join(path[:-2])
+        session = "/".join(path)
         bare = parts._replace(query="")
         return cls(
             events=urlunsplit(parts._replace(path=f"{session}/events")),

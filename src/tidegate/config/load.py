@@ -124,7 +124,8 @@ def _resolved(
 ) -> str:
     if not text.startswith(_FROM_ENVIRON):
         return text
-    name, where = text.removeprefix(_FROM_ENVIRON).rstrip("\r"), given.where
+    name = text.removeprefix(_FROM_ENVIRON).rstrip("\r")
+    where = given.where
     if _VARIABLE.fullmatch(name) is None:
         # Not quoted, in case it is a secret that starts with "env:".
         raise ConfigError(f"{where}: {_FROM_ENVIRON} must be followed by a variable name")

@@ -160,7 +160,8 @@ def from_environ(environ: Mapping[str, str], namespaces: Iterable[str] = ()) -> 
         name, _, key = rest.rpartition("__")
         inner = f"{section}.{name.replace('__', '.')}"
         if inner in SECTIONS:
-            section, name = inner, ""
+            section = inner
+            name = ""
         kinds = _kinds_in(section, name, key, where)
         if key not in kinds:
             raise ConfigError(f"{where}: {_unknown('key', key, kinds)}")
@@ -176,7 +177,8 @@ def from_environ(environ: Mapping[str, str], namespaces: Iterable[str] = ()) -> 
         if path in seen:
             raise ConfigError(f"{where}: {seen[path]} is the same setting; remove one")
         seen[path] = where
-        kind, text = kinds[key], clean_variable(key, environ[variable])
+        kind = kinds[key]
+        text = clean_variable(key, environ[variable])
         yield Setting(path, _checked(kind.from_text(text), text, kind, where), where)
 
 

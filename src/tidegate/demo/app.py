@@ -132,7 +132,8 @@ def _require_same_origin(app: ASGIApp, *, loopback: bool) -> ASGIApp:
         respond = app
         if scope["type"] == "http":
             headers = Headers(scope=scope)
-            host, origin = headers.get("host", ""), headers.get("origin")
+            host = headers.get("host", "")
+            origin = headers.get("origin")
             if loopback and not is_loopback(host_of(host) or ""):
                 respond = PlainTextResponse("Open the demo at 127.0.0.1 or localhost.", 403)
             elif origin is not None and not same_host(origin, host):

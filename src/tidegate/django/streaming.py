@@ -123,7 +123,8 @@ class _Pipe:
     """Runs an ASGI response from the first `read`, and buffers one of its messages."""
 
     def __init__(self, response: Response, scope: Scope) -> None:
-        self._response, self._scope = response, scope
+        self._response = response
+        self._scope = scope
         self._messages: asyncio.Queue[Message] = asyncio.Queue(1)
         self._task: asyncio.Task[None] | None = None
 

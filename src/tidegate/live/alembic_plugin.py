@@ -144,7 +144,9 @@ def _replace_operations(context: Any, ops: list[Any], outbox: Table) -> None:
 
     from tidegate.events.sql.tables import Tables  # noqa: PLC0415
 
-    call, schema, connection = _define_operation(), outbox.schema, context.connection
+    call = _define_operation()
+    schema = outbox.schema
+    connection = context.connection
     if any(type(op) is call and op.schema == schema for op in ops):
         return
     tables = Tables(sa.MetaData(schema=schema)).metadata.sorted_tables
@@ -180,7 +182,9 @@ def _define_operation() -> Any:
         """Calls a function of `tidegate.live.schema`, or with ``None`` does nothing."""
 
         def __init__(self, function: str | None, undo: str | None, schema: str | None) -> None:
-            self.function, self.undo, self.schema = function, undo, schema
+            self.function = function
+            self.undo = undo
+            self.schema = schema
 
         def reverse(self) -> Call:
             return Call(self.undo, self.function, self.schema)

@@ -92,7 +92,8 @@ class Outbox:
         if pool is self._engine.pool:
             return True
         if (known := self._known.get(pool)) is None:
-            own, other = self._url, describe_engine(bind.engine)
+            own = self._url
+            other = describe_engine(bind.engine)
             same = (own.drivername, own.database) == (other.drivername, other.database)
             known = self._known[pool] = same and not self._in_memory
         return known

@@ -82,7 +82,8 @@ class Responder:
     """Serves a gateway's clients. Its coroutines run in the gateway's event loop."""
 
     def __init__(self, gateway: HostedGateway, results: Results, shares: StreamShares) -> None:
-        self._gateway, self._results = gateway, results
+        self._gateway = gateway
+        self._results = results
         results.max_age = gateway.stream_options.max_age or math.inf
         self._shares = shares
         self._send_buffers = SendBuffers()
@@ -90,7 +91,8 @@ class Responder:
 
     async def respond(self, request: Request, grant: Grant, options: dict[str, Any]) -> Response:
         """Answer a request to a server that can stream; see `LiveService.stream`."""
-        gateway, form = self._gateway, self._gateway.stream_options.refusal
+        gateway = self._gateway
+        form = self._gateway.stream_options.refusal
         headers = {"Tidegate-Login": _hash_login(request, grant.user)}
         headers |= options.get("headers") or {}
         try:
@@ -153,12 +155,15 @@ class Responder:
             OpeningRefused: another process receives the events.
             TidegateError: the service or the broker is unavailable. Likewise `TimeoutError`.
         """
-        loop, node, query = asyncio.get_running_loop(), self._gateway.node, selection.query
+        loop = asyncio.get_running_loop()
+        node = self._gateway.node
+        query = selection.query
         deadline = loop.time() + _READ_SECONDS
         await self._admit(grant)
         given = cursor
         cursor, held = split_cursor(given)
-        request, now_ms = replace(selection.request, cursor=cursor), node.now_ms()
+        request = replace(selection.request, cursor=cursor)
+        now_ms = node.now_ms()
         watched = () if query is None else query.channels
         if unknown := node.namespaces.unknown(watched):
             raise denial(StreamDenied(dict.fromkeys(unknown, "unknown_namespace")))

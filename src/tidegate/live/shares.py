@@ -68,7 +68,9 @@ class ShareSlot:
     __slots__ = ("_holder", "_shares", "_slot")
 
     def __init__(self, shares: StreamShares, holder: Hashable, slot: AdmissionSlot) -> None:
-        self._shares, self._holder, self._slot = shares, holder, slot
+        self._shares = shares
+        self._holder = holder
+        self._slot = slot
 
     def take(self) -> None:
         """See `AdmissionSlot.take`."""

@@ -129,7 +129,8 @@ def _get_settings(engine: sa.Engine) -> _Settings:
             path = describe_engine(engine).database or MEMORY
             driver_begins = (read_connect_args(engine) or {}).get("autocommit") is False
         except Exception:  # noqa: BLE001 - an engine that cannot be inspected works without a gate
-            path, driver_begins = MEMORY, False
+            path = MEMORY
+            driver_begins = False
         found = _settings[engine.pool] = _Settings(path, driver_begins)
     return found
 

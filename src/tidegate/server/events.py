@@ -79,7 +79,8 @@ class ServerEvents:
             return
         from tidegate.events import EventBus, middleware, standalone, transports  # noqa: PLC0415
 
-        outbox, live = self._config.events.transports.outbox, self._config.events.transports.live
+        outbox = self._config.events.transports.outbox
+        live = self._config.events.transports.live
         local = [transports.LiveTransport(gateway)] if live.enabled and live.url is None else []
         measured = self._config.events.middleware.metrics
         recorder = middleware.PrometheusRecorder(self.registry) if measured else None
@@ -115,7 +116,8 @@ class ServerEvents:
         if not self._wait:
             await start()
             return
-        loop, scope = asyncio.get_running_loop(), asyncio.timeout(None)
+        loop = asyncio.get_running_loop()
+        scope = asyncio.timeout(None)
         timer: asyncio.TimerHandle
 
         def poll() -> None:

@@ -96,7 +96,8 @@ class RateLimitedHandler(logging.StreamHandler[TextIO]):
         now = self._clock()
         if now >= self._until or len(self._times) > _MAX_KNOWN:
             self._until = now + _SECONDS
-            times, self._times = self._times, {}
+            times = self._times
+            self._times = {}
             for (name, level, message), said in times.items():
                 if said > _TIMES:
                     super().emit(_suppression_record(name, level, message, said - _TIMES))

@@ -278,7 +278,8 @@ def _stopped_by_signals(server: uvicorn.Server) -> Iterator[None]:
 
 
 def _bind(settings: ServerSettings) -> socket.socket:
-    host, port = settings.host, settings.port
+    host = settings.host
+    port = settings.port
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(
             host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE

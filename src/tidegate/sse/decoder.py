@@ -196,7 +196,9 @@ class Decoder:
         # Splitting before decoding is safe: an ASCII byte is never part of a UTF-8 sequence. This
         # is the hot loop, so its state is kept in locals.
         events: list[ServerSentEvent] = []
-        data, type_, id_ = self._data, self._type, self._id
+        data = self._data
+        type_ = self._type
+        id_ = self._id
         bound = self._max_event_bytes
         for line in lines:
             if not line:
@@ -227,7 +229,9 @@ class Decoder:
                 type_ = value.decode("utf-8", "replace")
             elif name == b"retry":
                 self._take_retry(value)
-        self._data, self._type, self._id = data, type_, id_
+        self._data = data
+        self._type = type_
+        self._id = id_
         return events
 
     def _take_retry(self, value: bytes) -> None:

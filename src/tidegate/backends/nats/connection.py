@@ -101,7 +101,8 @@ class NatsUrl:
             raise ConfigError(
                 f"The NATS URL has the unknown option {min(unknown)!a}. Use {', '.join(_OPTIONS)}."
             )
-        prefix, replicas = options.pop("prefix", "tidegate"), options.pop("replicas", "1")
+        prefix = options.pop("prefix", "tidegate")
+        replicas = options.pop("replicas", "1")
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", prefix):
             raise ConfigError(f"NATS prefix {prefix!a} is invalid. Use 1 to 64 of A-Z a-z 0-9 _ -")
         if not re.fullmatch(r"[1-5]", replicas):
@@ -368,7 +369,8 @@ class Connection(Jobs):
 
     async def request(self, messages: Sequence[Outgoing], deadline: float) -> Incoming:
         """Send messages, and return the response to the last one or an earlier rejection."""
-        loop, reply = asyncio.get_running_loop(), f"{self.inbox}.{next(self._ids)}"
+        loop = asyncio.get_running_loop()
+        reply = f"{self.inbox}.{next(self._ids)}"
         future = self._replies[reply.encode()] = loop.create_future()
         timer = loop.call_at(deadline, _resolve, future, None)
         largest = (
@@ -416,7 +418,9 @@ class Connection(Jobs):
             _resolve(future, message)
 
     async def _connect(self) -> None:
-        options, client, lost = self.url.load_options(), _Client(self._handlers), asyncio.Event()
+        options = self.url.load_options()
+        client = _Client(self._handlers)
+        lost = asyncio.Event()
 
         async def on_closed() -> None:
             lost.set()
@@ -451,8 +455,10 @@ class Connection(Jobs):
         for sid, prefix in enumerate(self._numerous if self._use_wildcards else (), _WILDCARD_SID):
             self._handlers[sid] = self._on_wildcard
             await client.send_line(f"SUB {prefix}* {sid}")
-        self._client, self._lost = client, lost
-        self._connected_at, self._abandoned = monotonic(), False
+        self._client = client
+        self._lost = lost
+        self._connected_at = monotonic()
+        self._abandoned = False
         self._reason = self.denied = ""
         self.generation += 1
 

@@ -114,7 +114,8 @@ async def map_concurrently(
     call: Callable[[_T], Awaitable[_R]], items: Iterable[_T], limit: int = _CONCURRENCY
 ) -> list[_R]:
     """Map with bounded concurrency. After a failure, finish the running calls and raise it."""
-    pending, results = list(items), []
+    pending = list(items)
+    results = []
     if len(pending) == 1:
         return [await call(pending[0])]
     for start in range(0, len(pending), limit):
@@ -302,7 +303,8 @@ class Stream:
     async def read_replica(self, subject: str, seq: int, count: int, size: int) -> list[Stored]:
         """Read up to ``count`` messages or ``size`` bytes from any replica. Some may be missing."""
         found: list[Stored] = []
-        connection, done = self.connection, asyncio.Event()
+        connection = self.connection
+        done = asyncio.Event()
 
         async def collect(message: Incoming) -> None:
             if message.status:
@@ -386,7 +388,8 @@ class Stream:
     async def _choose_size(self) -> int:
         """Leave room for the other streams, and for other applications."""
         account = await self._read_account()
-        limits, size = account["limits"], _DEFAULT_SIZE
+        limits = account["limits"]
+        size = _DEFAULT_SIZE
         if limits["max_storage"] > 0:
             replicas = self.connection.url.replicas
             free = limits["max_storage"] // replicas - account["reserved_storage"]
@@ -395,7 +398,8 @@ class Stream:
         return min(size, cap) if (cap := int(limits["storage_max_stream_bytes"])) > 0 else size
 
     def _check_config(self, config: dict[str, Any]) -> None:
-        url, found = self.connection.url, config.get("metadata", {}).get("tidegate_format")
+        url = self.connection.url
+        found = config.get("metadata", {}).get("tidegate_format")
         if found != _FORMAT:
             raise ConfigError(
                 f"The stream {self.name} at {url} has storage format {found!a}, but this version "
@@ -439,7 +443,8 @@ class Stream:
             await self.check_space(failed)
             with suppress(ValueError):
                 self._failed_batches.remove(failed)
-        batch_id, may_be_open = secrets.token_hex(8), True
+        batch_id = secrets.token_hex(8)
+        may_be_open = True
         try:
             response = await self.connection.request(_as_batch(batch_id, messages), deadline)
             error = msgspec.json.decode(response.data or b"{}").get("error", {})
@@ -476,12 +481,14 @@ class Stream:
             if "error" not in result:
                 self._retry_until = math.inf
                 return result
-            number, description = result["error"].get("err_code"), result["error"]["description"]
+            number = result["error"].get("err_code")
+            description = result["error"]["description"]
             if number in (_LARGE_MESSAGE, _STREAM_FULL) and messages[0].subject[:4] != "$JS.":
                 await self._check_size(messages, known_limit, refused=number == _LARGE_MESSAGE)
             await self._raise_if_full(result["error"])
         else:
-            number, description = _NO_STREAM, "it has no leader"
+            number = _NO_STREAM
+            description = "it has no leader"
         problem = f"Cannot use the NATS stream {self.name}: {description}"
         if number in _WRONG_SEQUENCE:
             raise Conflict(problem)

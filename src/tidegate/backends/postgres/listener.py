@@ -99,7 +99,8 @@ class Listener:
         self, sql: str, arguments: Sequence[object], *, combine: bool, wait: float = _WAIT_TIMEOUT
     ) -> Any:
         """Run a quick, idempotent statement. Return its rows, or ``None`` if the caller has to."""
-        queue, loop = self._checks if combine else self._reads, asyncio.get_running_loop()
+        queue = self._checks if combine else self._reads
+        loop = asyncio.get_running_loop()
         if not self._accepting or len(queue) >= _MAX_WAITING:
             return None
         statement = _Statement(sql, arguments, loop.create_future())
@@ -149,7 +150,9 @@ class Listener:
             raise self._database.translate(error) from error
         finally:
             _give_back(self._checks + self._reads)
-            self._accepting, self._checks, self._reads = False, [], []
+            self._accepting = False
+            self._checks = []
+            self._reads = []
             for subscription in [
                 subscription for subscription, served in self._subscriptions.items() if served
             ]:
@@ -166,7 +169,9 @@ class Listener:
             self._wakeup.clear()
             self._accepting = True
             if self._checks_due:
-                checks, self._checks, self._checks_due = self._checks, [], False
+                checks = self._checks
+                self._checks = []
+                self._checks_due = False
                 await self._send(session, checks, combine=True)
             elif self._reads:
                 await self._send(session, [self._reads.pop(0)], combine=False)

@@ -91,7 +91,8 @@ class Session:
         self, settings: dict[str, str], sql: str, arguments: Sequence[object]
     ) -> Any:
         """Like `fetch`, with settings for this statement only. The session survives no failure."""
-        usual, self._begin = self._begin, f"{_BEGIN}; {_build_settings(settings, local=True)}"
+        usual = self._begin
+        self._begin = f"{_BEGIN}; {_build_settings(settings, local=True)}"
         rows = await self.fetch(sql, arguments)
         self._begin = usual
         return rows
@@ -101,7 +102,8 @@ class Session:
 
         With ``reuse`` the plan is kept, so it must not depend on the size of a table.
         """
-        driver, prepared = self.driver, self._prepared
+        driver = self.driver
+        prepared = self._prepared
         with self.watch:
             if self._begin:
                 await driver.execute(self._begin)
@@ -122,7 +124,8 @@ class Session:
 
     async def release(self) -> None:
         """Return the connection to its pool."""
-        pooled, self._pooled = self._pooled, None
+        pooled = self._pooled
+        self._pooled = None
         if pooled is not None:
             await greenlet_spawn(pooled.close)
 
@@ -131,7 +134,8 @@ class Session:
 
         If ``error`` interrupted a statement, the server's session is ended too, with its locks.
         """
-        pooled, self._pooled = self._pooled, None
+        pooled = self._pooled
+        self._pooled = None
         if pooled is not None:
             self.driver.terminate()  # before asyncpg connects to cancel a statement
             interrupted = isinstance(error, TimeoutError | asyncio.CancelledError)

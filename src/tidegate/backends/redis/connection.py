@@ -268,7 +268,8 @@ class PipelinedConnection(asyncio.Protocol):
                         self._paused = False
                         self._transport.resume_reading()
                     return
-                self._expecting, self._silent_ticks = False, 0
+                self._expecting = False
+                self._silent_ticks = 0
                 if self._listener is not None and type(value) is list and value[0] != b"pong":
                     pauses = self._listener.on_push(self, value)
                 elif isinstance(value, Exception) and (
@@ -309,7 +310,8 @@ class PipelinedConnection(asyncio.Protocol):
         else:
             await self._loop.create_unix_connection(lambda: self, host)
         credentials = url.sentinel_credentials if sentinel else url.credentials
-        username, password = credentials["username"], credentials["password"] or ""
+        username = credentials["username"]
+        password = credentials["password"] or ""
         if username or password:
             await self._request("AUTH", *([username] if username else []), password)
         if url.db and not sentinel:

@@ -223,9 +223,11 @@ class RedisRouter(TaskOwner):
             slot = next(iter(self._primaries))
         now = asyncio.get_running_loop().time
         deadline = now() + self._timeout
-        reconnected, pause = False, 0.001
+        reconnected = False
+        pause = 0.001
         while True:
-            address, connection = self._primaries[slot], None
+            address = self._primaries[slot]
+            connection = None
             try:
                 connection = self._connect(address, purpose, listener)
                 if purpose == "write":
@@ -243,7 +245,8 @@ class RedisRouter(TaskOwner):
                     if discovery := self._handle_failure(address, error):
                         await asyncio.wait([discovery], timeout=_DISCOVERY_WAIT)
                     safe = purpose != "write" or isinstance(error, _NOT_EXECUTED)
-                    retry, reconnected = retry and safe and not reconnected, True
+                    retry = retry and safe and not reconnected
+                    reconnected = True
                 # Scripts cannot run while their keys are split between two servers, so ASK is
                 # not followed. The call waits for the end of the migration.
                 elif not isinstance(error, exceptions.AskError | exceptions.TryAgainError):

@@ -170,7 +170,8 @@ class Database:
 
     async def close(self) -> None:
         """Close the pool. The next use creates a new one."""
-        engine, self._engine = self._engine, None
+        engine = self._engine
+        self._engine = None
         if engine is not None:
             await engine.dispose()
         for driver in list(self._opening):
@@ -216,7 +217,8 @@ class Database:
             SchemaMismatch: a table is missing.
             DatabaseUnavailable: connecting or a statement failed.
         """
-        engine, watchdog = self.engine, None
+        engine = self.engine
+        watchdog = None
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TIMEOUT
         try:
@@ -397,7 +399,8 @@ async def _borrow(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
 
 async def _complete(work: Coroutine[Any, Any, object]) -> None:
     """Await work to its end. A cancellation is raised only afterwards."""
-    task, cancellation = asyncio.create_task(work), None
+    task = asyncio.create_task(work)
+    cancellation = None
     while not task.done():
         try:
             await asyncio.wait([task])

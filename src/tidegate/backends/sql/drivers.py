@@ -172,7 +172,8 @@ class PostgresConnector:
             raise
 
     async def _connect(self, options: dict[str, str], engine: sa.Engine | None) -> Any:
-        servers, first = _list_servers(options), self._first
+        servers = _list_servers(options)
+        first = self._first
         # One by one, because asyncpg would spend its whole timeout on a silent first host.
         timeout = CONNECT_TIMEOUT if len(servers) == 1 else CONNECT_TIMEOUT / 3
         for tried in range(len(servers)):
@@ -390,7 +391,8 @@ class MySqlConnector:
         return connection
 
     def _create_context(self) -> ssl.SSLContext:
-        tls, context = self._tls, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls = self._tls
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = self._mode == "verify-full"
         if self._mode not in ("verify-ca", "verify-full"):
             context.verify_mode = ssl.CERT_NONE  # as in MySQL's own client

@@ -171,13 +171,15 @@ def create_tls_context(options: Mapping[str, str], host: str) -> ssl.SSLContext 
         return Path(options.get(option) or _find_in_home(f".postgresql/{default}"))
 
     context = _Context(ssl.PROTOCOL_TLS_CLIENT)
-    context.host, context.check_hostname = host, mode == "verify-full"
+    context.host = host
+    context.check_hostname = mode == "verify-full"
     context.set_alpn_protocols(["postgresql"])
     if options.get("sslrootcert") == "system":
         context.load_default_certs()
     elif (root := find_file("sslrootcert", "root.crt")).exists():
         context.load_verify_locations(root)
-        revoked, folder = find_file("sslcrl", "root.crl"), options.get("sslcrldir")
+        revoked = find_file("sslcrl", "root.crl")
+        folder = options.get("sslcrldir")
         if revoked.exists() or folder:
             context.load_verify_locations(revoked if revoked.exists() else None, folder)
             context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN

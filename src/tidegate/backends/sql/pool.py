@@ -78,7 +78,8 @@ def borrow_connection(session: Session) -> sa.Connection:
 
 def watch_connection(connection: sa.Connection, watchdog: Watchdog) -> None:
     """Watch a connection of the application's engine until it returns to the pool."""
-    info, pooled = connection.info, connection.connection
+    info = connection.info
+    pooled = connection.connection
     if _ACTIVE in info:
         return
     if _on_end not in connection.engine.dispatch.after_cursor_execute:

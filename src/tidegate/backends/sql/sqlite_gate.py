@@ -113,7 +113,8 @@ class GatedWriter:
         while True:
             now = monotonic()
             if is_inside := gate.try_lock(exclusive=True):
-                self._no_wait_until, self._free_at = 0.0, now
+                self._no_wait_until = 0.0
+                self._free_at = now
             elif now >= max(started, self._free_at) + _WAIT_SECONDS:
                 self._no_wait_until = now + _NO_WAIT_SECONDS
             if is_inside or now < self._no_wait_until:

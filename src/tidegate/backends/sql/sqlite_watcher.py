@@ -68,8 +68,10 @@ class SqliteWatcher:
         self._isolates = isolates  # cleared after `_MAX_FAILURES`
         self._failures = 0  # children that have failed since the last response from any
         self._child: ReadingProcess | None = None  # from the first read that has found WAL mode
-        self._interval, self._polls_itself = interval, polls_itself
-        self._path, self._wal = path, f"{path}-wal"
+        self._interval = interval
+        self._polls_itself = polls_itself
+        self._path = path
+        self._wal = f"{path}-wal"
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
         self._jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
@@ -169,7 +171,9 @@ class SqliteWatcher:
     def _compare(self, now: float) -> None:
         wal = _read_state(self._wal, is_wal=True)
         if (state := (_read_state(self._path, is_wal=False), wal)) != self._seen:
-            self._seen, self._changed_at, self._report_at = state, now, now
+            self._seen = state
+            self._changed_at = now
+            self._report_at = now
         if now < self._report_at:
             return
         age = now - self._changed_at

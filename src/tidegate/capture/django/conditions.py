@@ -98,7 +98,8 @@ def find_comparison(term: Any, alias: str, connection: Any) -> Comparison | None
 
 
 def _is_allowed(node: Any) -> bool:
-    kind, extra = type(node), getattr(node, "extra", {})
+    kind = type(node)
+    extra = getattr(node, "extra", {})
     if kind is expressions.Func:
         return extra.keys() == {"function"} and extra["function"].lower() in PURE_FUNCTIONS
     if kind is functions.Random or extra.keys() & {"function", "template"}:

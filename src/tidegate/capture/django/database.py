@@ -29,7 +29,8 @@ class DjangoDatabase(Database):
     def __init__(self, connection: Any, *, is_migrating: bool, is_fixture: bool = False) -> None:
         super().__init__(connection.vendor, get_catalog(connection), is_migrating=is_migrating)
         self.has_stable_schema = is_fixture or not is_migrating
-        self.connection, self.alias = connection, connection.alias
+        self.connection = connection
+        self.alias = connection.alias
 
     def fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """Run a query through the connection's wrappers, so that it is logged."""

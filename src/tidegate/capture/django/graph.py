@@ -60,7 +60,9 @@ class Declaration:
         bulk: bool,
         reauthorize: bool = False,
     ) -> None:
-        self.model, self.concrete, self.bulk = model, model._meta.concrete_model, bulk
+        self.model = model
+        self.concrete = model._meta.concrete_model
+        self.bulk = bulk
         meta = self.concrete._meta
         self.ignore = set(ignore)
         self.first_aliases: dict[str | None, str | None] = {}  # outlives each rebuilt `Watch`
@@ -129,7 +131,8 @@ def get_graph() -> Graph:
 
 def find_table(model: Any) -> Table | None:
     """Return a model's table, or ``None`` if no watched row depends on it."""
-    name, found = model._meta.db_table, None
+    name = model._meta.db_table
+    found = None
     try:
         tables, failures = get_graph()
         found = tables.get(name)
@@ -208,14 +211,17 @@ class _Builder:
 
     def _find_route(self, start: Any, end: Any) -> tuple[Hop, ...]:
         """Return the hops between two concrete models, of which one inherits from the other."""
-        start, end = start._meta.concrete_model, end._meta.concrete_model
+        start = start._meta.concrete_model
+        end = end._meta.concrete_model
         if issubclass(start, end):
             return tuple(map(self._go_forward, _list_parent_links(start, end)))
         return tuple(map(self._go_back, reversed(_list_parent_links(end, start))))
 
     def _go_forward(self, key: Any) -> Hop:
-        near, far = key.local_related_fields, key.foreign_related_fields
-        source, table = self._get_table(key.model), self._get_table(far[0].model)
+        near = key.local_related_fields
+        far = key.foreign_related_fields
+        source = self._get_table(key.model)
+        table = self._get_table(far[0].model)
         is_constrained = getattr(key, "db_constraint", False)
         return Hop(source, _list_columns(near), table, _list_columns(far), is_constrained)
 
@@ -243,7 +249,8 @@ class _Decoder:
         self._is_float = isinstance(field, models.FloatField)
 
     def __call__(self, database: DjangoDatabase, value: Any) -> Any:
-        connection, column = database.connection, self._column
+        connection = database.connection
+        column = self._column
         if self._is_float and type(value) is int:
             value = float(value)  # SQLite's RETURNING gives 7.0 as 7
         converters = connection.ops.get_db_converters(column) + column.get_db_converters(connection)

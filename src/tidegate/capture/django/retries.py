@@ -40,7 +40,8 @@ class FirstAttempt:
     """Keeps the errors of a write's transaction from the application's wrappers."""
 
     def __init__(self, connection: Any, is_statement: Callable[[Any], bool]) -> None:
-        self._connection, self._is_statement = connection, is_statement
+        self._connection = connection
+        self._is_statement = is_statement
         self.has_sent_statement = False  # it stays false if BEGIN or a read of ours fails
         self._is_committed = False
         self._held: Exception | None = None  # the error of the statement that is in the wrappers
@@ -80,7 +81,8 @@ class FirstAttempt:
             if self._held is None:
                 raise
         finally:
-            error, self._held = self._held, outer
+            error = self._held
+            self._held = outer
         if error is not None:
             raise error
         return result
@@ -110,7 +112,8 @@ class Replay:
     ) -> None:
         self._is_logged = is_logged
         self._connection, self._table = connection, table.lower()
-        self._is_statement, self._retry = is_statement, retry
+        self._is_statement = is_statement
+        self._retry = retry
         self._error: Exception | None = error  # until the wrappers have seen it
         self._cursor: Any = None  # the one on which Django runs the statement
 
@@ -145,10 +148,12 @@ class Replay:
         if not self._is_write(text, context["cursor"]):
             return execute(sql, params, many, context)
         if self._error is not None:
-            error, self._error = self._error, None
+            error = self._error
+            self._error = None
             raise error
         # The wrappers are still running, and may hold a lock. So our queries must not reach them.
-        wrappers, connection.execute_wrappers = connection.execute_wrappers, []
+        wrappers = connection.execute_wrappers
+        connection.execute_wrappers = []
         try:
             return self._retry(execute, text, params, many, context)
         finally:

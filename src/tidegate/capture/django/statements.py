@@ -54,7 +54,8 @@ def install_compilers(
     """
     if "create_connection" in vars(connections):
         return
-    create, equip = connections.create_connection, partial(_equip, store)
+    create = connections.create_connection
+    equip = partial(_equip, store)
     # connection_created alone is too late: a thread's first write has chosen its compiler by then.
     connections.create_connection = lambda alias: equip(create(alias))
     connection_created.connect(equip, weak=False)
@@ -64,7 +65,8 @@ def install_compilers(
 
 def _equip(store: object, connection: Any, **_: object) -> Any:
     if connection.vendor in VENDORS and not hasattr(connection, "tidegate_run"):
-        connection.tidegate_run, connection.tidegate_store = None, store
+        connection.tidegate_run = None
+        connection.tidegate_store = store
         connection.execute_wrappers.insert(0, _execute)  # Django pops from the end
         find = connection.ops.compiler
         connection.ops.compiler = lambda name: _extend(name, find(name))
@@ -96,7 +98,8 @@ class _Run:
 
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
     """Execute a statement, as the outermost of a connection's ``execute_wrappers``."""
-    connection, wrapper = context["connection"], context["cursor"]
+    connection = context["connection"]
+    wrapper = context["cursor"]
     run = connection.tidegate_run
     if isinstance(sql, str) and sql.startswith("SET ") and in_orm.get():
         # django-tenants sets the search path on each new cursor. In a retry, the write may follow.

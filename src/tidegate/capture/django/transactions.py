@@ -108,7 +108,8 @@ class _Deletion(Batch):
 
 def choose_batch(connection: Any, origin: Origin, *, is_retry: bool) -> Batch:
     """Return the batch that a statement belongs to. A retry forgets what was rolled back."""
-    shared, collector = _shared.get(), origin.collector
+    shared = _shared.get()
+    collector = origin.collector
     is_same_kind = shared is not None and shared.database.is_migrating == origin.is_migrating
     if shared is not None and shared.connection is connection and is_same_kind:
         return shared

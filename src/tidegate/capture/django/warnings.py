@@ -83,7 +83,8 @@ def list_unseen_cascades(connection: Any) -> list[str]:
 
 def _find_unseen(connection: Any) -> Iterator[tuple[str, str, str]]:
     """Yield the child table, the column and the parent table of each action that goes unnoticed."""
-    tables, database = get_graph().tables, DjangoDatabase(connection, is_migrating=False)
+    tables = get_graph().tables
+    database = DjangoDatabase(connection, is_migrating=False)
     followed = {
         (cascade.hop.source.name, cascade.hop.columns[0].name)
         for table in tables.values()

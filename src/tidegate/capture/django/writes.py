@@ -43,9 +43,11 @@ class DjangoWrite(Write):
     rows: Sequence[Sequence[Any]] = ()
 
     def __init__(self, compiler: Any, table: Table, verb: Verb) -> None:
-        self._compiler, self._connection = compiler, compiler.connection
+        self._compiler = compiler
+        self._connection = compiler.connection
         self._query, self._meta = compiler.query, compiler.query.get_meta()
-        self.table, self.verb = table, verb
+        self.table = table
+        self.verb = verb
         if verb == "update":
             self._set_assigned([field for field, _, _ in self._query.values])
         elif verb == "insert":
@@ -114,7 +116,8 @@ class DjangoWrite(Write):
         except EmptyResultSet:
             return []
         except FullResultSet:
-            condition, parameters = "1 = 1", ()
+            condition = "1 = 1"
+            parameters = ()
         table = self.database.format_table(self.table)
         query = f"SELECT {', '.join(values)} FROM {table} WHERE {condition}{suffix}"
         return self.database.fetch(query, parameters)
@@ -125,7 +128,8 @@ class DjangoWrite(Write):
 
     def list_unique(self) -> list[tuple[str, ...]]:
         """Return ``unique_fields``, or else all the model's unique fields and constraints."""
-        meta, groups = self._meta, [self._query.unique_fields]
+        meta = self._meta
+        groups = [self._query.unique_fields]
         if not self._query.unique_fields:
             names = [
                 *meta.unique_together,
@@ -177,7 +181,8 @@ class DjangoWrite(Write):
         has_groups = where.contains_aggregate or where.contains_over_clause
         if self._compiler.single_alias and not has_groups:
             return where
-        inner, outer = self._query.chain(Query), DeleteQuery(self._query.model)
+        inner = self._query.chain(Query)
+        outer = DeleteQuery(self._query.model)
         inner.clear_select_clause()
         inner.clear_ordering(force=True)
         outer.add_filter("pk__in", inner)

@@ -46,7 +46,8 @@ class Comparison(NamedTuple):
 
 def is_repeatable(conditions: Iterable[Any], table: sa.Table) -> bool:
     """Return whether conditions on a table consist only of constructs without side effects."""
-    pending, seen = list(conditions), set()
+    pending = list(conditions)
+    seen = set()
     while pending:
         if id(element := pending.pop()) in seen:
             continue
@@ -99,7 +100,8 @@ def _only_compares(text: str, table: sa.Table) -> bool:
     columns = {
         f"{prefix}{column.name}".lower() for column in table.c for prefix in ("", f"{table.name}.")
     }
-    tokens, allowed = _TOKEN.findall(text.lower()), columns | _KEYWORDS | _COMPARISONS
+    tokens = _TOKEN.findall(text.lower())
+    allowed = columns | _KEYWORDS | _COMPARISONS
     has_call = any(token in columns and after == "(" for token, after in pairwise(tokens))
     return not has_call and all(token in allowed or _CONSTANT.fullmatch(token) for token in tokens)
 

@@ -40,7 +40,8 @@ class SqlalchemyDatabase(Database):
     ) -> None:
         vendor = DIALECTS[connection.dialect.name]
         super().__init__(vendor, get_catalog(connection.dialect), is_migrating=is_migrating)
-        self.connection, self.dialect = connection, connection.dialect
+        self.connection = connection
+        self.dialect = connection.dialect
         self.schemas: Mapping[str | None, str | None] = read_schema_map(options)
         self.statement_options = options  # a flush replaces them for each of its statements
         # The connection's own options may ask for a server-side cursor.
@@ -114,7 +115,8 @@ class SqlalchemyDatabase(Database):
 
     def format_for_driver(self, sql: str) -> str:
         """Convert SQL with ``%s`` and ``%%`` to the driver's style."""
-        style, numbers = self.dialect.paramstyle, count(1)
+        style = self.dialect.paramstyle
+        numbers = count(1)
         if style in ("format", "pyformat"):
             return sql
         mark = {"qmark": "?", "numeric_dollar": "${}", "numeric": ":{}", "named": ":p{}"}[style]

@@ -176,7 +176,8 @@ def parse_action(action: str | None) -> str | None:
 
 class _Builder:
     def __init__(self, graph: Graph, *, uses_relations: bool) -> None:
-        self._graph, self._uses_relations = graph, uses_relations
+        self._graph = graph
+        self._uses_relations = uses_relations
         self._tables: dict[sa.Table, Table] = {}
         self._paths = Paths(self._get_table)
 
@@ -204,7 +205,9 @@ class _Builder:
         return self._tables[stored]
 
     def _add_watch(self, declaration: Declaration, mapper: Mapper[Any]) -> None:
-        events, paths, stored = declaration.events, self._paths, _choose_table(mapper)
+        events = declaration.events
+        paths = self._paths
+        stored = _choose_table(mapper)
         table = self._get_table(stored)
         sources = {name: paths.find_source(mapper, stored, name) for name in events.needed}
         if not table.primary_key:  # only the mapper knows it

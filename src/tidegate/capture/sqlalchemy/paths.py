@@ -94,7 +94,8 @@ class Paths:
             ConfigError: the path is invalid.
         """
         *names, last = path.split(".")
-        relations, related = [], mapper
+        relations = []
+        related = mapper
         for name in names:
             relation = related.relationships.get(name)
             if relation is None or relation.direction is not orm.MANYTOONE:
@@ -110,7 +111,8 @@ class Paths:
                 return self.locate(mapper, start, value, hops)
             hop, near, far = step
             hops += (*self.list_routes([mapper], start)[near], hop)
-            mapper, start = relation.mapper, far
+            mapper = relation.mapper
+            start = far
         return self.locate(mapper, start, mapper.columns[last], hops)
 
     def locate(self, mapper: Mapper[Any], start: sa.Table, value: Any, hops: _Hops = ()) -> Source:
@@ -131,7 +133,8 @@ class Paths:
         table = tables[0] if tables else start
         implementation = value.type.column_expression(value)
         value = value if implementation is None else implementation
-        route, column = list(routes[table]), build_column(value, table, mapper)
+        route = list(routes[table])
+        column = build_column(value, table, mapper)
         while route and column in route[-1].target:  # a subclass repeats the key of its base
             hop = route.pop()
             column = hop.columns[hop.target.index(column)]
@@ -228,7 +231,8 @@ class _Decoder:
         self._processors: WeakKeyDictionary[sa.Dialect, dict[int, Any]] = WeakKeyDictionary()
 
     def __call__(self, database: SqlalchemyDatabase, stored: Any) -> Any:
-        dialect, code = database.dialect, _TYPE_CODES.get(type(stored), 23)
+        dialect = database.dialect
+        code = _TYPE_CODES.get(type(stored), 23)
         if code not in (known := self._processors.setdefault(dialect, {})):
             known[code] = self._kind.dialect_impl(dialect).result_processor(dialect, code)
         if type(stored) is int and isinstance(self._kind, sa.Float):
@@ -264,7 +268,8 @@ def _split_equality(term: Any) -> tuple[Any, Any] | None:
     """Return the near and the far operand of ``=``, if each reads only its own row."""
     if not _is_equality(term):
         return None
-    left, right = _list_sides(term.left), _list_sides(term.right)
+    left = _list_sides(term.left)
+    right = _list_sides(term.right)
     if (left, right) == ({_Side.NEAR}, {_Side.FAR}):
         return _strip(term.left), _strip(term.right)
     if (left, right) == ({_Side.FAR}, {_Side.NEAR}):

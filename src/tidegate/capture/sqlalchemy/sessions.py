@@ -235,7 +235,8 @@ def publish_event(
         delayed.write_if_flushed(tx)
         return
     transaction = tx.get_nested_transaction() or tx.get_transaction() or tx.begin()
-    state, numbered = _get_state(tx), Numbered(delayed.take_number([tx]), outbox, event, frame)
+    state = _get_state(tx)
+    numbered = Numbered(delayed.take_number([tx]), outbox, event, frame)
     if (connection := _find_connection(tx, transaction, outbox)) is None:
         state.waiting.setdefault(transaction, []).append(numbered)
     else:
@@ -407,7 +408,8 @@ def _before_flush(session: Session, flush: Any, _objects: object) -> None:
 
 def _after_flush(session: Session, _flush: object) -> None:
     state = _get_state(session)
-    operation, stamps = state.flush, state.stamps
+    operation = state.flush
+    stamps = state.stamps
     state.flush, state.stamps, state.deleted, state.predates_suppress = None, {}, set(), False
     if operation is not None:
         for changes in (*operation.earlier, *operation.changes.values()):
@@ -430,7 +432,8 @@ def _before_rollback(connection: sa.Connection) -> None:
 
 def _add_flushed_events(changes: Changes, stamps: dict[InstanceState[Any], _Stamp]) -> None:
     """Queue a flush's events, each with the number of the change that has caused it."""
-    connection, events = _get_connection(changes), []
+    connection = _get_connection(changes)
+    events = []
     indexes: dict[Watch, _StampIndex] = {}
     for watch, key, event, frame in changes.take_events():
         with changes.database.fail_open(watch.table):
@@ -446,7 +449,8 @@ def _add_flushed_events(changes: Changes, stamps: dict[InstanceState[Any], _Stam
 def _index_stamps(watch: Watch, stamps: dict[InstanceState[Any], _Stamp]) -> _StampIndex:
     by_key: dict[Key, _Stamp] = {}
     causes = []  # the changes to stored objects of other models, such as a parent
-    names, mapper = watch.events.keys, watch.declaration.mapper
+    names = watch.events.keys
+    mapper = watch.declaration.mapper
     types = [find_python_type(mapper.columns[name]) for name in names]
     for instance, stamp in stamps.items():
         if instance.mapper.isa(mapper):

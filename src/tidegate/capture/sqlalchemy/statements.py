@@ -174,7 +174,8 @@ def _after_execute(_connection: object, *execution: Any) -> None:
 
 
 def _finish(context: Any) -> None:
-    observations, context.observations = context.observations, ()
+    observations = context.observations
+    context.observations = ()
     is_sum = len(list_targets(context.compiled)) > 1  # of the rows in all tables
     for observation in observations:
         observation.finish(-1 if is_sum else context.written_rows, context.inserted_rowid)

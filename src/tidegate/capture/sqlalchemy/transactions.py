@@ -94,7 +94,8 @@ def take_captured(connection: sa.Connection) -> list[Numbered]:
     """Remove and return the transaction's events, if a test captures them."""
     if (transaction := _find(connection)) is None:
         return []
-    captured, transaction.captured = transaction.captured, []
+    captured = transaction.captured
+    transaction.captured = []
     transaction.savepoints = [0] * len(transaction.savepoints)
     return captured
 

@@ -85,11 +85,15 @@ class SqlalchemyWrite(Write):
     database: SqlalchemyDatabase
 
     def __init__(self, context: Any, target: Any, table: Table, *, is_flush: bool) -> None:
-        self._context, self._compiled, self._dialect = context, context.compiled, context.dialect
+        self._context = context
+        self._compiled = context.compiled
+        self._dialect = context.dialect
         self._state = self._compiled.dml_compile_state
-        self._statement, self._target = self._state.statement, target
+        self._statement = self._state.statement
+        self._target = target
         self._stored: sa.Table = remove_alias(target)
-        self.table, self.is_bulk = table, not is_flush
+        self.table = table
+        self.is_bulk = not is_flush
         self.is_many = context.execute_style is not ExecuteStyle.EXECUTE
         if context.isinsert:
             self.verb = "insert"
@@ -124,7 +128,8 @@ class SqlalchemyWrite(Write):
     @property
     def can_return(self) -> bool:  # type: ignore[override]
         """Whether a `HidingCursor` can take the place of the driver's."""
-        context, dialect = self._context, self._dialect
+        context = self._context
+        dialect = self._dialect
         has_own = bool(internals.list_returned(self._compiled))
         if internals.is_streamed(context) or not can_append(
             context.statement, has_returning=has_own
@@ -164,7 +169,8 @@ class SqlalchemyWrite(Write):
 
     def select(self, values: Sequence[str], suffix: str = "") -> list[Row]:
         """Run the conditions of the compiled statement, which include the ORM's own criteria."""
-        database, source = self.database, self._statement.table
+        database = self.database
+        source = self._statement.table
         labelled = [self._build_value(value).label(f"v{n}") for n, value in enumerate(values)]
         query = sa.select(*labelled).select_from(source).where(*self._conditions)
         if suffix:

@@ -230,7 +230,8 @@ class DeploymentChecks:
         return Finding("ok", f"Pages of {self.origin} can open streams.")
 
     async def _check_http2(self) -> Finding:
-        url, protocol = self.http.base_url, None
+        url = self.http.base_url
+        protocol = None
         if url.scheme == "https":
             self.tls.set_alpn_protocols(["h2", "http/1.1"])  # httpx resets this per connection.
             _, writer = await asyncio.open_connection(url.host, url.port or 443, ssl=self.tls)
@@ -286,7 +287,8 @@ class DeploymentChecks:
         return marker
 
     async def _check_response(self, response: httpx.Response, media_type: str) -> None:
-        status, received = response.status_code, response.headers.get("content-type", "")
+        status = response.status_code
+        received = response.headers.get("content-type", "")
         if status == 200 and received.startswith(media_type):
             return
         detail = f"{response.url.path} returned HTTP {status}"

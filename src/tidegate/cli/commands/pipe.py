@@ -268,7 +268,8 @@ class _Run:
 
     def _forward_early_signals(self) -> None:
         """Handle the signals received during startup."""
-        early, self._early = self._early, None
+        early = self._early
+        self._early = None
         for number in early or ():
             self._signalled(number)
 

@@ -319,7 +319,8 @@ def _batches(records: list[Record]) -> Iterator[list[Record]]:
         size += record.size
         if batch and (len(batch) >= _BATCH_EVENTS or size > _BATCH_BYTES):
             yield batch
-            batch, size = [], record.size
+            batch = []
+            size = record.size
         batch.append(record)
     if batch:
         yield batch

@@ -73,7 +73,8 @@ class LineSplitter:
 
     def _cut(self, raw: bytes, lines: list[Line]) -> bytes:
         """Append parts of an oversized line to `lines`, and return the remainder."""
-        start, limit = 0, self._limit
+        start = 0
+        limit = self._limit
         while len(raw) - start > limit:
             end = _boundary(raw, start + limit)
             lines.append(Line(_text(raw[start:end]), partial=True))

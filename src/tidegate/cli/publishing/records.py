@@ -96,7 +96,8 @@ class RecordReader:
 
     def close(self) -> tuple[list[Record], BadRecord | None]:
         """Parse any unterminated last line; the result is as for `feed`."""
-        rest, self._rest = self._rest + self._transcoder.feed(b"", final=True), b""
+        rest = self._rest + self._transcoder.feed(b"", final=True)
+        self._rest = b""
         return self._read([rest] if rest else [])
 
     def _read(self, lines: list[bytes]) -> tuple[list[Record], BadRecord | None]:

@@ -71,7 +71,8 @@ class _LiveNode(template.Node):  # type: ignore[misc]
         channel = self._channel.fill(
             {name: getattr(value, "pk", value) for name, value in values.items()}
         )
-        marker, script = f"{self._tag:x}", ""
+        marker = f"{self._tag:x}"
+        script = ""
         if channel is not None:
             check_explicit_name(channel)  # fail here rather than in the browser
             note_channel(channel)

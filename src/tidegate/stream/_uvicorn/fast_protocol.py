@@ -101,7 +101,8 @@ class FastProtocol(DetachProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # matches uvicorn
         """Process the bytes that were already read, before the loop reads more."""
         super().connection_made(transport)
-        first, self._first = self._first, b""
+        first = self._first
+        self._first = b""
         self.data_received(first)
         if self.flow.read_paused:
             # uvloop starts reading after this call, even if reading was paused.
@@ -184,7 +185,8 @@ class FastProtocol(DetachProtocol):
             self.transport.close()
             return
         self._await_next_request()
-        waiting, self._waiting = self._waiting, b""
+        waiting = self._waiting
+        self._waiting = b""
         if waiting:
             self.data_received(waiting)
 
