@@ -98,12 +98,20 @@ async def task():
 async def test_clean_after_teardown(task):
     pass
 
+def start_server():
+    # Wait until it runs, as real fixtures do. Popen can return before Linux has named the process.
+    command = [sys.executable, "-c", "import time; print(flush=True); time.sleep(700)"]
+    process = subprocess.Popen(command, stdout=subprocess.PIPE)
+    with process.stdout:
+        process.stdout.readline()
+    return process
+
 class TestSharedFixture:
     @pytest.fixture(scope="class")
     @staticmethod
     async def server():
         stop, task = start_thread(), asyncio.create_task(asyncio.sleep(600))
-        processes = [subprocess.Popen(["sleep", "700"])]
+        processes = [start_server()]
         yield processes
         processes[0].kill()
         processes[0].wait()
@@ -113,7 +121,7 @@ class TestSharedFixture:
     async def test_clean_with_restart_and_executor(self, server):
         server[0].kill()
         server[0].wait()
-        server[0] = await asyncio.to_thread(subprocess.Popen, ["sleep", "700"])
+        server[0] = await asyncio.to_thread(start_server)
 
     async def test_exception_in_shared_loop(self, server):
         cycle = [asyncio.create_task(fail())]
