@@ -379,7 +379,8 @@ def _add_field(
     for options in infos:
         if getattr(options, "exclude_if", None) or hooks.is_hook(options):
             model.has_hooks = True
-        _add_aliases(model, name, options)
+        if not hooks.is_pydantic_1():
+            _add_aliases(model, name, options)
     if any(options.exclude is True for options in infos):
         model.spellings.pop(name, None)
         return

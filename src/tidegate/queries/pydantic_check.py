@@ -19,7 +19,7 @@ from tidegate.queries.errors import ResultError
 def check_pydantic() -> None:
     """Raise `ResultError` if the application uses a pydantic whose models could be misread."""
     version = getattr(sys.modules.get("pydantic"), "VERSION", None)
-    if version is None or str(version).startswith("1."):
+    if version is None or hooks.is_pydantic_1():
         return  # a model of pydantic 1 counts as a class with unknown fields
     problem = _find_problem()
     if problem is not None:
