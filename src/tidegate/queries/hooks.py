@@ -19,10 +19,9 @@ if TYPE_CHECKING:
 _Function = TypeVar("_Function", bound="Callable[..., Any]")
 
 _LIBRARIES: Final = ("pydantic", "sqlmodel", "ninja")
+_DEPRECATED_KINDS: Final = ("validators", "root_validators")
 _DECORATOR_KINDS: Final = (
-    "validators",
     "field_validators",
-    "root_validators",
     "model_validators",
     "field_serializers",
     "model_serializers",
@@ -241,6 +240,9 @@ def _list_decorated(cls: type) -> list[object]:
     functions: list[object] = []
     decorators = getattr(cls, "__pydantic_decorators__", None)
     if decorators is not None:
+        for kind in _DEPRECATED_KINDS:
+            # Their `func` is pydantic's own adapter, which would pass for a library's code.
+            functions += [getattr(cls, name) for name in getattr(decorators, kind)]
         for kind in _DECORATOR_KINDS:
             functions += [decorator.func for decorator in getattr(decorators, kind).values()]
     # In other classes than its own, pydantic leaves its markers in place.
