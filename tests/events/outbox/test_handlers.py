@@ -88,6 +88,8 @@ async def test_stop_releases_unstarted_jobs(url):
         started.append(data)
         await finish.wait()
 
+    # With the name of the new bus's handler, both buses share one subscription.
+    handler.__module__ = record.__module__
     handler.__qualname__ = "handler"
     old.subscribe("item", handler)
     async with old:
