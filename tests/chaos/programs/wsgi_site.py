@@ -6,13 +6,19 @@ import signal
 import sys
 
 from flask import Flask, jsonify, request
-from werkzeug.serving import make_server
+from werkzeug.serving import WSGIRequestHandler, make_server
 
 from tests.chaos.programs.application import MAX_EVENT_BYTES, sleep_early
 from tests.chaos.programs.control import confirm
 from tests.chaos.programs.defects import apply_defect
 from tests.chaos.programs.writer import Writer
 from tidegate.errors import TidegateError
+
+
+class RequestHandler(WSGIRequestHandler):
+    # httpx can leave a connection open and silent if it is cancelled while it connects. This
+    # server has one thread, which would wait for that request until the clients exit.
+    timeout = 2
 
 
 def create_app(url, **options):
@@ -51,6 +57,7 @@ if __name__ == "__main__":
     logging.getLogger("werkzeug").setLevel(logging.WARNING)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with apply_defect():
-        server = make_server("127.0.0.1", int(sys.argv[2]), create_app(sys.argv[1]))
+        app = create_app(sys.argv[1])
+        server = make_server("127.0.0.1", int(sys.argv[2]), app, request_handler=RequestHandler)
         confirm()
         server.serve_forever()
