@@ -41,7 +41,7 @@ SUBPAGES = {
     "docs/other-uses": """
         choosing guides/runs guides/ai-sdk guides/adapters
         guides/events guides/outbox guides/consumers guides/testing-tools guides/vef
-        start/without-a-database guides/raw-streams guides/django-gateway
+        guides/sessions start/without-a-database guides/raw-streams guides/django-gateway
         guides/other-languages guides/flask-celery
         guides/access guides/presence operations/deploy
         operations/brokers operations/postgres operations/redis operations/nats operations/history

@@ -242,6 +242,23 @@ def test_tail_shows_what_was_published_to_the_channels_of_the_quickstart(server,
     assert 'chat:1 said {"text":"hello"}' in shown
 
 
+def test_the_event_bus_example_writes_one_invoice_per_committed_order():
+    command = re.search(r"`python (examples/\S+)`", (ROOT / "README.md").read_text("utf-8"))
+    assert run([sys.executable, command[1]], ROOT).endswith("Invoices: [1, 3]\n")
+
+
+def test_the_sessions_guide_replays_the_missed_event(server):
+    fence = next(fence for fence in ALL if "session/build/events" in fence.text)
+    curl = shlex.split(fence.text.splitlines()[-1].replace(SERVER, server))
+    name, _, value = curl[curl.index("-H") + 1].partition(": ")
+    with httpx.stream("GET", curl[-1], headers={name: value}, timeout=TIMEOUT) as response:
+        lines = response.iter_lines()
+        identity, kind, envelope = event_of(lines)
+        assert (identity, kind, envelope["data"]) == ("2", "step", "link")
+        _, kind, envelope = event_of(lines)
+        assert (kind, envelope["data"]["replayedCount"]) == ("replay_complete", 1)
+
+
 def test_every_make_target_that_a_page_names_exists():
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.MULTILINE))
     for page in [*PAGES, ROOT / "CONTRIBUTING.md"]:
