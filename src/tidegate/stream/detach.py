@@ -17,8 +17,23 @@ puts a dict with these keys in ``scope["extensions"]["tidegate.detach"]``:
     application should return. On ``None`` or cancellation nothing was taken, and the response can
     continue through ASGI.
 
-`tidegate.stream.DetachProtocol` implements it for uvicorn. ``docs/reference/detach.md`` is the full
-specification.
+All calls run on the server's event loop. The application sends status 200 with ``connection:
+close``. It reads and discards client input, and closes the descriptor, at shutdown at the latest.
+
+`tidegate.stream.DetachProtocol` implements the extension for uvicorn. In any server:
+
+- ``prepare`` never raises. It is false without ``epoll``, for anything but HTTP/1.x on a plain TCP
+  or Unix socket, for ``HEAD``, if the request body is incomplete, and once the response has
+  started, the connection is closing or a byte of a pipelined request has arrived.
+- ``take`` waits for the final head, not a ``1xx``, and then hands the socket over without
+  suspending and without ``SO_LINGER``. It returns ``None`` after the timeout, a disconnect, a
+  half-close or a pipelined request, or if the descriptor cannot be duplicated. It also does for a
+  head with a status other than 200, a ``content-length``, a ``content-encoding`` or a transfer
+  coding other than ``chunked``. It may then be called again.
+- After a handover, the server never reads, writes, polls or closes the connection, and leaves
+  unread input in the socket. It must remove a duplicated descriptor from its ``epoll`` set before
+  it closes the original, or events keep arriving. It drops its references to the request, counts
+  it as served, logs no incomplete response, and excludes it from limits and graceful shutdown.
 """
 
 from __future__ import annotations
