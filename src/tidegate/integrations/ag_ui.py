@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from tidegate.integrations.common import AnyRequest, Chunk, Items, Save
     from tidegate.runs import Run, Runs, Source, User
 
-__all__ = ["PROTOCOL", "connect", "resume", "start", "stop", "stream"]
+__all__ = ["PROTOCOL", "connect", "discard", "resume", "start", "stop", "stream"]
 
 _TEXT_DELTAS: Final = ("TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_CHUNK")
 _REASONING_DELTAS: Final = ("REASONING_MESSAGE_CONTENT", "REASONING_MESSAGE_CHUNK")
@@ -126,8 +126,9 @@ async def connect(
 ) -> Response:
     """Serve ``connectAgent``: replay the thread's latest run, and then stream each later one.
 
-    The response ends when this node shuts down. It is a 403 if `user` is ``None``, because visitors
-    can share a thread id. `options` go to `EventStream`.
+    The response ends between two runs, after ``max_age`` or when this node shuts down. It is a 403
+    if `user` is ``None``, because visitors can share a thread id. For ``max_age`` and the other
+    `options`, see `Runs.stream_following`.
     """
     if user is None:
         return error_response(403, "login_required", "only a user's thread can be followed; log in")
@@ -146,6 +147,23 @@ async def stop(runs: Runs, thread_id: str, run_id: str, *, user: User) -> Respon
     else:
         await runs.stop(key, user=user, request_id=run_id)
     return Response(status_code=204)
+
+
+async def discard(runs: Runs, thread_id: str, *, user: User) -> None:
+    """Stop a thread's runs and delete their events, as when the thread is deleted.
+
+    ``on_end`` is not called, unless a run was already ending.
+
+    Raises:
+        ValueError: `user` is ``None``.
+        BrokerUnavailable: some runs may still exist; call again.
+    """
+    if user is None:
+        raise ValueError(
+            "cannot discard a thread with user=None, because visitors can share a thread id. Give "
+            "each visitor an id, such as that of the session, and pass it as user to every call."
+        )
+    await runs.discard(_thread_key(thread_id), user=user)
 
 
 def _key(thread_id: str, run_id: str) -> str:

@@ -168,6 +168,8 @@ class Claim:
                 key_channel=self._channel,
                 previous_id=latest.id or None,
             )
+            if dropped := set(latest.remembered) - set(pointer.remembered):
+                await log.archive(thread, list(dropped))
             if await log.swap_pointer(thread, revision, pointer):
                 return None
 

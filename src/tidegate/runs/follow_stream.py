@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from tidegate.errors import BrokerUnavailable
+from tidegate.runs.streams import UnsharedFeed
+from tidegate.stream.frames import jittered
 from tidegate.stream.opening import Opened, OpeningRefused
 
 if TYPE_CHECKING:
@@ -45,8 +48,9 @@ class FollowProtocol(Generic[_Run]):
 class FollowSource:
     """A follower as a `WireSource`.
 
-    A shutdown closes the follower, so the stream ends after its current run. `drain` closes the
-    stream only if that run outlasts the shutdown.
+    A stream that is closed in mid-run reports an error to its client. A shutdown and `max_age`
+    therefore close only the follower, so that the stream ends after its current run. `drain` closes
+    the stream only if that run outlasts the shutdown.
     """
 
     open_follower: Callable[[], Awaitable[Follower]]
@@ -54,6 +58,7 @@ class FollowSource:
     protocol: FollowProtocol[Any]
     node: Node
     drain: Drain
+    max_age: float | None
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:  # noqa: ARG002
         """See `WireSource.open_wire`. A later broker error ends the stream."""
@@ -63,14 +68,14 @@ class FollowSource:
             raise OpeningRefused("broker_unavailable", str(error)) from error
         if follower.closed:
             raise OpeningRefused("draining", "the server is shutting down; retry later")
+        if self.max_age is not None:
+            follower.close_after(self.max_age * jittered(0.9, 1.1, random.random))
         feed = _FollowFeed(follower, self.encode(follower), self.protocol, self.node)
         return Opened(feed=feed, retry=self.protocol.encode_closing is None)
 
 
-class _FollowFeed:
+class _FollowFeed(UnsharedFeed):
     """A `WireFeed` that a task fills. The task waits for a slow client, so nothing piles up."""
-
-    idle = False
 
     def __init__(
         self,
@@ -155,20 +160,9 @@ class _FollowFeed:
     def done(self) -> bool:
         return self._ended and not self._queue
 
-    def frames(self) -> list[tuple[bytes, object]]:
-        return [(frame, frame) for frame in self._take()]
-
-    def chunk(self) -> bytes:
-        return b"".join(self._take())
-
-    rest = chunk
-
     def put_back(self, unsent: Sequence[Any]) -> None:
         self._queue[:0] = unsent
         self.waiting_bytes += sum(map(len, unsent))
-
-    def written(self, *_: Any, **__: Any) -> None:
-        """Do nothing: these frames are not counted as deliveries."""
 
     def adapt_closing(self, frame: bytes) -> bytes:
         if self._protocol.encode_closing is None:
@@ -200,11 +194,3 @@ class _FollowFeed:
 
     def statistics(self) -> object:
         return {"waiting_bytes": self.waiting_bytes}
-
-    def share_key(self) -> None:
-        return None
-
-    def fork(self, *_: Any, **__: Any) -> NoReturn:
-        raise AssertionError("a feed without a share key is never grouped")
-
-    lead = add_subscribers = fork

@@ -37,6 +37,7 @@ class Follower:
         self.closed = False
         self._head: Head | None = None  # Of the last read.
         self._run_id = ""  # Of the last pointer. An early stop repeats it.
+        self._expiry: asyncio.TimerHandle | None = None  # Set by `close_after`.
 
     def __call__(self) -> None:
         """Wake the consumer."""
@@ -115,12 +116,19 @@ class Follower:
             if subscription.arm():
                 await self._changed.wait()
 
+    def close_after(self, seconds: float) -> None:
+        """Schedule `close`."""
+        if not self.closed:
+            self._expiry = asyncio.get_running_loop().call_later(seconds, self.close)
+
     def close(self) -> None:
         """Release the subscription, and end `iterate` instead of yielding another run."""
         self.closed = True
         self._changed.set()
         if self._subscription is not None:
             self._subscription.abort()
+        if self._expiry is not None:
+            self._expiry.cancel()
         self._drain.discard(self)
 
     disconnect = close

@@ -10,8 +10,10 @@ node can fence off the producer by writing the final record.
 If the run has an ``on_end``, a mark without a version follows once that call has returned. A
 discarded run has only a final record, which says so. A thread's stopped run always has the mark.
 
-A thread has a pointer too, which leads to the run of another key. Earlier releases ignore the
-fields that they do not know, and drop them when they swap a pointer.
+A thread has a pointer too, which leads to the run of another key, and remembers the thread's latest
+runs. Older entries move to ``$run:1:<hash>:older``, so that a discard finds every retained run.
+
+Earlier releases ignore the fields that they do not know, and drop them when they swap a pointer.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.publishing import Publishable, encode_event, published
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator
+    from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
     from tidegate.gateway.brokers.base import Publication, PublishRequest
     from tidegate.gateway.service import GatewayService
@@ -168,6 +170,31 @@ class RunLog:
         await self.gateway.node.broker.remove_history(channel)
         await self.append(final)  # Keeps a producer that has not noticed yet fenced off.
 
+    async def clear_pointer(self, channel: str) -> str:
+        """Mark a key's latest run as discarded. Return the id of its last discarded run, if any."""
+        if not await self.may_exist(channel):
+            return ""
+        while True:
+            pointer, revision = await self.read_pointer(channel)
+            if not pointer.id:
+                return pointer.discarded
+            empty = Pointer(early_stops=pointer.early_stops, discarded=pointer.id)
+            if await self.swap_pointer(channel, revision, empty):
+                return pointer.id
+
+    async def archive(self, thread: str, entries: Sequence[Remembered]) -> None:
+        """Store the entries for which a thread's pointer has no more room."""
+        await self.append(self.encode(_locate_archive(thread), None, "runs", entries))
+
+    async def list_thread(self, thread: str, pointer: Pointer) -> list[Remembered]:
+        """Return entries for all of a thread's runs that may be retained, newest first."""
+        entries = list(reversed(pointer.remembered))
+        archive = _locate_archive(thread)
+        if await self.may_exist(archive):
+            async for record in self._read_backwards(archive, HISTORY_LIMIT):
+                entries += msgspec.convert(decode_data(record), list[Remembered])
+        return entries
+
     async def is_discarded(self, channel: str) -> bool:
         """Return whether a run was discarded. Its records cannot tell while they are deleted."""
         parent, _, run_id = channel.rpartition(":")
@@ -303,6 +330,10 @@ class RunLog:
 def pointer_channel(user: str | None, key: str) -> str:
     """Return the channel of a user's key. Equal keys of different users are unrelated."""
     return f"{_PREFIX}:1:{blake2b(json.dumps([user, key]).encode(), digest_size=20).hexdigest()}"
+
+
+def _locate_archive(thread: str) -> str:
+    return f"{thread}:older"
 
 
 def hash_request_id(request_id: object) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 END_CURSOR: Final = "end"
 
 _BATCH_BYTES: Final = 32 * 1024
+_NEVER_GROUPED: Final = "a feed without a share key is never grouped"
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,17 +115,62 @@ def _encode_raw_end(failure: RunFailed | None) -> bytes:
     return append_id(frame, END_CURSOR.encode())
 
 
-class _RunFeed:
-    """A `WireFeed` that ends with the run. It joins no group, because a run has few readers."""
+class UnsharedFeed(ABC):
+    """The part of `WireFeed` that is the same for all feeds of runs.
+
+    Streams with equal output can form a group, which shares one feed. A run has few readers, so
+    these feeds never join a group.
+    """
 
     idle = False
 
+    @abstractmethod
+    def _take(self) -> list[bytes]:
+        """Remove and return the next batch of frames."""
+
+    def frames(self) -> list[tuple[bytes, object]]:
+        """Return the next batch. Each frame is its own token for ``put_back``."""
+        return [(frame, frame) for frame in self._take()]
+
+    def chunk(self) -> bytes:
+        """Return the next batch in one piece."""
+        return b"".join(self._take())
+
+    def rest(self) -> bytes:
+        """Return what a closing stream still sends, which is one more batch."""
+        return self.chunk()
+
+    def written(  # noqa: B027 - not meant to be overridden
+        self, batch: Sequence[tuple[bytes, object]], streams: int, ago: float = 0.0
+    ) -> None:
+        """Do nothing. A feed that counts its deliveries does so in `_take`."""
+
+    def share_key(self) -> None:
+        """Return no key, which keeps the feed out of every group."""
+        return
+
+    def lead(self) -> NoReturn:
+        """Fail, because only a group calls this."""
+        raise AssertionError(_NEVER_GROUPED)
+
+    def add_subscribers(self, streams: int) -> NoReturn:  # noqa: ARG002
+        """Fail, because only a group calls this."""
+        raise AssertionError(_NEVER_GROUPED)
+
+    def fork(self, unsent: Sequence[object]) -> NoReturn:  # noqa: ARG002
+        """Fail, because only a group calls this."""
+        raise AssertionError(_NEVER_GROUPED)
+
+
+class _RunFeed(UnsharedFeed):
+    """A `WireFeed` of one run's events, followed by the frames that report its end."""
+
     def __init__(self, reader: Reader, protocol: RunProtocol | None) -> None:
         self._reader = reader
-        self._raw = protocol is None
+        self._is_raw = protocol is None  # Frames then have ids, so that the client can resume.
         self._encode_end = _encode_raw_end if protocol is None else protocol.encode_end
-        self._unsent: list[bytes] = []
-        self._end_taken = False
+        self._unsent: list[bytes] = []  # Returned by `put_back`, and sent before any other frame.
+        self._end_taken = False  # The reader has nothing more, and its end has been encoded.
 
     @property
     def on_ready(self) -> Callable[[], None] | None:
@@ -146,47 +193,53 @@ class _RunFeed:
         return self._reader.subscription.waiting_bytes + sum(map(len, self._unsent))
 
     def _take(self) -> list[bytes]:
-        frames = self._unsent
-        self._unsent = []
-        if frames or self._end_taken:
+        if self._unsent:
+            frames = self._unsent
+            self._unsent = []
             return frames
-        reader = self._reader
+        if self._end_taken:
+            return []
+        frames = self._take_events()
+        if self._reader.ended:
+            self._end_taken = True
+            end = self._encode_end(self._reader.failure)
+            if end:
+                frames.append(end)
+        return frames
+
+    def _take_events(self) -> list[bytes]:
+        frames = []
         size = 0
-        while size < _BATCH_BYTES and (event := reader.take()) is not None:
-            frame = append_id(event.raw, reader.cursor.encode()) if self._raw else event.raw
+        while size < _BATCH_BYTES:
+            event = self._reader.take()
+            if event is None:
+                break
+            frame = event.raw
+            if self._is_raw:
+                frame = append_id(frame, self._reader.cursor.encode())
             frames.append(frame)
             size += len(frame)
         self._reader.subscription.counts.deliveries.events += len(frames)
-        if reader.ended:
-            self._end_taken = True
-            if last := self._encode_end(reader.failure):
-                frames.append(last)
         return frames
-
-    def frames(self) -> list[tuple[bytes, object]]:
-        return [(frame, frame) for frame in self._take()]
-
-    def chunk(self) -> bytes:
-        return b"".join(self._take())
-
-    rest = chunk
 
     def put_back(self, unsent: Sequence[Any]) -> None:
         self._unsent = list(unsent)
 
-    def written(self, *_: Any, **__: Any) -> None:
-        """Do nothing: deliveries are counted when taken."""
-
     def adapt_closing(self, frame: bytes) -> bytes:
-        if self._raw:
+        """See `tidegate.stream.feed.adapt_closing`."""
+        if self._is_raw:
             return frame
-        # These clients take any clean end without an error for success.
-        return b"" if frame and self.done else self._encode_end(interruption())
+        # A protocol's client takes any end without an error for success. So it gets an error,
+        # unless it has certainly received the whole run.
+        is_write_abandoned = not frame
+        if self.done and not is_write_abandoned:
+            return b""
+        return self._encode_end(interruption())
 
     def eviction_frames(self) -> list[bytes]:
-        last = b"" if self.done else self._encode_end(interruption())
+        end = b"" if self.done else self._encode_end(interruption())
         self.abort()
-        return [last] if last else []
+        return [end] if end else []
 
     def arm(self) -> bool:
         return not self._unsent and self._reader.subscription.arm()
@@ -204,11 +257,3 @@ class _RunFeed:
 
     def statistics(self) -> object:
         return self._reader.subscription.statistics()
-
-    def share_key(self) -> None:
-        return None
-
-    def fork(self, *_: Any, **__: Any) -> NoReturn:
-        raise AssertionError("a feed without a share key is never grouped")
-
-    lead = add_subscribers = fork
