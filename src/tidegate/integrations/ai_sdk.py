@@ -10,6 +10,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from starlette.requests import Request
 from starlette.responses import Response
 
 from tidegate.errors import BrokerUnavailable, RunFailed
@@ -30,6 +31,8 @@ from tidegate.runs import RunProtocol
 from tidegate.runs.claims import StartRules
 from tidegate.runs.follow_stream import FollowProtocol
 from tidegate.runs.reader import INTERRUPTED
+from tidegate.stream.dependencies import release_dependencies
+from tidegate.stream.disconnects import has_disconnected
 from tidegate.stream.responses import error_response
 
 if TYPE_CHECKING:
@@ -143,9 +146,8 @@ async def stream(
     if body is None:
         body = await _read_body(request)
     previous = None
-    # Django's requests lack the method. The start reports a broker error, and closes the source.
-    with suppress(AttributeError, RuntimeError, BrokerUnavailable):
-        if await request.is_disconnected():
+    if await _has_left(request):
+        with suppress(BrokerUnavailable):  # The start reports it, and closes the source.
             previous = await runs.get(chat_id, user=user)
     run = await start(
         runs,
@@ -175,7 +177,8 @@ async def stream_queued(
     """Answer ``POST /api/chat`` with the run that a queued task will `start` for the same `body`.
 
     `previous` is the chat's run from before the task was queued. The response is a 504 if the task
-    does not start within `wait` seconds. `options` go to `EventStream`.
+    does not start within `wait` seconds, and a 499 if the client leaves before that. With
+    ``release_dependencies``, they are released before the wait. `options` go to `EventStream`.
     """
     approvals = _list_approvals(_find_continued(body))
     request_ids = approvals or _list_question(body)
@@ -196,7 +199,17 @@ async def stream_queued(
             return error_response(
                 504, "run_not_started", "the answer is still queued; resume later"
             )
+        if await _has_left(request):
+            # Not a 504, on which the caller may cancel the task. A page that reloads needs it.
+            return error_response(499, "client_left", "the answer is still queued; resume later")
+        if runs._release_dependencies and isinstance(request, Request):  # noqa: SLF001
+            await release_dependencies(request.scope)
         await asyncio.sleep(_POLL_SECONDS)
+
+
+async def _has_left(request: AnyRequest) -> bool:
+    # Django's requests cannot tell. Django cancels the view instead.
+    return isinstance(request, Request) and await has_disconnected(request)
 
 
 def _respond(run: Run, request: AnyRequest, body: Any, options: dict[str, Any]) -> Response:
@@ -214,7 +227,8 @@ async def follow(
     """Announce the chat's current answer, and then each later one, to an ``EventSource``.
 
     A message has the ``runId``, ``previousRunId`` and ``messageId`` of an answer. A ``ping`` event
-    is sent every 15 s. `options` go to `EventStream`.
+    is sent every 15 s. The response ends after ``max_age``, so that the client is authorized again.
+    For that and the other `options`, see `Runs.stream_following`.
     """
     protocol = FollowProtocol(_announce, ping=b"event: ping\ndata: {}\n\n")
     return await runs.stream_following(request, chat_id, user=user, protocol=protocol, **options)

@@ -27,6 +27,7 @@ from tidegate.stream.cursor import (
 )
 from tidegate.stream.descriptors import FdBudget
 from tidegate.stream.detach import detach_of
+from tidegate.stream.disconnects import wait_for_disconnect
 from tidegate.stream.drain import Drain, drain_of
 from tidegate.stream.engine import Engine, SharedFeed, engine_of_loop
 from tidegate.stream.frames import HEARTBEAT, jittered, retry_bytes, token_expired_bytes
@@ -435,7 +436,7 @@ class EventStream(Response):
         # whole middleware stack.
         writer = loop.create_task(asgi_writer.run(start, retry))
         try:
-            await _listen_until(writer, receive, asgi_writer)
+            await _listen_until(writer, scope, receive, asgi_writer)
         finally:
             # Clean up synchronously first, because cancellation may interrupt the await below.
             _log.debug("stream %s closed: %s", self.stream_id, shared.statistics())
@@ -572,32 +573,31 @@ def _opener(
 
 
 async def _listen_until(
-    writer: asyncio.Task[None], receive: Receive, asgi_writer: AsgiWriter
+    writer: asyncio.Task[None], scope: Scope, receive: Receive, asgi_writer: AsgiWriter
 ) -> None:
     """Watch for a client disconnect until the writer task ends."""
     loop = asyncio.get_running_loop()
     listening = True
 
     def stop(_: asyncio.Task[None]) -> None:
-        # This callback may run after a disconnect has already exited the scope.
+        # This callback may run after a disconnect has already exited the timeout.
         if listening:
-            scope.reschedule(loop.time())
+            timeout.reschedule(loop.time())
 
     with suppress(TimeoutError):
-        async with asyncio.timeout(None) as scope:
+        async with asyncio.timeout(None) as timeout:
             writer.add_done_callback(stop)
             try:
-                await _listen(receive, asgi_writer)
+                await _listen(scope, receive, asgi_writer)
             finally:
                 listening = False
     await asyncio.wait([writer])
 
 
-async def _listen(receive: Receive, asgi_writer: AsgiWriter) -> None:
-    """Wait for the client to disconnect, ignoring other messages."""
+async def _listen(scope: Scope, receive: Receive, asgi_writer: AsgiWriter) -> None:
+    """Tell the writer when the client has disconnected."""
     try:
-        while (await receive())["type"] != "http.disconnect":
-            pass
+        await wait_for_disconnect(scope, receive)
     except Exception:  # noqa: BLE001 - the connection state is unknown
         _log.debug("receive() failed; treating the client as disconnected", exc_info=True)
     asgi_writer.gone()
