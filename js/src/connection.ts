@@ -4,7 +4,7 @@ import { TidegateError, wrapError } from "./errors.js";
 import { FULL_CLIENT } from "./features.js";
 import { describeLogin } from "./login.js";
 import type { ResultText } from "./results.js";
-import { choosePollDelay, claimSlot } from "./slots.js";
+import { choosePollDelay, claimSlot, isSlotFree } from "./slots.js";
 import type { QuerySync } from "./sync.js";
 import type { Address, Options, Outcome, Status, StreamEvent } from "./types.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
@@ -82,6 +82,8 @@ export class Connection {
   #resting = false;
   /** Whether the server ends the latest request by itself, as under WSGI. */
   #polled = false;
+  /** Set once a WSGI server has pushed. There, a stream costs a worker more than a poll. */
+  #isWsgi = false;
   /** Until then, requests ask the server to end the response after its replay. */
   #pollUntil = 0;
   /** How many streams seemed buffered. At first, the server may only have been slow. */
@@ -210,7 +212,8 @@ export class Connection {
     const { signal } = this.#slot;
     if ((await claimSlot(this.#url, this.#options.keepOpen, signal)) || signal.aborted) return;
     // Ending each stream at once would never leave a query the time to run.
-    if (this.#names.includes(QUERY_CHANNEL)) this.#pollUntil = Date.now() + POLLS_MS;
+    const isQuery = this.#names.includes(QUERY_CHANNEL);
+    if (isQuery && !this.#isWsgi) this.#pollUntil = Date.now() + POLLS_MS;
     this.#resting = true;
     this.#interrupt.abort();
   }
@@ -257,6 +260,7 @@ export class Connection {
       const decoder = new Decoder(this.cursor);
       const audiences = new Map<string, number>();
       decoder.onComment = (text) => {
+        if (text === "push") this.#isWsgi = true;
         const [, size, channel] = /^audience (\d{1,9}) (.+)/.exec(text) ?? [];
         if (channel) audiences.set(channel, Number(size));
       };
@@ -341,7 +345,9 @@ export class Connection {
     const query = url.searchParams;
     query.delete("channel");
     for (const name of this.channels ?? []) query.append("channel", name);
-    if (Date.now() < this.#pollUntil) query.set("tidegate_poll", "1");
+    // A stream without a slot ends after its replay, and the server can set the pace only of polls.
+    const lacksSlot = this.#isWsgi && !(await isSlotFree(url, this.#options.keepOpen));
+    if (lacksSlot || Date.now() < this.#pollUntil) query.set("tidegate_poll", "1");
 
     if (FULL_CLIENT && this.#options.results) {
       // Not in the URL, whose parameters the application's route may validate or sign.

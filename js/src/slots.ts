@@ -26,6 +26,12 @@ export async function claimSlot(
   }
 }
 
+/** Returns whether `claimSlot` would succeed now. */
+export function isSlotFree(url: URL, keepOpen: boolean | undefined): Promise<boolean> {
+  const trial = new AbortController();
+  return claimSlot(url, keepOpen, trial.signal).finally(() => trial.abort());
+}
+
 /** Returns the milliseconds between two polls: about `ms`, or more in a hidden tab. */
 export function choosePollDelay(ms: number, keepOpen: boolean | undefined): number {
   const saves = globalThis.document?.hidden && !keepOpen && ms > 0;

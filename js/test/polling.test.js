@@ -91,3 +91,42 @@ test("without load, a route that has no query is reported once", async (t) => {
   await wait(10_000);
   assert.deepEqual(errors, ["load_failed"]);
 });
+
+/** Opens a stream in a tab that may not keep it while hidden. */
+async function openTab(t, serverOptions) {
+  const { server, wait } = simulate(t);
+  Object.assign(server, { pollMs: 60_000, ...serverOptions });
+  globalThis.document = Object.assign(new EventTarget(), { hidden: false });
+  const events = [];
+  const onEvent = ({ id }) => events.push(id);
+  const follower = follow("http://127.0.0.1/live", { load() {}, onEvent, keepOpen: false });
+  t.after(() => {
+    follower.close();
+    delete globalThis.document;
+  });
+  await wait(1000);
+  const setHidden = (hidden) => {
+    document.hidden = hidden;
+    document.dispatchEvent(new Event("visibilitychange"));
+  };
+  return { server, wait, events, setHidden };
+}
+
+test("under WSGI, a hidden tab polls at the server's pace, and streams when shown", async (t) => {
+  const { server, wait, events, setHidden } = await openTab(t, { pushes: true });
+  setHidden(true);
+  await wait(50_000);
+  assert.deepEqual([server.requests.length, server.polls], [2, true]);
+  server.publish();
+  setHidden(false);
+  await wait(100);
+  assert.deepEqual([server.requests.length, server.polls, events], [3, false, ["1"]]);
+});
+
+test("under ASGI, a hidden tab opens brief streams", async (t) => {
+  const { server, wait, setHidden } = await openTab(t, { buffered: false });
+  setHidden(true);
+  await wait(50_000);
+  assert.ok(server.requests.length >= 5);
+  assert.equal(server.polls, false);
+});

@@ -41,8 +41,11 @@ export function simulate(t) {
     status: 0,
     /** Whether each response holds what its cursor missed and ends, as under WSGI. */
     polls: false,
+    pollMs: 2000,
     /** Once set, the request chooses `polls`. While true, a proxy holds streams back. */
     buffered: undefined,
+    /** Whether it streams under WSGI unless the request asks for a poll. */
+    pushes: false,
     /** The time and the signal of each request. */
     requests: [],
     /** The size of each large audience, which every response starts with. */
@@ -58,9 +61,11 @@ export function simulate(t) {
   t.mock.method(globalThis, "fetch", async (url, { headers, signal }) => {
     server.requests.push({ at: Date.now(), signal });
     if (server.status) return new Response(null, { status: server.status });
-    if (server.buffered !== undefined) server.polls = url.searchParams.has("tidegate_poll");
+    const letsClientChoose = server.pushes || server.buffered !== undefined;
+    if (letsClientChoose) server.polls = url.searchParams.has("tidegate_poll");
     if (server.buffered && !server.polls) return new Promise(() => {});
     const stream = new ReadableStream({ start: (controller) => (body = controller) });
+    if (server.pushes && !server.polls) body.enqueue(Buffer.from(": push\n\n"));
     const resumes = headers.has("Last-Event-ID");
     const start = { position: "", recovered: resumes && server.recovered };
     const channels = Object.fromEntries(server.channels.map((name) => [name, start]));
@@ -71,7 +76,7 @@ export function simulate(t) {
       write({ type: "replay_complete", data: { channel } });
     }
     if (server.polls) {
-      body.enqueue(Buffer.from("retry: 2000\n\n"));
+      body.enqueue(Buffer.from(`retry: ${server.pollMs}\n\n`));
       body.close();
     }
     const type = { "Content-Type": "text/event-stream" };

@@ -1,12 +1,13 @@
 """A Django site with ``WSGI_PUSH``. Run it as a module to create its tables."""
 
 import json
+import zlib
 
 from django.conf import settings
 from django.core.management import call_command
 from django.core.wsgi import get_wsgi_application
 from django.db import connection, transaction
-from django.http import JsonResponse
+from django.http import HttpResponse, JsonResponse
 from django.urls import path
 
 from tests.wsgi_push import site_common as common
@@ -28,6 +29,7 @@ settings.configure(
     },
     TIDEGATE={
         "WSGI_PUSH": common.SETUP["push"],
+        "WSGI_MAX_STREAMS": common.OPTIONS.pop("wsgi_max_streams", "auto"),
         "MAX_AGE": common.OPTIONS.pop("max_age", 300),
         "OPTIONS": common.OPTIONS,
     },
@@ -41,6 +43,17 @@ def read_content(get_response):
         if "content" in request.GET:
             response.content += b": appended\n\n"
             response["Content-Length"] = len(response.content)
+        use = request.GET.get("use")
+        if use == "measure" and hasattr(response, "content"):
+            response["X-Size"] = len(response.content)
+        elif use == "length":
+            response["Content-Length"] = len(response.content)
+        elif use == "etag":
+            response["ETag"] = f'"{zlib.crc32(response.content)}"'
+        elif use == "mask":
+            response.content = response.content.replace(b"secret", b"masked")
+        elif use == "copy":
+            return HttpResponse(response.content, headers=dict(response.items()))
         return response
 
     return middleware

@@ -19,6 +19,8 @@ OPTIONS = {
     "limits": StreamLimits(per_user=2, per_address=None),
     **SETUP.get("options", {}),
 }
+if callback := OPTIONS.pop("callback", None):
+    OPTIONS[callback] = print
 
 logging.basicConfig(level="WARNING", format="%(levelname)s %(name)s %(message)s")
 

@@ -1,14 +1,16 @@
 """``wsgi_push`` behind nginx, and on servers whose sockets do not carry plain HTTP."""
 
+import re
 import ssl
+from functools import partial
 
 import httpx
 import pytest
 
 from tests.support.certificates import make_certificate
 from tests.support.redis_servers import free_port
-from tests.support.servers import serve_command, wait_until
-from tests.wsgi_push.running import SERVERS, create_site, run_site
+from tests.support.servers import read_until, serve_command, wait_until
+from tests.wsgi_push.running import SERVERS, Site, create_site, run_site
 
 pytestmark = [pytest.mark.backends, pytest.mark.linux, pytest.mark.timeout(300)]
 
@@ -57,6 +59,40 @@ def test_behind_nginx(tmp_path_factory, protocol):
         else:
             site.commit("through nginx")
             assert any("through nginx" in line for line in lines)
+
+
+def test_many_tabs_behind_a_default_nginx_leave_room_for_pages(tmp_path):
+    """Debian allows 768 connections per process, and a proxied stream takes two."""
+    port = free_port()
+    with run_site(tmp_path, "flask", "sync", "--workers=4", namespaces=[]) as site:
+        config = NGINX % (port, f"proxy_pass {site.server};")
+        config = config.replace("events {}", "events { worker_connections 768; }")
+        (tmp_path / "nginx.conf").write_text(config)
+        nginx = "nginx", "-e", "stderr", "-p", str(tmp_path), "-c", "nginx.conf"
+        with (
+            serve_command(*nginx, port=port, alive="/do/pid") as url,
+            httpx.Client(base_url=str(url), timeout=60, trust_env=False) as http,
+        ):
+            proxied = Site(url, http)
+            streams, cursors = [], []
+            while len(streams) + len(cursors) < 500:
+                sock = proxied.connect()
+                received = read_until(sock, b"\r\n\r\n", 60)
+                if b"content-length" not in received.lower():
+                    streams.append(sock)
+                    continue
+                sock.close()
+                if cursor := re.search(rb"(?i)last-event-id: (\S+)", received):
+                    cursors.append(cursor[1].decode())  # otherwise a worker is still starting
+            assert 25 <= len(streams) <= 100
+            assert http.get("/do/pid").status_code == 200
+            proxied.commit("for every tab")
+            for sock in streams:
+                read_until(sock, b"for every tab", 60)
+            for cursor in cursors:
+                poll = partial(http.get, "/live?tidegate_poll=1", headers={"Last-Event-ID": cursor})
+                wait_until(lambda poll=poll: "for every tab" in poll().text)
+            proxied.close_streams()
 
 
 def test_uwsgis_own_tls_polls_and_leaves_its_plain_socket_streaming(tmp_path):

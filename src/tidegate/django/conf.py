@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 from django import conf
@@ -59,6 +59,11 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
     """A function, or its dotted path, that returns the user id of a logged-in request's stream.
 
     By default the id is the user's primary key. Use it to include the tenant.
+    """
+    wsgi_max_streams: Annotated[int, msgspec.Meta(ge=1)] | Literal["auto"] | None = "auto"
+    """The streams that one process pushes to, or ``None`` for no limit. Further clients poll.
+
+    ``"auto"`` means 25, or no limit if presence is configured.
     """
     wsgi_push: bool = False
     """Streams under gunicorn and uWSGI, where clients otherwise poll."""

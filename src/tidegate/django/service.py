@@ -48,6 +48,7 @@ class ProjectService(LiveService):
         options: dict[str, Any] = {
             "runs": given.runs,
             "wsgi_push": given.wsgi_push,
+            "wsgi_max_streams": given.wsgi_max_streams,
             "poll_interval": given.poll_interval,
             **given.options,
         }

@@ -15,7 +15,6 @@ from tidegate.django.runtime import get_runtime
 from tidegate.gateway.reauthorization import STARTED
 from tidegate.integrations.django import DeferredResponse, can_defer
 from tidegate.live.polling import respond_to_poll
-from tidegate.live.push.servers import CannotPush
 
 # isort: split
 # After the modules that name the extra to install if Starlette is missing.
@@ -92,31 +91,38 @@ def serve_poll(
 
 
 class _PushResponse(StreamingHttpResponse):  # type: ignore[misc]
-    """Becomes a poll if middleware uses ``content``, as it could without ``WSGI_PUSH``."""
+    """A stream whose ``content`` is that of a poll, as middleware expects without ``WSGI_PUSH``.
+
+    Middleware that only measures a body reads ``content`` too, so reading keeps the stream. The
+    response becomes that poll if middleware assigns ``content``, or describes it in a header.
+    """
 
     def __init__(self, body: PushBody, headers: dict[str, str]) -> None:
         super().__init__(body, headers=headers)
         self._body = body
+        self._was_read = False
         self._content: bytes | None = None  # set once this is no stream
 
     @property
     def content(self) -> bytes:
-        if self._content is None:
-            cause = CannotPush(
-                "a middleware uses response.content. Let it skip a response that is `streaming`"
-            )
-            self._set_content(self._body.poll_instead(cause))
-        return self._content or b""
+        if self._content is not None:
+            return self._content
+        self._was_read = True
+        return self._body.read_poll()
 
     @content.setter
     def content(self, value: object) -> None:
         self._body.close()
-        self._set_content(HttpResponse(value, charset=self.charset).content)
+        self._content = HttpResponse(value, charset=self.charset).content
+        self.streaming_content = [self._content]
+        self["Content-Length"] = len(self._content)
 
-    def _set_content(self, content: bytes) -> None:
-        self._content = content
-        self.streaming_content = [content]
-        self["Content-Length"] = len(content)
+    def __iter__(self) -> Iterator[bytes]:
+        is_described = self.has_header("Content-Length") or self.has_header("ETag")
+        if self._content is None and self._was_read and is_described:
+            self._body.close()
+            self.streaming_content = [self._body.read_poll()]
+        return iter(self.streaming_content)
 
 
 class _Pipe:

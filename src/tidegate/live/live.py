@@ -26,7 +26,14 @@ from tidegate.capture.sqlalchemy.warnings import warn_about_collisions
 from tidegate.capture.unwatched import parse_tables
 from tidegate.errors import ConfigError, TxRequired
 from tidegate.live.binding import Binding
-from tidegate.live.options import MAX_AGE, POLL_INTERVAL, check_poll_interval, check_wsgi_push
+from tidegate.live.options import (
+    MAX_AGE,
+    POLL_INTERVAL,
+    MaxStreams,
+    check_poll_interval,
+    check_wsgi_max_streams,
+    check_wsgi_push,
+)
 from tidegate.live.schema import add_tables, create_with_any_metadata
 from tidegate.live.sqlite import listen_to_sqlite
 from tidegate.queries.declaration import Query, query
@@ -83,6 +90,8 @@ class Live:
             if a route runs handlers in this process.
         wsgi_push: stream under gunicorn, uWSGI and ``flask run``, where clients otherwise poll. A
             stream holds no worker. It is authorized every ``max_age`` seconds, not at every poll.
+        wsgi_max_streams: the streams that one process pushes to, or ``None`` for no limit. Further
+            clients poll. ``"auto"`` means 25, or no limit if presence is configured.
         poll_interval: the seconds between a client's polls, from 0.1 to 3,600. A busy process
             lengthens the interval.
         renew_sessions: let refreshes and streams renew the login session, as for a wall display.
@@ -111,6 +120,7 @@ class Live:
         max_age: float | None = MAX_AGE,
         max_connections: int | None = None,
         wsgi_push: bool = False,
+        wsgi_max_streams: MaxStreams = "auto",
         poll_interval: float = POLL_INTERVAL,
         renew_sessions: bool = False,
         unwatched: Sequence[Any] = (),
@@ -127,6 +137,7 @@ class Live:
         self._unwatched = parse_tables(unwatched)
         self._renew_sessions = renew_sessions
         options["wsgi_push"] = check_wsgi_push(wsgi_push)
+        options["wsgi_max_streams"] = check_wsgi_max_streams(wsgi_max_streams)
         options["poll_interval"] = check_poll_interval(poll_interval)
         # Any of these makes `Binding` load the gateway at once, so the defaults are left out.
         for name, value, default in (

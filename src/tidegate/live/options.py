@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Literal
 
 from tidegate.errors import ConfigError
 
-WSGI_SETTINGS: Final = frozenset({"wsgi_push", "poll_interval"})
+WSGI_SETTINGS: Final = frozenset({"wsgi_push", "wsgi_max_streams", "poll_interval"})
 
 MAX_AGE: Final = 300.0
 """The default seconds until a stream reconnects, and so is authorized again."""
@@ -18,12 +18,30 @@ MIN_POLL_INTERVAL: Final = 0.1
 MAX_POLL_INTERVAL: Final = 3600.0
 """The JavaScript client does not wait for longer."""
 
+MaxStreams = int | Literal["auto"] | None
+
+DEFAULT_MAX_STREAMS: Final = 25
+"""Five workers then stay below the 150 threads of a default Apache."""
+
 
 def check_wsgi_push(enabled: object) -> bool:
     """Return the option, or raise `ConfigError`. A string such as ``"false"`` would enable it."""
     if isinstance(enabled, bool):
         return enabled
     raise ConfigError(f"wsgi_push is {enabled!r:.80}. Use True or False.")
+
+
+def check_wsgi_max_streams(limit: object) -> MaxStreams:
+    """Return the option, or raise `ConfigError`."""
+    if limit is None:
+        return None
+    if limit == "auto":
+        return "auto"
+    if isinstance(limit, int) and not isinstance(limit, bool) and limit >= 1:
+        return limit
+    raise ConfigError(
+        f"wsgi_max_streams is {limit!r:.80}. Use an integer of at least 1, or None for no limit."
+    )
 
 
 def check_poll_interval(seconds: object) -> float:

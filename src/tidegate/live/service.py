@@ -39,11 +39,14 @@ from tidegate.live.options import (
     MAX_AGE,
     POLL_INTERVAL,
     WSGI_SETTINGS,
+    MaxStreams,
     check_poll_interval,
+    check_wsgi_max_streams,
     check_wsgi_push,
 )
 from tidegate.live.outbox import MIGRATION_ADVICE
 from tidegate.live.poll_meter import PollMeter
+from tidegate.live.push.capacity import StreamCapacity
 from tidegate.live.push.pusher import Pusher
 from tidegate.live.responder import Responder
 from tidegate.live.shares import StreamShares
@@ -74,6 +77,7 @@ _BRIEF_CATCH_UP_SECONDS: Final = 1.0
 
 _MIN_CONNECTIONS: Final = 3  # one listens, one relays, and one does the rest
 _USUAL_CONNECTIONS: Final = 4
+_PRESENCE_CALLBACKS: Final = ("on_channel_occupied", "on_channel_vacated", "on_user_offline")
 _ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
 
 serve_client: Final[Callable[[Request], Response]] = build_client_routes()[0].endpoint
@@ -100,6 +104,7 @@ class LiveService:
         runs: the options of `runs`.
         queries: the limits of live queries; see `QueryLimits`.
         wsgi_push: stream under a WSGI server that hands over the request's socket.
+        wsgi_max_streams: the limit on those streams; see `StreamCapacity`.
         poll_interval: the seconds between a client's polls, unless the process is busy.
         options: the outbox's settings, such as ``completed_ttl``, and arguments of `Gateway`.
             Without ``authorize`` or ``access``, the gateway's own routes deny every request.
@@ -123,10 +128,10 @@ class LiveService:
         runs: Mapping[str, Any] | None = None,
         queries: Mapping[str, Any] | None = None,
         wsgi_push: bool = False,
+        wsgi_max_streams: MaxStreams = "auto",
         poll_interval: float = POLL_INTERVAL,
         **options: Any,
     ) -> None:
-        self.pusher = Pusher() if check_wsgi_push(wsgi_push) else None
         self.poll_interval = check_poll_interval(poll_interval)
         self.outbox_settings = _take_outbox_settings(options)
         self._max_connections = _check_max_connections(max_connections)
@@ -146,6 +151,11 @@ class LiveService:
         else:
             self.gateway = create_default_gateway(url, schema, **options)
         self.gateway.namespaces.reserve(IDLE_NAMESPACE, Namespace())
+        capacity = StreamCapacity(
+            check_wsgi_max_streams(wsgi_max_streams),
+            has_presence=_has_presence(self.gateway.namespaces, options),
+        )
+        self.pusher = Pusher(capacity) if check_wsgi_push(wsgi_push) else None
         scopes = Scopes(close_sessions, close_async_sessions, None)
         self.results = Results(self.gateway.node, _read_query_limits(queries or {}), scopes)
         self.responder = Responder(self.gateway, self.results, StreamShares())
@@ -418,6 +428,12 @@ def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
         )
     read_outbox_config(options)
     return {name: options.pop(name) for name in OUTBOX_SETTINGS & options.keys()}
+
+
+def _has_presence(namespaces: Iterable[Namespace], options: Mapping[str, Any]) -> bool:
+    if any(options.get(name) is not None for name in _PRESENCE_CALLBACKS):
+        return True
+    return any(namespace.presence or namespace.join_leave for namespace in namespaces)
 
 
 def _check_max_connections(limit: object) -> int | None:

@@ -14,6 +14,7 @@ This implements the ``tidegate.detach`` extension for servers that know nothing 
    continues as a poll.
 
 Opening a stream occupies a worker, so `reconnects` spreads the clients of a process that ends.
+Each stream also occupies the proxy, so `capacity` limits them.
 
 Invariants:
 

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from tidegate.live.push.probe import PROBE, check_probe
 from tidegate.live.push.servers import CannotPush
 from tidegate.live.push.sockets import FileId, Interception, identify
+from tidegate.stream.engine.framing import framed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tidegate.live.push.opening import Opening
+
+_USES_CONTENT: Final = (
+    "a middleware replaces response.content, or sets its length or ETag. Let it skip a response "
+    "that is `streaming`"
+)
 
 
 class PushBody:
@@ -24,6 +30,7 @@ class PushBody:
         file_id: its file when the view ran.
         poll: returns the body of a poll from the position at which the stream would have started.
         on_failure: receives the cause if this response could not stream.
+        sends_probe: whether a client whose socket is taken also receives the probe.
     """
 
     def __init__(
@@ -34,12 +41,15 @@ class PushBody:
         *,
         poll: Callable[[], bytes],
         on_failure: Callable[[CannotPush], None],
+        sends_probe: bool = False,
     ) -> None:
         self._opening = opening
         self._fd = fd
         self._file_id = file_id
         self._poll = poll
         self._on_failure = on_failure
+        self._sends_probe = sends_probe
+        self._polled: bytes | None = None  # set by `read_poll`
         self._interception: Interception | None = None  # from the first piece until `close`
         self._is_probing = False  # the interception has neither been taken nor restored
         self._is_finished = False  # nothing more is yielded
@@ -60,16 +70,27 @@ class PushBody:
             return self.poll_instead(cause)
         raise StopIteration
 
+    def read_poll(self) -> bytes:
+        """Return the body that the response would have as a poll. It can still become a stream."""
+        if self._polled is None:
+            self._polled = self._poll()
+        return self._polled
+
     def poll_instead(self, cause: CannotPush) -> bytes:
         """Give the stream up, and return the rest of the response."""
+        self._is_finished = True
         self.close()
         self._on_failure(cause)
-        return self._poll()
+        return self.read_poll()
 
     def close(self) -> None:
         """Release whatever the engine has not taken. The server calls this after its last write."""
+        was_sent = self._is_finished or self._interception is not None
         self._is_finished = True
         self._opening.abandon()
+        if self._polled is not None and not was_sent:
+            # Middleware has read the poll, and dropped this body. It will do that again.
+            self._on_failure(CannotPush(_USES_CONTENT))
         if self._interception is not None:
             if self._is_probing:
                 self._is_probing = False
@@ -103,6 +124,9 @@ class PushBody:
             interception.restore(written)
             raise
         self._is_finished = True
-        client_fd = interception.take(head.data)
+        first = head.data
+        if self._sends_probe:
+            first += framed(PROBE, chunked=head.chunked)
+        client_fd = interception.take(first)
         if client_fd is not None:
             self._opening.hand_over(client_fd, chunked=head.chunked)

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from starlette.types import Message, Scope
 
     from tidegate.gateway import Grant
+    from tidegate.live.push.capacity import StreamCapacity
     from tidegate.live.push.reconnects import ReconnectSchedule
     from tidegate.live.runtime import Runtime
 
@@ -62,11 +63,16 @@ class Opening:
     """
 
     def __init__(
-        self, runtime: Runtime[Any], schedule: ReconnectSchedule, request: StreamRequest
+        self,
+        runtime: Runtime[Any],
+        schedule: ReconnectSchedule,
+        capacity: StreamCapacity,
+        request: StreamRequest,
     ) -> None:
         self._loop = runtime.loop
         self._service = runtime.service
         self._schedule = schedule
+        self._capacity = capacity
         self._started = request.started
         self.is_cold = not self._service.is_started  # the request has to wait for the start
         self._answer: Future[Answer | None] = Future()  # the loop sets it, and `wait` returns it
@@ -77,11 +83,12 @@ class Opening:
         self._body = b""  # of a refusal
         self._arrived = asyncio.Event()  # set together with `_socket`
         self._socket: PacedSocket | None = None  # from its arrival until `_take` returns it
+        self._has_turn = False  # a `_Turn` exists, which releases the capacity
         self._is_over = False  # `_respond` has ended, so nothing would take a late socket
         self._running = runtime.submit(self._respond(request))
 
     def wait(self, seconds: float) -> Answer | None:
-        """Return the response, or ``None`` if the service is unavailable. Raises `TimeoutError`."""
+        """Return the response, or ``None`` if the request has to poll. Raises `TimeoutError`."""
         return self._answer.result(seconds)
 
     @property
@@ -108,6 +115,9 @@ class Opening:
         scope["extensions"] = {
             EXTENSION: {"version": VERSION, "prepare": self._prepare, "take": self._take}
         }
+        if not self._capacity.acquire():
+            self._answer.set_result(None)
+            return
         refusal = None
         try:
             response = await self._service.stream(
@@ -122,6 +132,8 @@ class Opening:
             _LOG.exception("A stream failed")
         finally:
             self._is_over = True
+            if not self._has_turn:
+                self._capacity.release()
             if not self._answer.done():
                 self._answer.set_result(refusal)
             if self._socket is not None:  # it arrived together with a timeout or a cancellation
@@ -166,7 +178,8 @@ class Opening:
             sockets.close_client(fd)  # the client reconnects
             return
         cost = self._schedule.measure(self._started, opened, is_cold=self.is_cold)
-        turn = _Turn(self._schedule, cost, fd)
+        turn = _Turn(self._schedule, self._capacity, cost, fd)
+        self._has_turn = True
         self._socket = PacedSocket(fd, chunked=chunked, peer="wsgi", turn=turn)
         self._arrived.set()
 
@@ -174,9 +187,12 @@ class Opening:
 class _Turn:
     """The `ReconnectTurn` of a stream. It lives as long as the stream, so it omits the request."""
 
-    __slots__ = ("_fd", "_reservation", "_schedule")
+    __slots__ = ("_capacity", "_fd", "_reservation", "_schedule")
 
-    def __init__(self, schedule: ReconnectSchedule, cost: float, fd: int) -> None:
+    def __init__(
+        self, schedule: ReconnectSchedule, capacity: StreamCapacity, cost: float, fd: int
+    ) -> None:
+        self._capacity = capacity
         self._schedule = schedule
         self._reservation = schedule.reserve(cost)
         self._fd = fd
@@ -190,6 +206,7 @@ class _Turn:
 
     def release(self) -> None:
         self._schedule.release(self._reservation)
+        self._capacity.release()
         sockets.forget(self._fd)
 
 

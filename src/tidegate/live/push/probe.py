@@ -8,7 +8,10 @@ from tidegate.live.push.servers import CannotPush
 from tidegate.stream.engine.framing import framed
 
 PROBE: Final = b": push\n\n"
-"""The first piece of the body. Clients ignore a comment, so a poll can follow it."""
+"""The first piece of the body. Clients ignore a comment, so a poll can follow it.
+
+It also tells the JavaScript client that opening a stream occupies a worker.
+"""
 
 HOP_BY_HOP: Final = (b"connection", b"keep-alive")
 

@@ -21,6 +21,7 @@ from tidegate.live.responder import NO_STORE, POLL_TIMEOUT
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from tidegate.live.push.capacity import StreamCapacity
     from tidegate.live.runtime import Runtime
 
 _LOG: Final = logging.getLogger("tidegate.live")
@@ -42,9 +43,11 @@ class Pushed(NamedTuple):
 class Pusher:
     """Opens the streams of one process. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, capacity: StreamCapacity) -> None:
+        self._capacity = capacity  # used only in the service's loop
         self._schedule = ReconnectSchedule()  # used only in the service's loop
-        self._lock = threading.Lock()  # guards the next two
+        # Guards the next two. It is reentrant, because a body's finalizer can call `_pause`.
+        self._lock = threading.RLock()
         self._paused: dict[int, float] = {}  # until when, by `_classify`; the oldest first
         self._logged: set[str] = set()  # the causes, which are constants
         self._slow_until = 0.0  # no request tries to stream until then
@@ -62,8 +65,7 @@ class Pusher:
         """
         environ = request.environ
         if "tidegate_poll=1" in environ.get("QUERY_STRING", ""):
-            self._log_once("a client asks for it, as behind a buffering proxy", logging.INFO)
-            return None
+            return None  # a hidden tab, or a client behind a buffering proxy
         kind = _classify(environ)
         if monotonic() < max(self._paused.get(kind, 0.0), self._slow_until):
             return None
@@ -77,7 +79,7 @@ class Pusher:
         except CannotPush as cause:
             self._log_once(str(cause))
             return None
-        opening = Opening(runtime, self._schedule, request)
+        opening = Opening(runtime, self._schedule, self._capacity, request)
         try:
             answer = opening.wait(POLL_TIMEOUT)
         except TimeoutError:
@@ -87,7 +89,7 @@ class Pusher:
                 self._log_once(f"a stream did not open within {POLL_TIMEOUT:g} s. Check the broker")
             return None
         if answer is None:
-            return None  # the poll reports what is unavailable
+            return None  # the process is full, or the poll reports what is unavailable
         if answer.body is not None:
             return Pushed(answer.body, answer.status, answer.headers)
         body = PushBody(
@@ -96,6 +98,7 @@ class Pusher:
             file_id,
             poll=partial(poll, answer.headers.get("last-event-id")),
             on_failure=partial(self._pause, kind),
+            sends_probe=True,
         )
         # Unlike a stream, the poll that it may become could be cached.
         headers = answer.headers | {"cache-control": NO_STORE["cache-control"]}
@@ -109,13 +112,13 @@ class Pusher:
                 del self._paused[next(iter(self._paused))]
         self._log_once(str(cause))
 
-    def _log_once(self, cause: str, level: int = logging.WARNING) -> None:
+    def _log_once(self, cause: str) -> None:
         with self._lock:
             if cause in self._logged:
                 return
             self._logged.add(cause)
         enable_loggers()
-        _LOG.log(level, "A request polls in spite of wsgi_push, because %s.", cause)
+        _LOG.warning("A request polls in spite of wsgi_push, because %s.", cause)
 
 
 def _classify(environ: Mapping[str, Any]) -> int:
