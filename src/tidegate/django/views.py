@@ -14,6 +14,7 @@ from django.utils.cache import get_conditional_response, set_response_etag
 from django.views.decorators.http import require_GET, require_safe
 
 from tidegate.django.conf import read_settings
+from tidegate.django.cors import check_allowed_headers
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.requests import note_stream
 from tidegate.django.sessions import guard_response, leave_session_alone
@@ -109,6 +110,7 @@ def respond(
     request: Any, grant: Grant, headers: dict[str, str], *, authorized_at: float | None = None
 ) -> Any:
     """Stream or poll authorized channels. See `AuthorizedSource` for ``authorized_at``."""
+    check_allowed_headers(request)
     connection = connections[list_aliases()[0]]
     # No relay can read memory, and one that the test client started would block DROP DATABASE.
     if read_name(connection) == IN_MEMORY or (
