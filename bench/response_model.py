@@ -98,7 +98,7 @@ def _run(options: Options) -> Report:
     lines: list[list[Any]] = []
     for name, (annotation, result) in _load_results(count).items():
         model = build_response_model(annotation, by_alias=True)
-        validated = _measure_ms(partial(encode_response, model, result), repeats)
+        validated = _measure_ms(partial(encode_response, model, result, "bench"), repeats)
         annotated = _measure_ms(partial(encode_annotated, _annotate(annotation), result), repeats)
         lines.append([name, validated, annotated])
     table = Table(f"Encoding {count} rows", ["", "response_model, ms", "annotation, ms"], lines)

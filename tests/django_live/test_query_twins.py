@@ -4,8 +4,8 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-SCRIPT = """
-import datetime, json, time
+SET_UP = """
+import datetime, json, logging, time
 import pydantic
 from django.contrib.auth.models import Group, Permission, User
 from django.core.management import call_command
@@ -112,7 +112,9 @@ def read_query(load, annotation=None, **options):
         if "query_result" in text:
             return json.loads(text.rpartition("data: ")[2].splitlines()[0])["data"]["result"]
     raise TimeoutError
+"""
 
+TWINS = """
 def compare(schema, load):
     for by_alias in True, False:
         router = Router()
@@ -162,11 +164,167 @@ assert read_query(lambda: User.objects.values("id"), list[UserSerializer]) == [{
 print("checked")
 """
 
+DIFFERENCES = """
+from django.db.models.fields.files import FieldFile, FileField
+from tidegate.queries import results
+
+results._LOG_SECONDS = 0  # all of these queries have one name
+log = []
+handler = logging.Handler()
+handler.emit = lambda record: log.append(record.getMessage())
+logging.getLogger("tidegate.live").addHandler(handler)
+
+def read_with_log(*args, **options):
+    log.clear()
+    return read_query(*args, **options), " ".join(log)
+
+# -- the request
+
+def ask_safely(context):
+    try:
+        return context["request"]
+    except KeyError:
+        return None
+
+for ask in (
+    lambda context: context["request"],
+    lambda context: context.get("request"),
+    lambda context: "request" in context and context["request"],
+    lambda context: {**context}.get("request"),
+    ask_safely,
+):
+    class ForStaff(Plain):
+        email: str | None = None
+
+        @staticmethod
+        def resolve_email(user, context):
+            request = ask(context)
+            return None if request and not request.user.is_staff else user.email
+
+    class Dumped(Plain):
+        email: str | None
+
+        @pydantic.field_serializer("email")
+        def hide(self, email, info):
+            request = ask(info.context)
+            return None if request and not request.user.is_staff else email
+
+    for schema in list[ForStaff], list[ForStaff | Plain], list[Dumped]:
+        for options in {"annotation": schema}, {"response_model": schema}:
+            sent, logged = read_with_log(load_users, **options)
+            assert sent == "failed", (schema, options, sent)
+            assert "response_model whose resolvers" in logged and "private" not in logged, logged
+
+class WithStatus(Schema):
+    status: int
+
+    @staticmethod
+    def resolve_status(user, context):
+        return context.get("other", context["response_status"])
+
+assert read_query(load_users, response_model=list[WithStatus]) == [{"status": 200}]
+
+# -- instances
+
+class Halved(Schema):
+    id: float
+    name: str | None = Field(None, validation_alias="get_short_name")
+
+    @staticmethod
+    def resolve_id(user):
+        return user.id / 2
+
+class Extended(Halved):
+    email: str
+
+class HalvedPage(Schema):
+    items: list[Halved]
+    count: int
+
+    @staticmethod
+    def resolve_count(page):
+        return len(page["items"])
+
+class Unmasked(Resolved):
+    @staticmethod
+    def resolve_email(user):
+        return user.email
+
+halved = {"id": ada.id / 2, "name": "Ada"}
+masked = {"id": ada.id, "username": "ada", "email": "***"}
+for schema, result, expected in [
+    (list[Halved], [Halved.from_orm(ada), ada], [halved, halved]),
+    (list[Halved], [Extended.from_orm(ada)], [halved]),
+    (Halved | None, Halved.from_orm(ada), halved),
+    (HalvedPage, {"items": [Halved.from_orm(ada)]}, {"items": [halved], "count": 1}),
+    (list[Resolved], [Unmasked.from_orm(ada)], [masked]),
+]:
+    for options in {"annotation": schema}, {"response_model": schema}:
+        sent = read_query(lambda: result, **options)
+        assert sent == expected, (options, sent)
+
+# -- keys
+
+def serialize_with(change):
+    class Changed(ForeignKey):
+        @pydantic.model_serializer(mode="wrap")
+        def change_fields(self, handler):
+            fields = handler(self)
+            change(fields)
+            return fields
+
+    return Changed
+
+sent, logged = read_with_log(load_permissions, response_model=list[ForeignKey])
+assert [*sent[0]] == ["codename", "content_type_id"]
+assert logged.count("response_model_by_alias=False") == 1
+for by_alias in True, False:
+    options = {"response_model": list[ForeignKey], "response_model_by_alias": by_alias}
+    assert read_with_log(load_permissions, **options)[1] == ""
+assert read_with_log(load_users, response_model=list[Resolved]) == ([masked], "")
+
+for change in (
+    lambda fields: fields.pop("content_type", None),
+    lambda fields: fields.update(content_type=None),
+    lambda fields: fields.pop("content_type", None) or fields.pop("codename"),
+):
+    schema = dict[str, list[serialize_with(change)]]
+    load = lambda: {"items": load_permissions()}
+    sent, logged = read_with_log(load, response_model=schema)
+    assert sent == "failed" and "response_model_by_alias=False" in logged, (sent, logged)
+    assert read_query(load, response_model=schema, response_model_by_alias=True) != "failed"
+
+for change in (
+    lambda fields: fields.pop("codename"),
+    lambda fields: fields.pop("content_type_id"),
+    lambda fields: fields.update({key.upper(): fields.pop(key) for key in [*fields]}),
+):
+    sent, logged = read_with_log(load_permissions, response_model=list[serialize_with(change)])
+    assert sent != "failed" and "unlike its Ninja route" in logged, (sent, logged)
+
+# -- files
+
+class WithFile(Schema):
+    image: str
+
+User.image = FieldFile(None, FileField(), "cover.png")
+sent, logged = read_with_log(load_users, list[WithFile])
+assert sent == "failed" and "Ninja schema as response_model" in logged, (sent, logged)
+assert read_query(load_users, response_model=list[WithFile]) == [{"image": "/cover.png"}]
+print("checked")
+"""
+
 
 def test_a_query_matches_its_ninja_route(create_project):
     project = create_project("sqlite")
     project.adopt()
-    output = project.execute(SCRIPT)
+    output = project.execute(SET_UP + TWINS)
     assert "checked" in output
     assert output.count("cannot read the fields of UserSerializer") == 1
     assert "private" not in output
+
+
+def test_requests_instances_and_keys_of_ninja_schemas(create_project):
+    project = create_project("sqlite")
+    project.adopt()
+    assert "checked" in project.execute(SET_UP + DIFFERENCES)

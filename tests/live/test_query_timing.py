@@ -1,5 +1,7 @@
 """When queries are evaluated, and which result a poll or a late stream gets."""
 
+import functools
+import hashlib
 import itertools
 import threading
 import time
@@ -16,6 +18,7 @@ from starlette.applications import Starlette
 from tests.live.helpers import on_sqlite, read_stream
 from tests.live.query_clients import TIMEOUT, poll, receive, serve
 from tests.support.servers import serve_app, wait_until
+from tidegate import Live, bind
 from tidegate.errors import ConfigError
 from tidegate.queries import scheduler
 
@@ -128,6 +131,60 @@ def test_a_poll_never_goes_back_to_another_workers_older_result(engine, knows_di
             assert results in ([], ["repaired"])
         stale.change("newer")
         poll_until(f"{stale.url}/1", "newer", cursor)
+
+
+@pytest.mark.parametrize("change", ["argument", "closure", "decorator"])
+def test_a_poll_gets_the_result_of_its_new_binding(engine, change):
+    metadata = sa.MetaData()
+    live = Live(engine, metadata=metadata, broker="memory:", queries={"timeout": 1})
+    metadata.create_all(engine)
+    read = live.query("team")(lambda role: role)
+
+    def create_query(role):
+        return live.query("team")(lambda: role)
+
+    def decorate(role):
+        return functools.wraps(read)(lambda _: role)
+
+    bind_role = {
+        "argument": lambda role: bind(read, role),
+        "closure": lambda role: bind(create_query(role)),
+        "decorator": lambda role: bind(decorate(role), "any"),
+    }[change]
+    app = FastAPI()
+    bindings = {role: bind_role(role) for role in ("admin", "member")}
+    roles = ["member"]
+    live.channels(app)(lambda: [bindings[roles[-1]]])
+    with serve_app(app) as url:
+        poll_until(f"{url}/live", "member")
+        time.sleep(1.1)  # for one timeout after an event, any other digest causes an evaluation
+        roles.append("admin")
+        cursor = poll_until(f"{url}/live", "admin")
+        roles.append("member")
+        poll_until(f"{url}/live", "member", cursor)
+
+
+def test_another_workers_result_of_the_same_binding_causes_no_evaluation(engine):
+    with serve(engine, queries={"timeout": 1}) as site:
+        *cursor, hashes, _ = poll_until(f"{site.url}/1", 0).split(".")
+        time.sleep(1.1)  # as above
+        calls = len(site.calls)
+        cursor = ".".join([*cursor, f"z{hashes[1:]}", str(time.time_ns() // 1_000_000)])
+        for _ in range(3):
+            results, cursor = poll(f"{site.url}/1", cursor)
+            assert results == []
+        assert len(site.calls) == calls
+
+
+def test_a_cursor_without_a_binding_still_names_its_result(engine):
+    with serve(engine) as site:
+        *cursor, hashes, since = poll_until(f"{site.url}/1", 0).split(".")
+        released = hashlib.blake2b(b"0", digest_size=12).hexdigest()
+        assert len(hashes) == len(released)  # 0.4.0 accepts no more
+        cursor = ".".join([*cursor, released, since])
+        assert poll(f"{site.url}/1", cursor)[0] == []
+        site.change(1)
+        poll_until(f"{site.url}/1", 1, cursor)
 
 
 def test_a_cursor_from_a_clock_that_is_ahead_blocks_no_result(engine):

@@ -487,7 +487,7 @@ def site(tmp_path_factory):
         assert PRIVATE not in str(annotated)
 
     with serve_app(app) as url, httpx.Client(timeout=60, trust_env=False) as client:
-        yield SimpleNamespace(compare=compare, engine=engine)
+        yield SimpleNamespace(compare=compare, engine=engine, live=live, read_query=read_query)
     engine.dispose()
 
 
@@ -509,3 +509,16 @@ def test_a_query_of_rows_matches_its_route(site, name, caplog):
 @pytest.mark.parametrize("name", OTHER_RESULTS)
 def test_a_query_of_another_result_matches_its_route(site, name):
     site.compare(*OTHER_RESULTS[name])
+
+
+def test_another_model_does_not_skip_an_instances_exclude_if(site, caplog):
+    class Validated(Plain):
+        email: Annotated[str, AfterValidator(str.lower)]
+
+    @site.live.query("news")
+    def read() -> Validated:
+        return ExcludedIf(**COLUMNS)
+
+    assert site.read_query(read) == "query_failed"
+    assert "whose serializers or exclusions Validated" in caplog.text
+    assert PRIVATE not in caplog.text

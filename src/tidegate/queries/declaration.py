@@ -6,6 +6,7 @@ import datetime as dt
 import inspect
 import math
 import sys
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from enum import Enum
@@ -31,6 +32,8 @@ _MAX_ARGUMENT_CHARS: Final = 8192
 _MAX_PROBLEM_CHARS: Final = 100
 _ORIGIN: Final = "_tidegate_query"
 """The attribute with a query's `_Origin`. `functools.wraps` copies it, and a proxy forwards it."""
+_declarations: Final = Counter[str]()
+"""How many queries each function name has. Lambdas and the closures of a factory share a name."""
 
 
 class UnbindableArgument(Exception):
@@ -54,6 +57,7 @@ class BoundQuery:
         response_model: validates and serializes the result, instead of the return annotation.
         wrapper_id: the identity of ``function``, if that is a decorator above the query. Object
             proxies around one function are equal, even if only one of them hides a value.
+        declared_as: identifies the declaration, and is the same in each of the site's processes.
     """
 
     function: Callable[..., Any]
@@ -64,6 +68,7 @@ class BoundQuery:
     every: float | None = None
     response_model: ResponseModel | None = None
     wrapper_id: int | None = field(default=None, repr=False)
+    declared_as: str = field(default="", compare=False)
 
     @property
     def name(self) -> str:
@@ -91,6 +96,7 @@ class _Declaration(NamedTuple):
     templates: list[ChannelTemplate]
     every: float | None
     response_model: ResponseModel | None
+    declared_as: str
     is_wrapped: bool = False  # a decorator above may supply arguments, such as a session
 
     @property
@@ -112,7 +118,7 @@ def query(
     *more: str,
     every: float | None = None,
     response_model: Any = None,
-    response_model_by_alias: bool = True,
+    response_model_by_alias: bool | None = None,
 ) -> Callable[[Callable[_P, _R_co]], Query[_P, _R_co]]:
     """Decorate a function whose result all viewers with equal arguments share.
 
@@ -127,7 +133,8 @@ def query(
         response_model: a type with which pydantic validates and serializes the result, as for a
             FastAPI route. Without it, the return annotation chooses the fields that are sent.
         response_model_by_alias: send that model's aliases as keys, as FastAPI does. Pass ``False``
-            for its field names, which Django Ninja sends by default.
+            for its field names, which Django Ninja sends by default. Without this option, aliases
+            are sent, and a Ninja schema causes a warning or a failure if that makes a difference.
 
     Raises:
         ConfigError: a template is malformed or names no parameter of the function, ``every`` is
@@ -147,7 +154,8 @@ def query(
         model = build_response_model(response_model, by_alias=response_model_by_alias)
 
     def decorate(function: Callable[_P, _R_co]) -> Query[_P, _R_co]:
-        declaration = _Declaration(inspect.signature(function), templates, every, model)
+        signature = inspect.signature(function)
+        declaration = _Declaration(signature, templates, every, model, _name_declaration(function))
         for name in declaration.fields - {*declaration.signature.parameters}:
             raise ConfigError(
                 f"The query's channel has the field {{{name}}}, which is not a parameter of "
@@ -200,6 +208,12 @@ def bind(function: Callable[_P, object], /, *args: _P.args, **kwargs: _P.kwargs)
     if target is origin.declared:
         return _bind(origin.declaration, origin.function, *args, **kwargs)
     return _bind_wrapper(origin.declaration, target, *args, **kwargs)
+
+
+def _name_declaration(function: object) -> str:
+    name = f"{getattr(function, '__module__', '')}.{get_name(function)}"
+    _declarations[name] += 1
+    return f"{name} {_declarations[name]}"
 
 
 def _is_cache_of_query(function: object) -> bool:
@@ -287,6 +301,7 @@ def _bind(
         channels,
         every=declaration.every,
         response_model=declaration.response_model,
+        declared_as=declaration.declared_as,
     )
 
 

@@ -103,5 +103,5 @@ def _run_in_thread(
 def _encode(query: BoundQuery, result: object) -> bytes:
     """Return the JSON of what a function has returned, on one line."""
     if query.response_model is not None:
-        return encode_response(query.response_model, result)
+        return encode_response(query.response_model, result, query.name)
     return encode_annotated(query.function, result)

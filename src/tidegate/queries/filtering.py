@@ -6,6 +6,9 @@ pydantic produces the values or the query fails.
 
 Where a value does not fit its annotation, such as one row in place of a list, the annotation's
 models still apply to what it contains.
+
+These rules are frozen. Answer a further case with an error or a warning that names
+``response_model``, not with another rule.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from tidegate.queries import hooks, rows, values
+from tidegate.queries import hooks, ninja, rows, values
 from tidegate.queries.annotations import read_return_shape
 from tidegate.queries.declaration import get_name
 from tidegate.queries.errors import ResultError
@@ -259,8 +262,9 @@ class _Walker:
     def _validate_model(self, value: Any, model: Model, schema: Schema) -> Any:
         is_instance = model.cls in type(value).__mro__
         if is_instance and hooks.is_ninja_schema(model.cls):
-            # Ninja runs the resolvers again, except on the result itself. They may need the row.
-            if value is not self._result:
+            # A subclass may show more, so it is resolved again as in the route, which spares only
+            # the result itself. That can fail, because the resolvers may need the row.
+            if value is not self._result and not ninja.is_resolved_as(type(value), model.cls):
                 with suppress(ResultError):
                     return schema.validate(value)
             return value

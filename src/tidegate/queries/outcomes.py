@@ -15,6 +15,7 @@ from tidegate.queries.difference import compute_edit
 FAILED: Final = "failed"
 """The digest of every failure."""
 
+DIGEST_CHARS: Final = 18
 _MAX_EDITS: Final = 64
 
 
@@ -69,7 +70,8 @@ class Outcome:
 
 def compute_digest(encoded: bytes) -> str:
     """Return the `Outcome.digest` of a result's JSON."""
-    return hashlib.blake2b(encoded, digest_size=12).hexdigest()
+    # Cursors from 0.4.0 have the whole hash, so their start still matches.
+    return hashlib.blake2b(encoded, digest_size=12).hexdigest()[:DIGEST_CHARS]
 
 
 def build_result(encoded: bytes, digest: str, now_ms: int) -> Outcome:

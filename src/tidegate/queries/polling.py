@@ -3,20 +3,25 @@
 The poll's last id is ``CURSOR.DIGEST.TIME``. The digest is that of the client's result, so it holds
 for any process. The time is one by which that result had been read. Another result is newer only
 if its evaluation started after that.
+
+The route may choose another binding for the same URL, as after a switch of teams. So a hash of the
+result's binding follows the digest, without a separator, which processes of 0.4.0 would reject.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate._internal.clock import monotonic
 from tidegate.gateway.frames import stream_cursor
-from tidegate.queries.outcomes import FAILED
+from tidegate.queries.outcomes import DIGEST_CHARS, FAILED
 from tidegate.queries.sync import encode_end, encode_pending
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Head
+    from tidegate.queries.declaration import BoundQuery
     from tidegate.queries.outcomes import Outcome
     from tidegate.queries.results import SharedResult
     from tidegate.queries.sync import SyncRequest
@@ -28,16 +33,26 @@ _UNKNOWN: Final = "0"
 
 
 class Held(NamedTuple):
-    """What a client holds: a result's digest, or an empty one, and a Unix time."""
+    """What a client holds: a result's digest, or an empty one, a Unix time and a binding's hash."""
 
     digest: str
     since_ms: int
+    binding: str = ""
 
 
 def split_cursor(given: str | None) -> tuple[str | None, Held | None]:
     """Separate the gateway's cursor from what `QueryPoll` has added."""
     found = _EXTENDED.fullmatch(given or "")
-    return (found[1], Held(found[2], int(found[3]))) if found else (given, None)
+    if found is None:
+        return given, None
+    hashes = found[2]
+    return found[1], Held(hashes[:DIGEST_CHARS], int(found[3]), hashes[DIGEST_CHARS:])
+
+
+def _hash_binding(query: BoundQuery) -> str:
+    """A ``wrapper_id`` can differ between processes, which costs at most an evaluation."""
+    identity = repr((query.declared_as, query.arguments, query.wrapper_id))
+    return hashlib.blake2b(identity.encode(errors="replace"), digest_size=3).hexdigest()
 
 
 class QueryPoll:
@@ -64,7 +79,8 @@ class QueryPoll:
         self._polled_ms = polled_ms
         held = held or Held("", polled_ms)
         # A time in the future comes from another server's clock.
-        self._held = Held(held.digest, min(held.since_ms, polled_ms + 1))
+        self._held = held._replace(since_ms=min(held.since_ms, polled_ms + 1))
+        self._binding = _hash_binding(shared.query)
         self._takes_differences = takes_differences
         self._sync = sync
         self._is_current = False  # the result covers the heads or the sync; set by `catch_up`
@@ -111,11 +127,11 @@ class QueryPoll:
                 frame = outcome.sse
             held = Held(FAILED, held.since_ms)
         elif outcome.digest == held.digest:
-            held = Held(held.digest, max(held.since_ms, shared.finished_ms))
+            held = Held(held.digest, max(held.since_ms, shared.finished_ms), self._binding)
         elif self._sync is not None or self._is_newer():
             frame = outcome.encode_from(held.digest) if self._takes_differences else outcome.sse
-            held = Held(outcome.digest, shared.finished_ms)
-        last_id = f"id: {cursor}.{held.digest}.{held.since_ms}\n\n"
+            held = Held(outcome.digest, shared.finished_ms, self._binding)
+        last_id = f"id: {cursor}.{held.digest}{held.binding}.{held.since_ms}\n\n"
         return frame.removesuffix(b"\n") + last_id.encode()
 
     def _is_newer(self) -> bool:
@@ -135,5 +151,7 @@ class QueryPoll:
         held = self._held
         if outcome is None or outcome.failed or outcome.digest == held.digest or self._is_newer():
             return False
+        if held.binding != self._binding:  # also if the client has no result's digest
+            return True
         # Without this limit, two processes whose results always differ would never stop.
-        return held.digest in (FAILED, _UNKNOWN) or self._shared.may_have_missed(held.since_ms)
+        return self._shared.may_have_missed(held.since_ms)

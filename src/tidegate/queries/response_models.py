@@ -15,15 +15,16 @@ class ResponseModel:
     Attributes:
         annotation: the type that the application has passed.
         adapter: pydantic's ``TypeAdapter`` for it.
-        by_alias: whether keys are the fields' aliases instead of their names.
+        by_alias: whether keys are the fields' aliases instead of their names. ``None`` if the
+            application has not said, which sends aliases too.
     """
 
     annotation: Any
     adapter: Any
-    by_alias: bool
+    by_alias: bool | None
 
 
-def build_response_model(annotation: Any, *, by_alias: bool) -> ResponseModel:
+def build_response_model(annotation: Any, *, by_alias: bool | None) -> ResponseModel:
     """Let pydantic compile a type.
 
     Raises:

@@ -69,6 +69,11 @@ def is_lazy_text(cls: type) -> bool:
     return inherits(cls, "django.utils.functional", "Promise")
 
 
+def is_file(cls: type) -> bool:
+    """Return whether a class is one of Django's files, such as the value of a ``FileField``."""
+    return inherits(cls, "django.core.files", "File")
+
+
 def is_relationship(row: object, name: str) -> bool:
     """Return whether an attribute is a SQLAlchemy relationship."""
     state = _get_state(row)

@@ -6,12 +6,13 @@ No statement runs meanwhile, and no error that leaves this module contains a val
 from __future__ import annotations
 
 import json
+import logging
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
-from functools import lru_cache
+from functools import cached_property, lru_cache, partial
 from itertools import islice
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, Union
@@ -20,7 +21,7 @@ from uuid import UUID
 import msgspec
 
 from tidegate._internal.serialization import dump_json
-from tidegate.queries import hooks, rows
+from tidegate.queries import hooks, ninja, rows
 from tidegate.queries.annotations import read_shape
 from tidegate.queries.errors import ResultError, describe_exception
 from tidegate.queries.shapes import ANY, Shape, list_all_models, summarize
@@ -30,7 +31,9 @@ if TYPE_CHECKING:
 
     from tidegate.queries.response_models import ResponseModel
 
+_LOG: Final = logging.getLogger("tidegate.live")
 _T = TypeVar("_T")
+_Options = dict[str, Any]
 _SCALARS: Final = frozenset({NoneType, bool, int, float, str, date, datetime, Decimal, UUID})
 """The usual values of columns, which the searches in a result skip."""
 
@@ -43,6 +46,14 @@ _NOT_LOADED: Final = ("StatementForbidden", "DetachedInstanceError", "MissingGre
 _LOAD_ADVICE: Final = (
     "Encoding runs no statement, so load the data in the function, as with selectinload, "
     "select_related or prefetch_related. A commit expires what SQLAlchemy has loaded"
+)
+_REQUEST_ADVICE: Final = (
+    "All viewers share a result, so there is no request. Give the query a response_model whose "
+    "resolvers, validators and serializers do not ask for the request"
+)
+_ALIAS_ADVICE: Final = (
+    "Pass response_model_by_alias=False to send the field names, as Django Ninja does by default, "
+    "or True if the route has by_alias=True"
 )
 
 
@@ -58,8 +69,7 @@ class Schema:
         self._subject = subject  # what error messages call the type
         self._models = list_all_models(shape)  # at any depth
         self.is_ninja = any(hooks.is_ninja_schema(model.cls) for model in self._models)
-        # Ninja's context, without the request: a resolver that needs it fails with a KeyError.
-        self._options = {"context": {"response_status": 200}} if self.is_ninja else {}
+        self._has_warned_of_keys = False
 
     def validate(self, value: object, *, accepts_names: bool = False) -> Any:
         """Return the validated value, or raise `ResultError`.
@@ -67,23 +77,54 @@ class Schema:
         With ``accepts_names``, a field may be missing under an alias that only respells its name.
         """
         _load_querysets(value)
-        validated = self._run(lambda: self._validate(value, accepts_names=accepts_names))
+        validated = self._run(partial(self._validate, value, accepts_names=accepts_names))
         if "sqlmodel" in sys.modules:
             _prepare_table_rows(validated, set())
         return validated
 
     def dump(self, validated: object, exclude: set[str]) -> Any:
         """Return the lists, dicts and scalars that the route would send by default."""
-        return self._run(lambda: self._dump(validated, exclude), validated)
+        return self._run(partial(self._dump, validated, exclude=exclude), validated)
 
     def encode(self, validated: object, *, by_alias: bool) -> bytes:
         """Return the JSON that the route would send."""
-        return self._run(lambda: self._encode(validated, by_alias=by_alias), validated)
+        return self._run(partial(self._encode, validated, by_alias=by_alias), validated)
 
-    def _validate(self, value: object, *, accepts_names: bool) -> object:
-        options = {"from_attributes": True, **self._options}
+    def check_ninja_keys(self, validated: object, query_name: str) -> None:
+        """Warn if the aliases are not what Ninja sends. Raise `ResultError` if they show more."""
+        by_alias = self._dump_keys(validated, by_alias=True)
+        by_name = self._dump_keys(validated, by_alias=False)
+        comparison = ninja.KeyComparison(self._models, by_alias, by_name)
+        if comparison.has_extra_field:
+            raise ResultError(
+                "its response_model has a field by alias that it omits by name, so the query could "
+                f"send a value that the route hides. {_ALIAS_ADVICE}"
+            )
+        needs_one_spelling = (by_alias is None) != (by_name is None)
+        if (comparison.differs or needs_one_spelling) and not self._has_warned_of_keys:
+            self._has_warned_of_keys = True
+            _LOG.warning(
+                "The query %s sends aliases as keys, unlike its Ninja route. %s.",
+                query_name,
+                _ALIAS_ADVICE,
+            )
+
+    def _dump_keys(self, validated: object, *, by_alias: bool) -> object:
+        """Return ``None`` if that fails, as when a serializer reads a key in the other spelling."""
+        dump = partial(self._adapter.dump_python, validated, by_alias=by_alias, warnings=False)
         try:
-            return self._adapter.validate_python(value, **options)
+            return self._run(lambda given: dump(**given))
+        except ResultError:
+            return None
+
+    @cached_property
+    def _validator(self) -> Any:
+        return ninja.build_validator(self._adapter) if self.is_ninja else self._adapter
+
+    def _validate(self, value: object, given: _Options, *, accepts_names: bool) -> object:
+        options = {"from_attributes": True, **given}
+        try:
+            return self._validator.validate_python(value, **options)
         except sys.modules["pydantic_core"].ValidationError as error:
             problems = error.errors()
             has_django_values = any(_is_django_value(problem["input"]) for problem in problems)
@@ -95,28 +136,28 @@ class Schema:
             value = rows.adapt_django_values(value)
         if tries_names:
             options["by_name"] = True
-        return self._adapter.validate_python(value, **options)
+        return self._validator.validate_python(value, **options)
 
     def _has_only_respelling_aliases(self) -> bool:
         """Return whether there are aliases, and all are like ``firstName`` for ``first_name``."""
         has_aliases = any(model.aliases for model in self._models)
         return has_aliases and not any(model.source_keys for model in self._models)
 
-    def _dump(self, validated: object, exclude: set[str]) -> object:
+    def _dump(self, validated: object, given: _Options, *, exclude: set[str]) -> object:
         options = {
             "mode": "json",
             "by_alias": not self.is_ninja,
             "exclude": exclude or None,
             "warnings": False,  # they quote values
-            **self._options,
+            **given,
         }
         try:
             return self._adapter.dump_python(validated, **options)
         except ValueError:  # pydantic rejects numpy values in untyped fields
             return self._adapter.dump_python(validated, fallback=_convert_unknown, **options)
 
-    def _encode(self, validated: object, *, by_alias: bool) -> bytes:
-        options = {"by_alias": by_alias, "warnings": False, **self._options}
+    def _encode(self, validated: object, given: _Options, *, by_alias: bool) -> bytes:
+        options = {"by_alias": by_alias, "warnings": False, **given}
         if self.is_ninja:
             # Its encoder has its own formats, such as times with milliseconds. pydantic encodes
             # what it rejects, such as a secret.
@@ -133,18 +174,25 @@ class Schema:
             return json.dumps(parsed, ensure_ascii=False, separators=(",", ":")).encode()
         return encoded
 
-    def _run(self, step: Callable[[], _T], validated: object = None) -> _T:
-        """Run a step of pydantic's. One that serializes passes its value."""
+    def _build_options(self, refused_requests: list[KeyError]) -> _Options:
+        return {"context": ninja.Context(refused_requests)} if self.is_ninja else {}
+
+    def _run(self, step: Callable[[_Options], _T], validated: object = None) -> _T:
+        """Run a step of pydantic's with its options. One that serializes passes its value."""
+        refused_requests: list[KeyError] = []
         with rows.forbid_all_statements() as refused:
             try:
-                outcome = step()
+                outcome = step(self._build_options(refused_requests))
             except Exception as error:  # noqa: BLE001 - from the application's validators
                 problem = self._describe(error, validated)
             else:
-                if not refused:
+                if not refused and not refused_requests:
                     return outcome
                 # What caught the error may have skipped a mask, or chosen another union member.
-                problem = describe_exception(refused[0])
+                problem = describe_exception([*refused, *refused_requests][0])
+        if refused_requests:
+            place = describe_exception(refused_requests[0])
+            raise ResultError(f"{self._subject} asks for the request ({place}). {_REQUEST_ADVICE}")
         if refused or any(name in problem for name in _NOT_LOADED):
             problem += f". {_LOAD_ADVICE}"
         # Outside the `except` block, so that the original error is not its context.
@@ -177,7 +225,7 @@ class Schema:
             include = {key: include}
         try:
             self._adapter.dump_python(
-                validated, mode="json", include=include, warnings=False, **self._options
+                validated, mode="json", include=include, warnings=False, **self._build_options([])
             )
         except Exception as error:  # noqa: BLE001 - from the application's serializers
             return error
@@ -202,7 +250,7 @@ class Schema:
         return ".".join(parts) or "the value"
 
 
-def encode_response(response_model: ResponseModel, result: object) -> bytes:
+def encode_response(response_model: ResponseModel, result: object, query_name: str) -> bytes:
     """Return the JSON that a route with this response model would send."""
     schema = _build_response_schema(response_model)
     annotation = response_model.annotation
@@ -213,7 +261,11 @@ def encode_response(response_model: ResponseModel, result: object) -> bytes:
             result = schema.validate(result)
         except ResultError as error:
             raise ResultError(f"{error}{_advise_on_type(annotation, result)}") from None
-    return schema.encode(result, by_alias=response_model.by_alias)
+    if response_model.by_alias is not None:
+        return schema.encode(result, by_alias=response_model.by_alias)
+    if schema.is_ninja:
+        schema.check_ninja_keys(result, query_name)
+    return schema.encode(result, by_alias=True)
 
 
 def _advise_on_type(annotation: Any, result: object) -> str:

@@ -398,6 +398,8 @@ def _convert(value: Any) -> object:
             "Name the fields that viewers may see, as in response_model=list[PublicMember] or a "
             "return annotation with such a model. The ORM's own class does not choose them."
         )
+    elif rows.is_file(cls):
+        advice = "Return its url, or pass a Django Ninja schema as response_model."
     elif isinstance(value, Iterable):
         advice = "Call list() on it in the function."
     else:
