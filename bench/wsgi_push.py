@@ -23,6 +23,7 @@ _SITE = "bench.wsgi_push_site"
 _TIMEOUT = 180.0
 _SENT = re.compile(rb'"sent":([\d.]+)')
 _FIRST_STREAM_DESCRIPTOR = 1024
+_HIDDEN = "requests of 150 hidden tabs in 30 s"
 _MIN_REPLACEMENT_SECONDS = 6.0
 
 
@@ -32,13 +33,13 @@ class Site:
     def __init__(self, server: ServedProcess, cookie: str, query: str) -> None:
         self.server = server
         self.stream_path = f"/live/?{query}"
-        self._cookie = cookie
+        self.cookie = cookie
 
     async def send(
         self, path: str, *headers: str
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         reader, writer = await asyncio.open_connection(*self.server.address)
-        lines = [f"GET {path} HTTP/1.1", "Host: 127.0.0.1", f"Cookie: {self._cookie}", *headers]
+        lines = [f"GET {path} HTTP/1.1", "Host: 127.0.0.1", f"Cookie: {self.cookie}", *headers]
         writer.write("\r\n".join([*lines, "", ""]).encode())
         return reader, writer
 
@@ -175,13 +176,23 @@ async def _measure(site: Site, options: Options) -> Figures:
     return figures
 
 
+def _count_hidden_requests(site: Site, options: Options) -> float:
+    program = Path(__file__).with_name("wsgi_push_tabs.mjs")
+    url = f"{site.server}{site.stream_path}"
+    arguments = program, url, site.cookie, options.size(150, 5), options.size(30, 1)
+    return int(subprocess.check_output(["node", *map(str, arguments)], timeout=_TIMEOUT))
+
+
 def _run_mode(mode: str, url: str, options: Options) -> Figures:
     env = {"BENCH_DATABASE": url, "BENCH_MODE": mode}
     login = subprocess.check_output([sys.executable, "-m", _SITE], env=os.environ | env, text=True)
     port = free_port()
     command = f"-m gunicorn {_SITE} -w 3 -b 127.0.0.1:{port} --no-control-socket".split()
     with serve_command(sys.executable, *command, port=port, alive="/pid", env=env) as server:
-        return asyncio.run(_measure(Site(server, *login.split()), options))
+        site = Site(server, *login.split())
+        # First, because the later load leaves the workers with a slower pace for polls.
+        hidden_requests = _count_hidden_requests(site, options)
+        return asyncio.run(_measure(site, options)) | {_HIDDEN: hidden_requests}
 
 
 def _run(options: Options) -> Report:
@@ -197,6 +208,7 @@ def _run(options: Options) -> Report:
     for name in "SIGKILL", "SIGTERM":
         wait = push[f"{name}: the page's longest wait, ms"]
         report.limit(f"the page's longest wait after {name}", wait, 1000, "ms")
+    report.limit("hidden tabs' requests, against polls", push[_HIDDEN], polls[_HIDDEN], "requests")
     return report
 
 

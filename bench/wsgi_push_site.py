@@ -30,7 +30,7 @@ settings.configure(
         "django.contrib.auth.middleware.AuthenticationMiddleware",
     ],
     DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **_database}},
-    TIDEGATE={"WSGI_PUSH": os.environ.get("BENCH_MODE") == "push"},
+    TIDEGATE={"WSGI_PUSH": os.environ.get("BENCH_MODE") == "push", "WSGI_MAX_STREAMS": None},
 )
 application = get_wsgi_application()
 

@@ -1,6 +1,8 @@
 """The app under Django's own commands: test, migrate, makemigrations and check."""
 
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -139,3 +141,31 @@ print("rows:", cursor.fetchone()[0])
     assert "No changes detected" in output
     assert "Kept Tidegate's tables" in output
     assert f"rows: {2 if database == 'postgres' else 1}" in output
+
+
+@pytest.mark.parametrize("database", ["sqlite", "postgres"])
+def test_the_wsgi_application_imports_the_service_and_starts_nothing(create_project, database):
+    project = create_project(database)
+    project.adopt()
+    project.execute("""
+import sys, threading
+from django.db import connection
+from tidegate.django.wsgi import get_wsgi_application
+
+assert callable(get_wsgi_application())
+assert "tidegate.live.service" in sys.modules
+assert ("asyncpg" in sys.modules) == (connection.vendor == "postgresql")
+assert threading.active_count() == 1
+assert connection.connection is None
+""")
+
+
+def test_an_unsupported_django_is_named():
+    program = (
+        "import django; django.VERSION = (5, 1, 4, 'final', 0); django.__version__ = '5.1.4'; "
+        "import tidegate.django"
+    )
+    result = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert "needs Django 5.2 or later, but this is Django 5.1.4" in result.stderr

@@ -9,6 +9,14 @@ from tidegate._internal.extras import needs_extra
 with needs_extra("django"):
     import django as _django
 
+if _django.VERSION < (5, 2):
+    from django.core.exceptions import ImproperlyConfigured
+
+    raise ImproperlyConfigured(
+        f"Tidegate needs Django 5.2 or later, but this is Django {_django.__version__}. Upgrade "
+        'Django, or remove "tidegate.django" from INSTALLED_APPS.'
+    )
+
 from tidegate.capture.suppression import suppress
 from tidegate.django.api import EventStreamRenderer, get_gateway, stream
 from tidegate.django.broadcasting import broadcasts

@@ -32,7 +32,8 @@ class Retry(Struct, frozen=True):
     """The exceptions to retry. `tidegate.events.Permanent` is never retried.
 
     Both the handler's exception and its `HandlerCrashed` wrapper are matched, so the default also
-    retries `CancelledError` and `SystemExit`.
+    retries `CancelledError` and `SystemExit`. `UnknownPayload` is retried only if a durable handler
+    of the outbox cannot decode its event, and for at most ten minutes.
     """
 
     def __post_init__(self) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from tidegate._internal.clock import monotonic
 from tidegate.backends.sql.sqlite_application import open_database
-from tidegate.backends.sql.sqlite_process import is_busy
+from tidegate.backends.sql.sqlite_process import is_busy, is_journal_pending
 from tidegate.checkpoints import LOG_SOURCE, Checkpoint
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.events.outbox.log import FROM_LOG_ROW, Log, Position
@@ -146,7 +146,9 @@ class SqliteHistoryFile(HistoryFile):
         _LOG.log(level, "The database %s %s, so its history starts again.", self._database, change)
         report_lifted_revocations(self._database, lifted)
 
-    def _find_change(self, checkpoints: dict[str, str]) -> Literal["is new", "was restored"] | None:
+    def _find_change(
+        self, checkpoints: dict[str, str]
+    ) -> Literal["is new", "was restored"] | BrokerUnavailable | None:
         """Compare the database with checkpoints that were read earlier."""
         try:
             with open_database(str(self._database)) as file:
@@ -165,6 +167,9 @@ class SqliteHistoryFile(HistoryFile):
                 )
                 return "was restored" if lost else None
         except sqlite3.Error as error:
+            if is_journal_pending(error):
+                # The reader blames a raised error on the history file, and raises a returned one.
+                return BrokerUnavailable(f"Cannot use the database {self._database}: {error}")
             if _is_temporary(error):
                 raise
             return None  # the outbox reports it, and the next start checks again

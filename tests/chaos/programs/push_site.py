@@ -35,7 +35,7 @@ class Server(BaseApplication):
             self.cfg.set(name, value)
 
     def load(self):
-        app = create_app(sys.argv[1], wsgi_push=True)
+        app = create_app(sys.argv[1], wsgi_push=True, wsgi_max_streams=None)
         app.add_url_rule("/pid", "pid", lambda: str(os.getpid()))
         return app
 

@@ -30,6 +30,7 @@ except ImportError:
     require_modules("sql", "sqlalchemy", "greenlet")
     raise
 
+from tidegate.backends.sql.connect_listeners import guard_connect_listeners
 from tidegate.backends.sql.drivers import (
     CONNECT_TIMEOUT,
     MySqlConnector,
@@ -157,7 +158,9 @@ class Database:
     def engine(self) -> AsyncEngine:
         """The connection pool. Raises `MissingExtra` if the driver is not installed."""
         if self._engine is None:
-            self._engine = self._create_engine()
+            engine = self._create_engine()
+            guard_connect_listeners(engine.sync_engine)
+            self._engine = engine
         return self._engine
 
     def follow_test_database(self) -> None:

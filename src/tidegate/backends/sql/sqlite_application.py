@@ -79,11 +79,11 @@ def search_application(path: str) -> None:
 
 @contextmanager
 def open_database(path: str) -> Iterator[sqlite3.Connection]:
-    """Open an application's existing file, with explicit transactions. Raises `sqlite3.Error`."""
+    """Open an application's file read-only, with explicit transactions. Raises `sqlite3.Error`."""
     search_application(path)
     connect = build_factory(OpenedFile(path))
     try:
-        uri = f"{Path(path).as_uri()}?mode=rw"
+        uri = f"{Path(path).as_uri()}?mode=ro"
         with closing(connect(uri, uri=True, isolation_level=None)) as connection:
             yield connection
     except Exception as error:  # noqa: BLE001 - each copy of SQLite has its own exceptions

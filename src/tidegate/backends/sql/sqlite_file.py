@@ -15,19 +15,21 @@ from __future__ import annotations
 import os
 import threading
 import time
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 from weakref import WeakSet
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.forking import warn_of_open_connection
 from tidegate.backends.sql.sqlite_library import find_library
-from tidegate.backends.sql.sqlite_wal import close_connection
+from tidegate.backends.sql.sqlite_wal import close_connection, close_read_only
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from sqlalchemy import Engine
 
@@ -37,6 +39,7 @@ _RETRY_SECONDS: Final = 0.001
 _in_use: Final[set[OpenedFile]] = set()
 _connections: Final[WeakSet[_Connection]] = WeakSet()  # grows under `_fork_lock`
 _fork_lock: Final = threading.RLock()  # held during a fork, so that no connection opens
+_read_only: Final = ContextVar("tidegate_read_only", default=False)
 
 
 class OpenedFile:
@@ -67,20 +70,26 @@ class _Connection:
     `build_factory` combines it with the connection class of a copy of SQLite.
     """
 
-    def __init__(self, file: OpenedFile, thread: int, *args: Any, **options: Any) -> None:
+    def __init__(
+        self, file: OpenedFile, thread: int, name: str, *args: Any, **options: Any
+    ) -> None:
         self.file = file
+        self._is_read_only = str(name).endswith("?mode=ro")
         self.is_closed = False
         self.thread: int | None = thread  # of its event loop; `None` once a fork has given up on it
         with _fork_lock:
-            super().__init__(*args, **options)
+            super().__init__(name, *args, **options)  # type: ignore[call-arg]
             _connections.add(self)
 
     def close(self) -> None:
         close = super().close  # type: ignore[misc]
+        _, connection_class = type(self).__bases__  # see `_combine`
         if self.is_closed or self.file.is_old():  # the path leads to another file's WAL
             close()
+        elif self._is_read_only:
+            connection = cast("sqlite3.Connection", self)
+            close_read_only(self.file.path, connection, close, connection_class)
         else:
-            _, connection_class = type(self).__bases__  # see `_combine`
             close_connection(self.file.path, close, connection_class)
         self.is_closed = True
 
@@ -111,6 +120,21 @@ def open_with_library(engine: Engine, path: str) -> None:
         options["factory"] = build_factory(OpenedFile(path))
 
 
+@contextmanager
+def request_read_only() -> Iterator[None]:
+    """Make the engines of `follow_file` open read-only connections; `fetch_row` says why."""
+    token = _read_only.set(True)
+    try:
+        yield
+    finally:
+        _read_only.reset(token)
+
+
+def is_read_only_requested() -> bool:
+    """Return whether the caller runs inside `request_read_only`."""
+    return _read_only.get()
+
+
 def follow_file(engine: Engine, path: str) -> None:
     """Keep an unpooled engine off a replaced file, and never create a deleted one again."""
     import sqlalchemy as sa  # noqa: PLC0415 - a Django process that only writes needs none
@@ -130,7 +154,9 @@ def follow_file(engine: Engine, path: str) -> None:
             raise OSError("the file was replaced")
         existed = file.identity is not None
         if existed:  # it may be deleted before the connection's thread opens it
-            args[0], options["uri"] = f"{Path(path).as_uri()}?mode=rw", True
+            mode = "ro" if is_read_only_requested() else "rw"
+            args[0] = f"{Path(path).as_uri()}?mode={mode}"
+            options["uri"] = True
 
     @sa.event.listens_for(engine, "checkout")
     def acquire(_connection: object, record: Any, _proxy: object) -> None:

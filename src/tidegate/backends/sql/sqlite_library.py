@@ -26,6 +26,10 @@ _EXCEPTIONS: Final = (
     *("Warning", "Error", "InterfaceError", "DatabaseError", "DataError", "OperationalError"),
     *("IntegrityError", "InternalError", "ProgrammingError", "NotSupportedError"),
 )
+_JOURNAL_PENDING: Final = (
+    "the database has the journal of an unfinished transaction, which Tidegate's reads never roll "
+    "back. If its process has crashed, your application's next query recovers the file."
+)
 _USUAL_VFS: Final = {"unix", "unix-excl", "win32", "win32-longpath", "memdb"}
 
 
@@ -118,7 +122,9 @@ def is_second_copy_loaded() -> bool:
 
 
 def translate_error(error: Exception) -> Exception:
-    """Return the `sqlite3` exception for that of another copy, and any other error unchanged."""
+    """Return the `sqlite3` exception for that of another copy, and any other error itself."""
+    if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY_ROLLBACK:
+        error.args = (_JOURNAL_PENDING,)  # SQLite says "attempt to write a readonly database"
     if isinstance(error, sqlite3.Error) or not hasattr(error, "sqlite_errorcode"):
         return error
     standard_class = STANDARD.exceptions.get(type(error).__name__, sqlite3.Error)

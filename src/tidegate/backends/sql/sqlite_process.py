@@ -17,9 +17,9 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
-from tidegate.backends.sql.sqlite_wal import close_connection, has_unlocked_wal
+from tidegate.backends.sql.sqlite_wal import close_connection, close_read_only, has_unlocked_wal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -108,7 +108,7 @@ def fetch_row(
     is_replaced: Callable[[], bool],
     *,
     connect: Callable[..., sqlite3.Connection] = sqlite3.Connection,
-    options: str = "mode=rw",
+    options: Literal["mode=ro", "mode=ro&readonly_shm=1", "mode=rw"] = "mode=ro",
 ) -> Any:
     """Open an existing file, return the first row of a query or ``None``, and close the file.
 
@@ -120,8 +120,9 @@ def fetch_row(
         values: its parameters.
         is_replaced: returns whether the path leads to another file by now.
         connect: the connection class of a copy of SQLite.
-        options: those of the URI. The default is not ``mode=ro``, because a connection that is
-            really the last has to fold the WAL into the file.
+        options: those of the URI. A writable connection rolls back a journal that no process has
+            locked. If its process has only lost its locks, that undoes half of an open
+            transaction. So use ``mode=rw`` only for Tidegate's own files.
 
     Raises:
         sqlite3.Error: the file is unusable, or it stayed locked for about 50 ms; see `is_busy`.
@@ -137,21 +138,30 @@ def fetch_row(
                 rows = connection.execute(query, values).fetchall()
                 return rows[0] if rows else None
             except connection.Error as error:
-                if attempts_left == 0 or not is_busy(error):
+                if attempts_left == 0 or not is_busy(error) or is_journal_pending(error):
                     raise
             time.sleep(_RETRY_SECONDS)
         return None
     finally:
         if is_replaced():  # the path leads to another file's WAL
             connection.close()
-        else:
+        elif options == "mode=ro":
+            close_read_only(path, connection, connection.close, connect)
+        elif options == "mode=rw":
             close_connection(path, connection.close, connect)
+        else:
+            connection.close()  # it has not used the ``-shm`` file, and must leave the WAL alone
 
 
 def is_busy(error: BaseException | None) -> bool:
-    """Return whether an error comes from another connection's lock."""
+    """Return whether an error comes from another connection's lock or transaction."""
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    return code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL}
+    return code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL} or is_journal_pending(error)
+
+
+def is_journal_pending(error: BaseException | None) -> bool:
+    """Return whether a read-only connection has found a journal that no process has locked."""
+    return getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY_ROLLBACK
 
 
 def serve(path: str) -> None:

@@ -8,6 +8,9 @@ writing to the deleted WAL, and lose those commits.
 It still has its lock on the ``-shm`` file, so this module also asks there. If that lock is held, a
 read-only connection closes last. It cannot lock the database for writing, and so deletes nothing.
 
+For the same reason, a read-only connection that really was the last leaves the WAL unfolded, and a
+copy of the file would lack its commits. So a writable connection follows it if nobody else remains.
+
 The reading process imports this module, which therefore needs only the standard library.
 """
 
@@ -32,6 +35,8 @@ _IN_USE_BYTE: Final = 128
 """Each process that uses the WAL has a shared lock here; see https://sqlite.org/walformat.html."""
 
 _ATTACH_SECONDS: Final = 1.0
+_FOLD_ATTEMPTS: Final = 5
+"""Each fails only if another process opens and closes the database during the attempt."""
 
 
 class _FileId(NamedTuple):
@@ -56,13 +61,29 @@ def close_connection(
         close: closes the connection.
         connect: opens another one with the same copy of SQLite.
     """
-    try:
+    if _close_keeping_wal(path, close, connect):
+        _fold_unused_wal(path, connect, close)
+
+
+def close_read_only(
+    path: str,
+    connection: sqlite3.Connection,
+    close: Callable[[], None],
+    connect: Callable[..., sqlite3.Connection],
+) -> None:
+    """Like `close_connection`, for a connection that was opened with ``mode=ro``."""
+    journal_mode = None
+    # Each copy of SQLite has its own exceptions. If the file is locked, its user closes later.
+    with suppress(Exception):
+        connection.execute("PRAGMA busy_timeout = 0").fetchall()
+        ((journal_mode,),) = connection.execute("PRAGMA journal_mode").fetchall()
+    if journal_mode == "wal":
         if is_used_elsewhere(path):
-            _close_beside_reader(path, close, connect)
-    finally:
-        close()
-        with _get_lock():
-            _close_deleted_files()
+            close()  # that process may leave before this has returned, so the next line asks again
+        _fold_unused_wal(path, connect, close)
+    close()
+    with _get_lock():
+        _close_deleted_files()
 
 
 def is_used_elsewhere(path: str) -> bool:
@@ -87,15 +108,48 @@ def has_unlocked_wal(path: str) -> bool:
     return Path(f"{path}-shm").exists() and not is_used_elsewhere(path)
 
 
+def _fold_unused_wal(
+    path: str, connect: Callable[..., sqlite3.Connection], close_previous: Callable[[], None]
+) -> None:
+    """Close a writable connection last. It opens first, so that the WAL never looks abandoned."""
+    uri = f"{Path(path).as_uri()}?mode=rw"
+    with suppress(Exception):  # the file is locked or gone, so it is not ours to fold
+        for _ in range(_FOLD_ATTEMPTS):
+            if is_used_elsewhere(path):
+                return  # that process closes later
+            last = connect(uri, timeout=0, uri=True)
+            try:
+                last.execute("PRAGMA schema_version").fetchall()
+                close_previous()
+            finally:
+                has_kept_wal = _close_keeping_wal(path, last.close, connect)
+            if not has_kept_wal:
+                return
+
+
+def _close_keeping_wal(
+    path: str, close: Callable[[], None], connect: Callable[..., sqlite3.Connection]
+) -> bool:
+    """Close a writable connection. Return whether a read-only one has closed after it."""
+    try:
+        return is_used_elsewhere(path) and _close_beside_reader(path, close, connect)
+    finally:
+        close()
+        with _get_lock():
+            _close_deleted_files()
+
+
 def _close_beside_reader(
     path: str, close: Callable[[], None], connect: Callable[..., sqlite3.Connection]
-) -> None:
+) -> bool:
     uri = f"{Path(path).as_uri()}?mode=ro"
     # Each copy of SQLite has its own exceptions. A file that cannot be read has no WAL to keep.
     with suppress(Exception), closing(connect(uri, timeout=_ATTACH_SECONDS, uri=True)) as reader:
         reader.execute("PRAGMA schema_version").fetchall()  # the first read opens the WAL
         if is_used_elsewhere(path):  # otherwise the caller closes last, and folds the WAL
             close()
+            return True
+    return False
 
 
 def _get_lock() -> threading.Lock:

@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.forking import ForkGuard
@@ -188,7 +188,12 @@ class SqliteWatcher:
             self._loop.call_soon_threadsafe(function)
 
 
-def read_row(path: str, query: str, values: Mapping[str, Any]) -> Any:
+def read_row(
+    path: str,
+    query: str,
+    values: Mapping[str, Any],
+    options: Literal["mode=ro", "mode=rw"] = "mode=ro",
+) -> Any:
     """Run `fetch_row` in this process, where forks and connections to a newer file wait for it."""
     file = OpenedFile(path)
 
@@ -198,7 +203,7 @@ def read_row(path: str, query: str, values: Mapping[str, Any]) -> Any:
     connect = find_library(path).connection_class
     with _get_fork_guard(os.getpid()).lock:
         try:
-            return fetch_row(path, query, values, is_replaced, connect=connect)
+            return fetch_row(path, query, values, is_replaced, connect=connect, options=options)
         except Exception as error:  # noqa: BLE001 - each copy of SQLite has its own exceptions
             raise translate_error(error) from None
         finally:

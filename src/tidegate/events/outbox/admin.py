@@ -26,7 +26,7 @@ from tidegate.events.outbox.relay.slot_lease import has_claims
 from tidegate.events.outbox.relay.store import CHUNK
 from tidegate.events.outbox.row import REQUEUED, accepted_targets, unescape_error
 from tidegate.events.outbox.writer import EVENT_COLUMNS, SLOTS
-from tidegate.events.sql.database import unit_of_work
+from tidegate.events.sql.database import read_only_work, unit_of_work
 from tidegate.events.sql.migrations import is_upgraded
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ class OutboxAdmin:
         self._upgraded = self._upgraded or await is_upgraded(self._database, self._tables)
         return self._upgraded
 
-    @unit_of_work
+    @read_only_work
     async def status(self) -> OutboxStatus:
         """Count the rows, and list the relays and the subscriptions."""
         outbox = self._tables.outbox
@@ -175,7 +175,7 @@ class OutboxAdmin:
                 handlers=handlers,
             )
 
-    @unit_of_work
+    @read_only_work
     async def records(
         self,
         status: str | None = None,
@@ -226,7 +226,7 @@ class OutboxAdmin:
             return [source, _Source(history, [*conditions, self._is_unread(progress)])]
         return [source]
 
-    @unit_of_work
+    @read_only_work
     async def frame(self, row_id: int) -> bytes | None:
         """Return the stored CloudEvents JSON of an outbox row, or ``None`` if it does not exist."""
         outbox = self._tables.outbox

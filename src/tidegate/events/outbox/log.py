@@ -236,7 +236,7 @@ def read_history_file(log: Log) -> HistoryFile:
         Path(log.history).stat()
         try:
             values = {"source": log.source, "now": time.time()}
-            store, value, nodes = read_row(log.history, _SELECT_HISTORY_FILE, values)
+            store, value, nodes = read_row(log.history, _SELECT_HISTORY_FILE, values, "mode=rw")
         except sqlite3.Error as error:
             if is_busy(error):
                 raise

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -14,6 +15,7 @@ from msgspec.structs import asdict
 
 from tidegate._internal.health import Monitored, Problems
 from tidegate._internal.tasks import Jobs, on_the_second
+from tidegate.backends.sql.sqlite_file import request_read_only
 from tidegate.checkpoints import LogStore
 from tidegate.config import load_config
 from tidegate.errors import (
@@ -34,7 +36,7 @@ from tidegate.events.outbox.relay.log_reader import LogReader
 from tidegate.events.outbox.relay.log_relays import RelayControl
 from tidegate.events.outbox.sqlalchemy_writer import Writer
 from tidegate.events.outbox.writer import build_row
-from tidegate.events.sql.database import unit_of_work
+from tidegate.events.sql.database import read_only_work, unit_of_work
 from tidegate.events.sql.migrations import check_schema, is_upgraded
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.base import Capabilities, PreparesRelay
@@ -157,10 +159,14 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     async def start(self) -> None:
         """Check that the database is reachable and has the tables."""
+        # A relay without a log writes anyway. It may also be a SQLite file's only user, so that no
+        # other connection would recover the file after a crash.
+        is_writer = self.runs_relay and self._context is not None and self._log is None
         try:
             self._database.share()
-            await self._database.run(check_schema(self._database))
-            self._upgraded = await self._database.run(is_upgraded(self._database, self._tables))
+            with nullcontext() if is_writer else request_read_only():
+                await self._database.run(check_schema(self._database))
+                self._upgraded = await self._database.run(is_upgraded(self._database, self._tables))
         except BaseException:
             await self._database.close()
             raise
@@ -272,18 +278,15 @@ class OutboxTransport(PreparesRelay, Monitored):
         """Raise `SubscribeUnsupported`; handlers subscribe to the relay's targets."""
         raise SubscribeUnsupported(self.name)
 
+    @read_only_work
     async def run_sync(self, check: Callable[[sa.Connection], None]) -> None:
-        """Call a function with a connection of the running transport.
+        """Call a function that only reads, with a connection of the running transport.
 
         Raises:
             DatabaseUnavailable: connecting or a statement failed.
         """
-
-        async def run() -> None:
-            async with self._database.connect() as connection:
-                await connection.run_sync(check)
-
-        await self._database.run(run())
+        async with self._database.connect() as connection:
+            await connection.run_sync(check)
 
     async def flush_backlog(self) -> None:
         """Wait until relays have sent the rows that are waiting now, and delete expired ones.

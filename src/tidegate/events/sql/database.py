@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar, cast
 
 from tidegate.backends.sql.database import TIMEOUT, Database
+from tidegate.backends.sql.sqlite_file import request_read_only
 
 _T = TypeVar("_T")
 _Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -69,6 +70,17 @@ def unit_of_work(method: _Method) -> _Method:
     @functools.wraps(method)
     async def run(self: Any, *args: Any, **options: Any) -> Any:
         return await self._database.run(method(self, *args, **options))
+
+    return cast("_Method", run)
+
+
+def read_only_work(method: _Method) -> _Method:
+    """Like `unit_of_work`, for a method that must not recover or change a SQLite file."""
+
+    @functools.wraps(method)
+    async def run(self: Any, *args: Any, **options: Any) -> Any:
+        with request_read_only():
+            return await self._database.run(method(self, *args, **options))
 
     return cast("_Method", run)
 

@@ -44,19 +44,12 @@ class StreamCapacity:
 
     def acquire(self) -> bool:
         """Count a stream until `release`, or return ``False`` if its client has to poll."""
-        if self._limit is not None and self._streams >= self._limit:
-            self._warn_once(
-                "This process pushes to its limit of %d streams, so further clients poll. %s",
-                self._limit,
-                _ADVICE,
-            )
+        is_full = self._limit is not None and self._streams >= self._limit
+        if not self._has_warned and (is_full or self._is_unlimited_for_presence):
+            self._has_warned = True
+            self._warn()
+        if is_full:
             return False
-        if self._is_unlimited_for_presence:
-            self._warn_once(
-                "Streams are not limited, because clients that poll would be missing from "
-                "presence. %s",
-                _ADVICE,
-            )
         self._streams += 1
         return True
 
@@ -64,8 +57,17 @@ class StreamCapacity:
         """Call it once for each successful `acquire`."""
         self._streams -= 1
 
-    def _warn_once(self, message: str, *arguments: object) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            enable_loggers()
-            _LOG.warning(message, *arguments)
+    def _warn(self) -> None:
+        enable_loggers()
+        if self._is_unlimited_for_presence:
+            _LOG.warning(
+                "Streams are not limited, because clients that poll would be missing from "
+                "presence. %s",
+                _ADVICE,
+            )
+        else:
+            _LOG.warning(
+                "This process pushes to its limit of %d streams, so further clients poll. %s",
+                self._limit,
+                _ADVICE,
+            )

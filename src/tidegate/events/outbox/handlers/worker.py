@@ -22,7 +22,7 @@ from tidegate.errors import (
     TidegateError,
     UnknownPayload,
 )
-from tidegate.events.attempts import judge_failure
+from tidegate.events.attempts import delay_undecodable, judge_failure
 from tidegate.events.codec import decode
 from tidegate.events.dispatch import Dispatcher
 from tidegate.events.dlq import dead_letter, describe_error
@@ -401,6 +401,9 @@ class Worker:
         """Schedule a retry of a job whose handler has raised, or mark it dead."""
         retry = self._spec.retry or _ONCE
         error, counts, delay = judge_failure(retry, error, job.attempts + 1)
+        # A handler's own exceptions arrive as `HandlerCrashed`, so this one is from decoding.
+        if delay is None and isinstance(error, UnknownPayload):
+            delay = delay_undecodable(retry, error, job.attempts + 1)
         if counts:
             job.attempts = job.attempts + 1
             job.crashes = 0

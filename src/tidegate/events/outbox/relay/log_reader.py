@@ -40,7 +40,7 @@ from tidegate._internal.activity import Sleeper
 from tidegate._internal.clock import monotonic
 from tidegate._internal.tasks import Jobs, on_the_second, wait_for_event
 from tidegate.backends.sql.database import TIMEOUT
-from tidegate.backends.sql.sqlite_process import is_busy
+from tidegate.backends.sql.sqlite_process import is_busy, is_journal_pending
 from tidegate.backends.sql.sqlite_watcher import SqliteWatcher
 from tidegate.checkpoints import Append, build_log_checkpoint
 from tidegate.errors import Permanent, TransportUnavailable, UnknownNamespace, UnknownPayload
@@ -72,6 +72,9 @@ _IDLE_SECONDS: Final = 5.0
 _RETRY_SECONDS: Final = 0.5
 _STALL_SECONDS: Final = 5.0
 _CATCH_UP_SECONDS: Final = 20.0
+_JOURNAL_SECONDS: Final = 10.0
+"""A journal that is pending for this long is logged. Reads go on until it has been recovered."""
+
 _BURST_ROWS_PER_SECOND: Final = 100
 _REST_SECONDS: Final = 0.4
 """The pause between reads in a burst of commits. Each read costs as much CPU as many events."""
@@ -282,7 +285,8 @@ class LogReader(Sleeper):
         except sqlite3.Error as error:
             self._changed = True
             self._busy_since = min(self._busy_since, monotonic())
-            if not is_busy(error) or monotonic() > self._busy_since + TIMEOUT:
+            timeout = _JOURNAL_SECONDS if is_journal_pending(error) else TIMEOUT
+            if not is_busy(error) or monotonic() > self._busy_since + timeout:
                 raise self._database.translate(error) from error
         except BaseException:
             self._changed = True
