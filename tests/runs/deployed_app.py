@@ -3,8 +3,9 @@
 import asyncio
 import os
 import signal
+import socket
 import sys
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 from starlette.applications import Starlette
@@ -29,14 +30,23 @@ async def answer(*, is_long):
     yield "last"
 
 
+async def answer_slowly(seconds):
+    for _ in range(seconds * 10):
+        yield "word "
+        await asyncio.sleep(0.1)
+
+
 async def save(status, _):
-    print("saved", status, flush=True)
+    print(f"saved {status}", flush=True)  # In one write, because processes share the pipe.
 
 
 async def handle(request):
     match request.url.path.split("/")[1:]:
         case ["chat", chat]:
             source = answer(is_long=chat == "long")
+            return await ai_sdk.stream(runs, request, chat, source, user=1, on_end=save)
+        case ["timed", chat, seconds]:
+            source = answer_slowly(int(seconds))
             return await ai_sdk.stream(runs, request, chat, source, user=1, on_end=save)
         case ["start"]:
             await runs.start("long", answer(is_long=True), user=1, on_end=save)
@@ -52,8 +62,20 @@ async def handle(request):
     return JSONResponse({"pid": os.getpid(), "draining": gateway.drain.draining})
 
 
+def chain_own_handler():
+    previous = signal.getsignal(signal.SIGTERM)
+
+    def handler(number, frame):
+        print("own handler", flush=True)
+        previous(number, frame)
+
+    signal.signal(signal.SIGTERM, handler)
+
+
 @asynccontextmanager
 async def lifespan(_):
+    if "OWN_HANDLER" in os.environ:
+        chain_own_handler()
     async with gateway, runs:
         yield
         print("closing the pools", flush=True)
@@ -68,7 +90,7 @@ def cancel_all():
 
 
 async def produce():
-    if sys.argv[1] == "cancel":
+    if sys.argv[1] in {"cancel", "cancel-listening"}:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, cancel_all)
     async with gateway, runs:
         run = await runs.start("task", answer(is_long=True), user=1, on_end=save)
@@ -83,5 +105,7 @@ if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores it.
     if sys.argv[1] == "exit":
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
-    with suppress(asyncio.CancelledError):
+    with ExitStack() as stack, suppress(asyncio.CancelledError):
+        if sys.argv[1] == "cancel-listening":  # as for Prometheus
+            stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         asyncio.run(produce())

@@ -7,12 +7,15 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from sqlalchemy import MetaData, create_engine
+from starlette.applications import Starlette
 from starlette.requests import Request
 
-from tests.runs.support import first_event, node, read, script
+from tests.runs.support import Save, first_event, node, read, script
 from tests.support.servers import eventually
-from tidegate import Gateway
-from tidegate.errors import RunRefused
+from tidegate import Gateway, Live
+from tidegate.errors import BrokerUnavailable, RunRefused
+from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.integrations import ag_ui, ai_sdk, openai
 from tidegate.runs import RunFailed, Runs
 
@@ -51,16 +54,19 @@ async def run_tool(calls, *items):
         yield item
 
 
-@asynccontextmanager
-async def receive(response):
-    """Send a response in the background, and yield the growing list of its chunks."""
-    chunks = []
-
+async def read_to_end(response, chunks):
     async def send(message):
         lines = message.get("body", b"").splitlines()
         chunks.extend(json.loads(line[6:]) for line in lines if line.startswith(b"data: {"))
 
-    task = asyncio.create_task(response(SCOPE, asyncio.Event().wait, send))
+    await response(SCOPE, asyncio.Event().wait, send)
+
+
+@asynccontextmanager
+async def receive(response):
+    """Send a response in the background, and yield the growing list of its chunks."""
+    chunks = []
+    task = asyncio.create_task(read_to_end(response, chunks))
     try:
         yield chunks
     finally:
@@ -309,3 +315,153 @@ async def test_the_documented_decoder_turns_frames_into_chunks():
             await ai_sdk.start(runs, "k", names["decode_frames"](frames), user=1)
         )
     assert chunks[1:] == [{"type": "data-x", "data": 1}, {"type": "finish"}]
+
+
+# -- the end of a follower -----------------------------------------------------------------
+
+
+async def test_max_age_ends_a_follower_after_its_current_run():
+    released = asyncio.Event()
+
+    async def answer():
+        yield "first"
+        await released.wait()
+        yield "last"
+
+    async with node() as runs:
+        await ag_ui.start(runs, build_input("t", "current"), answer(), user=1)
+        response = await ag_ui.connect(runs, Request(SCOPE), "t", user=1, max_age=0.5)
+        chunks = []
+        reading = asyncio.create_task(read_to_end(response, chunks))
+        await eventually(lambda: chunks)
+        await asyncio.sleep(0.6)
+        released.set()
+        await eventually(lambda: chunks[-1]["type"] in {"RUN_FINISHED", "RUN_ERROR"})
+        await ag_ui.start(runs, build_input("t", "later"), script("secret"), user=1)
+        await asyncio.wait_for(reading, 30)
+    assert [chunk["delta"] for chunk in chunks if "delta" in chunk] == ["first", "last"]
+    assert chunks[-1]["type"] == "RUN_FINISHED"
+
+
+@asynccontextmanager
+async def open_runs(host, folder, **options):
+    if host is Gateway:
+        async with Gateway("memory:", **options) as gateway, Runs(gateway) as runs:
+            yield runs
+        return
+    engine = create_engine(f"sqlite:///{folder}/site.db")
+    metadata = MetaData()
+    live = Live(engine, metadata=metadata, **options)
+    metadata.create_all(engine)
+    app = Starlette()
+    live.channels(app, "/live")(lambda _: [])
+    async with app.router.lifespan_context(app):
+        yield live.runs
+    engine.dispose()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("follow", [ag_ui.connect, ai_sdk.follow])
+@pytest.mark.parametrize(
+    ("host", "host_options", "call_options", "ends"),
+    [
+        (Gateway, {}, {}, True),
+        (Gateway, {}, {"max_age": None}, False),
+        (Gateway, {"max_age": 600}, {}, False),
+        (Live, {"max_age": 0.05}, {}, True),
+        (Live, {"max_age": None}, {}, False),
+        (Live, {"max_age": None}, {"max_age": 0.05}, True),
+    ],
+)
+async def test_max_age_defaults_to_the_applications(
+    tmp_path, monkeypatch, *, follow, host, host_options, call_options, ends
+):
+    monkeypatch.setattr("tidegate.runs.runs._FOLLOWER_MAX_AGE", 0.05)
+    async with open_runs(host, tmp_path, **host_options) as runs:
+        response = await follow(runs, Request(SCOPE), "t", user=1, **call_options)
+        reading = asyncio.create_task(read_to_end(response, []))
+        await asyncio.wait([reading], timeout=30 if ends else 0.3)
+        assert reading.done() == ends
+    await asyncio.wait_for(reading, 30)
+
+
+async def test_a_follower_rejects_an_invalid_max_age():
+    async with node() as runs:
+        with pytest.raises(ValueError, match="max_age must be positive"):
+            await ag_ui.connect(runs, Request(SCOPE), "t", user=1, max_age=0)
+
+
+# -- deleted threads -----------------------------------------------------------------------
+
+
+async def is_resumable(runs, thread, run_id, user=1):
+    response = await ag_ui.resume(runs, Request(SCOPE), thread, run_id, user=user)
+    return response.status_code == 200
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("where", [0, 1])
+async def test_discard_stops_and_deletes_all_runs_of_a_thread(nodes, key, where):
+    producer = nodes[0]
+    other_thread = f"other {key}"
+    for thread, user in (key, 1), (key, 2), (other_thread, 1):
+        run = await ag_ui.start(producer, build_input(thread, "old"), script("old"), user=user)
+        await run.wait()
+    save = Save()
+    source = script("partial", 600.0)
+    running = await ag_ui.start(producer, build_input(key, "new"), source, user=1, on_end=save)
+    await first_event(running)
+
+    for _ in range(2):
+        await ag_ui.discard(nodes[where], key, user=1)
+    assert await running.wait() == "stopped"
+    assert save.calls == 0
+    assert (await read(running))[0] == []
+    assert not await is_resumable(producer, key, "old")
+    assert not await is_resumable(producer, key, "new")
+    assert await is_resumable(producer, key, "old", user=2)
+    assert await is_resumable(producer, other_thread, "old")
+
+    async with receive(await ag_ui.connect(nodes[1], Request(SCOPE), key, user=1)) as chunks:
+        await asyncio.sleep(0.2)
+        await ag_ui.start(producer, build_input(key, "again"), script("again"), user=1)
+        await eventually(lambda: chunks and chunks[-1]["type"] == "RUN_FINISHED")
+    assert {chunk["runId"] for chunk in chunks if "runId" in chunk} == {"again"}
+
+
+@pytest.mark.slow
+async def test_discard_finds_the_oldest_runs_of_a_long_thread(nodes, key, monkeypatch):
+    monkeypatch.setattr("tidegate.runs.claims._MAX_REMEMBERED", 2)
+    a, b = nodes
+    run_ids = [str(number) for number in range(5)]
+    for run_id in run_ids:
+        await (await ag_ui.start(a, build_input(key, run_id), script("x"), user=1)).wait()
+    await ag_ui.discard(b, key, user=1)
+    assert [run_id for run_id in run_ids if await is_resumable(a, key, run_id)] == []
+
+
+async def test_a_failed_discard_can_be_repeated():
+    class FailingOnce(MemoryBroker):
+        has_failed = False
+
+        async def remove_history(self, channel):
+            if not self.has_failed:
+                self.has_failed = True
+                raise BrokerUnavailable("injected")
+            return await super().remove_history(channel)
+
+    async with node(FailingOnce()) as runs:
+        started = []
+        for run_id in "old", "new":
+            started.append(await ag_ui.start(runs, build_input("t", run_id), script("x"), user=1))
+            await started[-1].wait()
+        with pytest.raises(BrokerUnavailable):
+            await ag_ui.discard(runs, "t", user=1)
+        await ag_ui.discard(runs, "t", user=1)
+        assert [await read(run) for run in started] == [([], "stopped")] * 2
+
+
+async def test_discard_refuses_an_anonymous_thread():
+    async with node() as runs:
+        with pytest.raises(ValueError, match="user=None"):
+            await ag_ui.discard(runs, "t", user=None)
