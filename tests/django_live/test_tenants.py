@@ -24,9 +24,18 @@ from django_tenants.models import DomainMixin, TenantMixin
 class Firm(TenantMixin): pass
 class Domain(DomainMixin): pass
 """,
+    "notes/llm.py": """
+async def answer(question):
+    yield f"about {question}"
+""",
+    "asgi.py": """
+from tidegate.django.asgi import get_asgi_application
+application = get_asgi_application()
+""",
     "urls.py": """
 from django.http import HttpResponse
 from django.shortcuts import render
+from notes import answers
 from notes.live import follow_notes
 from tidegate.django.runtime import get_runtime
 
@@ -52,6 +61,8 @@ urlpatterns[:0] = [
     path("add", add),
     path("notes", follow_notes),
     path("revoke", revoke),
+    path("ask/<int:chat_id>", answers.ask),
+    path("read/<int:chat_id>", answers.read),
     path("live/", include("tidegate.django.urls")),
 ]
 """,
@@ -89,10 +100,7 @@ for invalid in "no.such.function", 7:
 """
 
 
-@pytest.mark.backends  # django-tenants is in the dependency group `dev`
-@pytest.mark.parametrize("limits_calls", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_the_guide(create_project, limits_calls):
-    project = create_project("postgres")
+def set_up_guide(project, *, limits_calls=False):
     project.configure(f"{SETTINGS}TENANT_LIMIT_SET_CALLS = {limits_calls}")
     guide = {one.name: one.text for one in fences(ROOT / "docs/guides/tenants.md") if one.name}
     for name, text in (FILES | guide).items():
@@ -101,6 +109,13 @@ def test_the_guide(create_project, limits_calls):
             file.write(text)
     project.configure("INSTALLED_APPS = list(dict.fromkeys(SHARED_APPS + TENANT_APPS))")
     project.execute(SET_UP)
+
+
+@pytest.mark.backends  # django-tenants is in the dependency group `dev`
+@pytest.mark.parametrize("limits_calls", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_the_guide(create_project, limits_calls):
+    project = create_project("postgres")
+    set_up_guide(project, limits_calls=limits_calls)
     with (
         project.serve("runserver") as server,
         log_in(server, "ada") as north,
@@ -121,6 +136,27 @@ def test_the_guide(create_project, limits_calls):
             assert next(results)["data"] == {"result": []}
             assert post(north, "/add") == post(south, "/add") == 200
             assert next(results)["data"] == {"result": [{"id": 2, "text": "south"}]}
+
+
+@pytest.mark.backends
+def test_tenants_with_equal_ids_have_their_own_runs(create_project):
+    project = create_project("postgres")
+    set_up_guide(project)
+    project.configure('DATABASES["default"]["ATOMIC_REQUESTS"] = False')  # for async views
+    with (
+        project.serve("asgi") as server,
+        log_in(server, "ada") as north,
+        log_in(str(server).replace("127.0.0.1", "localhost"), "ada") as south,
+    ):
+        assert post(north, "/ask/1", question="salaries") == 202
+        assert "about salaries" in north.get("/read/1").text
+        assert south.get("/read/1").status_code == 404
+        assert post(south, "/ask/1", question="lunch") == 202
+        for client, own, other in (south, "lunch", "salaries"), (north, "salaries", "lunch"):
+            for path in "/read/1", "/":  # The page lists what `on_end` has saved.
+                text = client.get(path).text
+                assert f"about {own}" in text
+                assert other not in text
 
 
 def test_a_database_for_each_tenant(create_project):
