@@ -6,28 +6,36 @@ import { build } from "esbuild";
 import { minify } from "terser";
 
 const MAX_CLIENT_BYTES = 8500;
-const MAX_BLOCKS_BYTES = 25000;
+const MAX_BLOCKS_BYTES = 27000;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;
 const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.";
 // The blocks' script exports nothing, so these can be shortened. List no name that it reads from the
 // DOM or the wire.
 const INTERNAL_PROPERTIES = `
-  accept address applyPage areExpiring assumeDuration attributes avoidsBuffering block cacheToken
-  canRelease clues comment compare confirmVisit conflicts copy current deniedRoutes
-  describeChannels doubtful drafts durationMs emptied end feed fetched fetchPage finish followed
-  forgetClosed frames getToken groups hasDeniedBlock hasShifted hold html inPanel invalidate
-  isCached isChecking isClick isCurrent isFree isPinned isSideEffect item items judgeRelease
-  keepOpen lifetimeMs listBlocks listed listeners listSigned live loader loadMs marker
-  maxEventLength minInterval nested newest news olds onAudiences onComment onControl onData
-  onError onEvent onRestart onStatus openAll outcome owned packed page pair pairInOrder pairs
-  pairUnique parent pinned planNext postpone previous proxyRetries rank readState release renew
-  renumbered reopen repeated replacesList requestLoad rest restores retain retargeted reviver
-  reworded save score serverMs setAudience setChannels shared showStatus signature signatures slot
-  source staleBlocks stallTimeoutMs stamp start sync tag taken tree trees visit waitForRenewal
-  withheld`;
-// The last three keep the code more repetitive, which gzip rewards.
-const COMPRESSION = { passes: 3, hoist_funs: true, comparisons: false, lhs_constants: false };
+  accept address applyPage areExpiring assumeDuration attributes avoidsBuffering baseline block
+  cacheToken canRelease clues comment compare confirmVisit conflicts copy current deniedRoutes
+  describeChannels doubtful drafts durationMs emptied end feed fetched fetchPage findContent
+  finish followed forgetClosed frames getToken groups hasDeniedBlock hasList hasShifted hold html
+  inPanel invalidate isCached isChecking isCurrent isEditor isFree isPinned isSideEffect isTyped
+  item items judgeRelease keepEditor keepOpen lifetimeMs list listBlocks listed listeners listSigned
+  live loader loadMs marker maxEventLength minInterval nested newest news old olds onAudiences
+  onComment onControl onData onError onEvent onRestart onStatus openAll original outcome owned
+  packed page pair pairInOrder pairs pairUnique parent pinned planNext postpone previous
+  proxyRetries rank readState release renew renumbered reopen repeated requestLoad rest restores
+  retain retargeted reviver reworded save score sender serverMs setAudience setChannels shared
+  showStatus signature signatures slot source staleBlocks stallTimeoutMs stamp start swapped
+  swappedAt sync tag taken tree trees versions visit waitForRenewal wasEditor withheld`;
+const COMPRESSION = {
+  passes: 3,
+  // The script reads no property for its side effect, and calls no plain function with `new`.
+  pure_getters: true,
+  unsafe_arrows: true,
+  // These keep the code more repetitive, which gzip rewards.
+  comparisons: false,
+  lhs_constants: false,
+  sequences: false,
+};
 const withoutFullClient = {
   name: "features",
   setup: ({ onLoad }) =>

@@ -1,4 +1,9 @@
 // Notices that a response has replaced one of the page's stylesheets or scripts.
+//
+// An added asset does not count, because data can add it. Nor does one that the page has loaded
+// itself, such as a theme. A query string is ignored once it has changed in two consecutive
+// responses, or has returned to an earlier value. So a ?v= that each worker chooses at its start
+// can cause a reload, but not an endless series.
 import { findBlocks, isInBlock } from "./blocks.js";
 import { stripQuery } from "./swaps.js";
 

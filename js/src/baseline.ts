@@ -23,6 +23,9 @@ interface Baseline {
 /** By start marker. */
 const baselines = new WeakMap<Comment, Baseline>();
 
+/** The start markers of the blocks that a GET of the address, as it was then, has sent. */
+const onceFromPage = new WeakSet<Comment>();
+
 export function findComment({ start }: Block): Comment | undefined {
   const node = start.previousSibling;
   return node instanceof Comment && node.data.startsWith(PREFIX) ? node : undefined;
@@ -86,6 +89,15 @@ export function isFromPage(block: Block): boolean {
   return !origin || origin === hashAddress();
 }
 
+/**
+ * Whether the address has changed while the blocks stayed, as when a modal shows its own address.
+ * That this address lacks the blocks says nothing about the page behind the modal.
+ */
+export function isCovered(): boolean {
+  const blocks = findBlocks(document);
+  return !blocks.some(isFromPage) && blocks.some(({ start }) => onceFromPage.has(start));
+}
+
 /** The CRC-32 that the template tag computes. */
 function hashAddress(): string {
   let path = location.pathname;
@@ -99,6 +111,7 @@ function hashAddress(): string {
 export async function loadBaselines(): Promise<void> {
   const blocks = findWholeBlocks(document);
   const isNew = (block: Block) => baselines.get(block.start)?.packed !== readComment(block).packed;
+  for (const { start } of blocks.filter(isFromPage)) onceFromPage.add(start);
   const posted = blocks.filter((block) => isNew(block) && !isFromPage(block));
   const checksums = posted.flatMap((block) => readField(block, 7).match(/.{8}/g) ?? []);
   protectRejectedForms(posted, new Set(checksums.map(decodeNumber)));
@@ -149,6 +162,7 @@ export function setBaseline(block: Block, trees: Tree[], source?: Block): void {
   const packed = source ? readComment(source).packed : "";
   const comment = findComment(block) ?? new Comment();
   comment.data = `${PREFIX}${hashAddress()} ${packed}   ${readField(source ?? block, 5)}`;
+  onceFromPage.add(block.start);
   if (!comment.parentNode) block.start.before(comment);
   baselines.set(block.start, { packed, trees });
 }

@@ -37,12 +37,29 @@ export function bind(trees: Tree[], parent: Node, nodes: Node[], owned: Set<Node
     const tags = unbound.filter(isTag);
     if (tags.length) bindElements(tags, free.filter(isElement), owned, assign);
     bindTexts(trees, parent, nodes, owned);
+    // Icon libraries put an <svg> in the place of an empty element. Other replacements do not stand
+    // for the element: the rows of "Load more" also take the place of one.
+    for (const tree of tags) {
+      if (isBound(tree, parent) || readText(tree) || tree.children.some(isTag)) continue;
+      const icon = listGap(tree, trees, nodes, owned).find((node) => node instanceof SVGSVGElement);
+      if (icon) assign(tree, icon);
+    }
   }
   for (const tree of trees) {
     if (!tree.children.length || !isBound(tree, parent) || isIgnored(tree)) continue;
     const content = getContent(tree.live);
     bind(tree.children, content, [...content.childNodes], owned);
   }
+}
+
+/** Returns those of `nodes` that are where `tree` belongs among `trees`, and stand for no other. */
+export function listGap(tree: Tree, trees: Tree[], nodes: Node[], owned: Set<Node>): ChildNode[] {
+  const parent = nodes[0]?.parentNode;
+  const earlier = trees.slice(0, trees.indexOf(tree));
+  const previous = earlier.filter(({ live }) => live?.parentNode === parent).at(-1);
+  const rest = nodes.slice(nodes.indexOf(previous?.live as Node) + 1) as ChildNode[];
+  const end = rest.findIndex((node) => owned.has(node) && node !== tree.live);
+  return end < 0 ? rest : rest.slice(0, end);
 }
 
 function bindElements(

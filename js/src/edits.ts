@@ -1,5 +1,10 @@
 // Tells which forms the user has edited. It compares values instead of listening for events,
 // because widgets set values without any, and the user can type before this script has loaded.
+//
+// Ticking a checkbox that selects a row is no edit, or a selection would freeze its list. Such a box
+// has no name, or shares its name with others and has its row's key as its value. "Select all" is a
+// box beside those, in a table's header or footer or with a name like select_all. Boxes are options
+// of a multiple-choice field instead if the server has ticked one, or if their ids count from 0.
 import { getClues } from "./identity.js";
 import { readTrees, type Tree } from "./tree.js";
 
@@ -22,15 +27,18 @@ export function mayBeRejected(form: HTMLFormElement): boolean {
   return kind === "bystander" ? !!form.querySelector(ERRORS) : !!kind;
 }
 
-/** Whether a refresh has shown `newest` with the values of a posted form, and with its errors. */
+/**
+ * Whether a refresh has shown `newest` with the values of a posted form. A refused form can have
+ * the stored values too, so its text and its error markup must also be the same.
+ */
 export function isAccepted(form: HTMLFormElement, newest: HTMLFormElement): boolean {
-  const describeErrors = (parent: Element) =>
-    JSON.stringify([...parent.querySelectorAll(ERRORS)].map(({ textContent }) => textContent));
+  const describeMessages = (parent: Element) =>
+    `${parent.querySelectorAll(ERRORS).length} ${parent.textContent?.match(/\S+/g)}`;
   const values = describeValues(newest);
   const hasValues =
     values === describeValues(form, readDefault) ||
     (values !== "[]" && values === describeValues(form));
-  return hasValues && describeErrors(form) === describeErrors(newest);
+  return hasValues && describeMessages(form) === describeMessages(newest);
 }
 
 export function watchEditors(): void {

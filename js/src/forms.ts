@@ -1,6 +1,8 @@
 // Once the user has edited a form, it submits what it would have submitted without refreshes.
-// This module decides when a form is held and released. holding.ts keeps the changes away from it.
+// This module decides when a form or an editor is held and released. holding.ts keeps the changes
+// away from it.
 import type { Block } from "./blocks.js";
+import { type Editor, hasNewFields } from "./editors.js";
 import {
   type Control,
   describeValues,
@@ -15,6 +17,7 @@ import {
 } from "./edits.js";
 import { type Draft, freeze, holdForm } from "./holding.js";
 import { isItem } from "./pairing.js";
+import { noteRendering, renderings } from "./saves.js";
 import { pairAround } from "./successors.js";
 import {
   contains,
@@ -30,14 +33,20 @@ const STALE = "data-tidegate-stale";
 /** Scripts can reset a form without any event, so stale forms are checked this often. */
 export const RELEASE_CHECK_MS = 250;
 
-/** The edited forms during one refresh. */
+interface FormDraft extends Draft {
+  form: HTMLFormElement;
+}
+
+/** The edited forms and the editors during one refresh. */
 export class Drafts {
   /** The blocks in which changes wait. */
   readonly staleBlocks = new Set<Block>();
   /** The forms that are held. */
-  #drafts = new Set<Draft>();
-  /** Those for which changes wait. */
-  #stale = new Set<Draft>();
+  #drafts = new Set<FormDraft>();
+  /** The editors that are held. */
+  #editors: (Draft & Editor)[] = [];
+  /** The forms and editors for which changes wait. Each function tells whether they could be shown. */
+  #stale = new Map<Element, () => boolean>();
   /** Unedited forms in which the user has selected rows. */
   #selecting: HTMLFormElement[] = [];
   /** The TOTAL_FORMS fields of formsets, with the values that the server sent. */
@@ -50,28 +59,40 @@ export class Drafts {
     this.#totals = walk(baselines).filter(({ attributes }) =>
       attributes.get("name")?.endsWith("-TOTAL_FORMS"),
     );
+    for (const { live, swapped } of walk(baselines)) {
+      if (swapped) (live as Element | undefined)?.removeAttribute(STALE);
+    }
     for (const form of forms) {
       form.removeAttribute(STALE);
       if (this.#isEdited(form)) {
         const pinned = new Set([form, ...listControls(form)].flatMap(listAncestors));
         this.#drafts.add({ form, pinned });
       } else {
-        forgetEdits(form);
+        this.#release(form);
         if (hasSelection(form)) this.#selecting.push(form);
       }
     }
   }
 
-  /** Whether a form that has changes waiting could take them now. */
+  /** Whether a form or an editor that has changes waiting could take them now. */
   canRelease(): boolean {
-    return [...this.#stale].some((draft) => isConfirmed(draft) || this.#canRelease(draft));
+    return [...this.#stale.values()].some((isReady) => isReady());
   }
 
   isPinned(node: Node | undefined): boolean {
-    return [...this.#drafts].some(({ pinned }) => pinned.has(node));
+    return [...this.#drafts, ...this.#editors].some(({ pinned }) => pinned.has(node));
   }
 
-  /** Returns `news`, the content of `source`, without its changes to the edited forms. */
+  /** Holds an editor if the user still has access to it. Returns `hasAccess`. */
+  keepEditor(editor: Editor, hasAccess: boolean): boolean {
+    const form = editor.old.live as Element;
+    // The forms in an editor stay or go with it.
+    for (const draft of this.#drafts) if (contains(form, draft.form)) this.#drafts.delete(draft);
+    if (hasAccess) this.#editors.push({ ...editor, form, pinned: new Set(listAncestors(form)) });
+    return hasAccess;
+  }
+
+  /** Returns `news`, the content of `source`, without its changes to edited forms and editors. */
   hold(block: Block, source: Block, olds: Tree[], news: Tree[]): Tree[] {
     // A selection holds nothing back, but must not be lost with the elements around its rows.
     for (const form of this.#selecting) {
@@ -82,40 +103,56 @@ export class Drafts {
         (old) => !isItem(old) && !old.repeated && hasSelection(old.live),
       );
     }
+    const shown = new Set(walk(olds).map(({ live }) => live));
+    /** The forms and editors that the server no longer sends. */
     const omitted = new Set<Draft>();
+    const editors = this.#editors.filter(({ form }) => shown.has(form));
+    for (const editor of editors) {
+      const { form, pinned } = editor;
+      if (!pairAround(form, olds, news, ({ live }) => pinned.has(live))) omitted.add(editor);
+    }
     for (const draft of this.#drafts) {
       const { form, pinned } = draft;
       const next = pairAround(form, olds, news, ({ live }) => pinned.has(live));
-      if (!next && walk(olds).some(({ live }) => live === form)) omitted.add(draft);
+      if (!next && shown.has(form)) omitted.add(draft);
       else {
         const found = contains(form, block.start)
           ? source.start.parentElement
           : ((next?.source as Element) ?? this.#page.getElementById(form.getAttribute("id") ?? ""));
         draft.newest ??= found?.closest("form");
       }
+      const isStored = shown.has(form) && noteRendering(form, this.#page, next?.source);
       // What the user has typed since an accepted POST is an ordinary draft.
-      if (isConfirmed(draft)) postedForms.delete(form);
+      if (isStored || isConfirmed(draft)) postedForms.delete(form);
       // After a login as another user, the block must not keep the previous user's rows.
       const isForbidden = omitted.has(draft) && block.channel !== source.channel;
       if (isForbidden || this.#canRelease(draft)) {
         this.#drafts.delete(draft);
-        forgetEdits(form);
+        this.#release(form);
       }
     }
-    for (const draft of this.#drafts) {
-      const held = holdDraft(draft, block, olds, news);
+
+    const holdBack = (draft: Draft, held: Tree[], isReady: () => boolean) => {
       if (omitted.has(draft) || `${held.map(serialize)}` !== `${news.map(serialize)}`) {
-        this.#stale.add(draft);
+        this.#stale.set(draft.form, isReady);
         this.staleBlocks.add(block);
       }
       news = held;
+    };
+    for (const editor of editors) {
+      const isClosed = () => !hasNewFields(editor.form, editor.versions);
+      holdBack(editor, holdForm(editor, olds, news, false, true), isClosed);
+    }
+    for (const draft of this.#drafts) {
+      const isReady = () => isConfirmed(draft) || this.#canRelease(draft);
+      holdBack(draft, holdDraft(draft, block, olds, news), isReady);
     }
     return news;
   }
 
   /** Call it after all blocks are updated. `updated` holds their nodes. */
   finish(updated: Set<Node>): void {
-    for (const { form } of this.#stale) form.setAttribute(STALE, "");
+    for (const form of this.#stale.keys()) form.setAttribute(STALE, "");
     // While rows move, two can briefly have the same radio group, so that one loses its choice.
     for (const radio of document.querySelectorAll<Control>("[type=radio][checked]")) {
       if (radio.form && updated.has(radio) && !this.isPinned(radio.form)) radio.checked = true;
@@ -129,7 +166,12 @@ export class Drafts {
     }
   }
 
-  #canRelease(draft: Draft): boolean {
+  #release(form: HTMLFormElement): void {
+    forgetEdits(form);
+    renderings.delete(form);
+  }
+
+  #canRelease(draft: FormDraft): boolean {
     return !this.#isEdited(draft.form) || isSaved(draft);
   }
 
@@ -145,18 +187,18 @@ function hasSelection(node: Node | undefined): boolean {
   return node instanceof Element && !!node.querySelector("[type=checkbox]:checked:not([checked])");
 }
 
-function isSaved({ form, newest }: Draft): boolean {
+function isSaved({ form, newest }: FormDraft): boolean {
   if (!newest || mayBeRejected(form)) return false;
   return isEdited(form) && describeValues(form) === describeValues(newest);
 }
 
 /** Whether a form that may have been rejected has turned out to be saved. */
-function isConfirmed({ form, newest }: Draft): boolean {
+function isConfirmed({ form, newest }: FormDraft): boolean {
   return !!newest && mayBeRejected(form) && isAccepted(form, newest);
 }
 
 /** Returns `news` without its changes to a form. One that may have been rejected is held whole. */
-function holdDraft(draft: Draft, block: Block, olds: Tree[], news: Tree[]): Tree[] {
+function holdDraft(draft: FormDraft, block: Block, olds: Tree[], news: Tree[]): Tree[] {
   const { form } = draft;
   const enclosesBlock = contains(form, block.start);
   const isWhole = mayBeRejected(form);

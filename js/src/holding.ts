@@ -11,7 +11,8 @@ const PHRASE = /^(#text|a|b|span|strong)$/;
 const SUBMISSION = /^(id|action|method|enctype|disabled|on.+|(data-)?hx-.+)$/;
 
 export interface Draft {
-  form: HTMLFormElement;
+  /** An editor can be any element. */
+  form: Element;
   /** The form, its controls and their ancestors. */
   pinned: Set<unknown>;
   /** The same form in the newest response. */

@@ -8,8 +8,9 @@ import { Refresher } from "./refresher.js";
 import { watchRejections } from "./rejections.js";
 import { watchReleases } from "./releases.js";
 import { classifyResponse, type Fetched, isWholePage } from "./responses.js";
-import { abandonClick, abandonSearch, getRefreshUrl, watchSearches } from "./searches.js";
-import { getAddress, watchSwaps } from "./swaps.js";
+import { requestTimes } from "./saves.js";
+import { abandonSearch, getRefreshUrl, isSearching, watchSearches } from "./searches.js";
+import { watchSwaps } from "./swaps.js";
 import { readTrees, walk } from "./tree.js";
 import { listLiveBlocks, updateBlocks } from "./update.js";
 import { readVisit } from "./visit.js";
@@ -21,13 +22,14 @@ declare const window: {
 };
 
 async function fetchPage(options: FetchOptions): Promise<Fetched> {
-  if (options.isSideEffect) abandonClick();
   const address = getRefreshUrl();
+  const requestedAt = performance.now();
   const response = await requestPage(address, options);
   await loadBaselines();
   const shown = findBlocks(document);
   const fetched = classifyResponse(response, address, shown, shown.some(isFromPage));
-  const isSearch = address === getRefreshUrl() && address !== getAddress();
+  if (fetched.page) requestTimes.set(fetched.page, requestedAt);
+  const isSearch = address === getRefreshUrl() && isSearching();
   // The refresher then discards this response, and requests the address.
   if (isSearch && !isWholePage(fetched, shown)) abandonSearch();
   return fetched;

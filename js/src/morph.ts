@@ -1,7 +1,8 @@
 // A three-way merge: writes the difference between two responses to the page. Libraries such as
 // idiomorph and morphdom compare with the page instead, so they undo what scripts have done.
 import { trackInput, updateAttributes } from "./attributes.js";
-import { bind, isBound } from "./binding.js";
+import { bind, isBound, listGap } from "./binding.js";
+import { type Editor, findEditors } from "./editors.js";
 import { compareClues, getClues, getKey, getTitle, hasNumber } from "./identity.js";
 import { isItem, pairElements, pairTexts } from "./pairing.js";
 import {
@@ -48,14 +49,21 @@ interface Update extends Changes {
 /** Finds the nodes of `trees` in the page. Returns all that it knows. */
 export function attach(trees: Tree[], span: Span): Set<Node> {
   const owned = new Set<Node>(walk(trees).flatMap(({ live }) => live ?? []));
+  for (const tree of walk(trees)) {
+    const content = tree.children.flatMap(({ live }) => live ?? []);
+    tree.swapped ||= content.length > 0 && !content.some(({ isConnected }) => isConnected);
+    tree.isEditor = false;
+  }
   bind(trees, span.parent, listNodes(span), owned);
   return owned;
 }
 
-/** Protects the edited forms of a block. */
+/** Protects the edited forms and the editors of a block. */
 export interface Guard {
   /** Whether a node is or contains a part of one. */
   isPinned(node: Node | undefined): boolean;
+  /** Returns whether the editor may stay. `hold` then protects it too. */
+  keepEditor(editor: Editor): boolean;
   /** Returns the trees to show instead of the new ones, which are paired by now. */
   hold(): Tree[];
 }
@@ -71,6 +79,12 @@ export function morph(
   const update: Update = { ...changes, owned: attach(olds, span), restores: [] };
   pairTrees(olds, news);
   pairMoved(olds, news);
+  for (const editor of findEditors(olds, news, listNodes(span), update.owned)) {
+    const { old } = editor;
+    old.isEditor = guard?.keepEditor(editor);
+    // An editor that may not stay cannot become a row again, so it gets no successor.
+    if (!old.isEditor) unlink(old, news);
+  }
   if (guard) {
     // The user may be editing a row that the application has inserted itself.
     if (guard.isPinned(span.parent)) olds.push(...adopt(span, news, update));
@@ -130,6 +144,12 @@ export function link(old: Tree, next: Tree, item?: Tree): void {
   if (next.children.length) pairTrees(old.children, next.children, isItem(next) ? next : item);
 }
 
+/** Takes `old` and its descendants out of their pairs, at any depth of `news`. */
+export function unlink(old: Tree, news: Tree[]): void {
+  const successors = walk(news).filter(({ previous }) => previous === old);
+  for (const tree of walk(successors)) tree.previous = undefined;
+}
+
 /** Pairs rows that have moved to another list of the block. */
 function pairMoved(olds: Tree[], news: Tree[]): void {
   const taken = new Set(walk(news).map(({ previous }) => previous));
@@ -172,7 +192,7 @@ function updateChildren(span: Span, olds: Tree[], news: Tree[], update: Update):
   const created = new Set<Tree>();
   for (const next of news) {
     const old = next.previous;
-    if (old && isBound(old, parent) && !update.current.has(old.live)) {
+    if (old && isBound(old, parent) && !update.current.has(old.live) && !isOldIcon(old, next)) {
       if (old.name === "#text" && old.value !== next.value) dropRewrite(old, olds, span, update);
       next.live = old.live;
       updateNode(old, next, update);
@@ -207,6 +227,12 @@ function updateChildren(span: Span, olds: Tree[], news: Tree[], update: Update):
     if (isTag(tree)) update.added.push(tree.live as Element);
     fill(tree, update);
   }
+}
+
+/** An <svg> that a script has drawn cannot take the changes to the element that it has replaced. */
+function isOldIcon(old: Tree, next: Tree): boolean {
+  const isDrawn = old.live instanceof SVGSVGElement && old.name !== "svg";
+  return isDrawn && serialize(old) !== serialize(next);
 }
 
 /** Leaves the content of an element to scripts. Blocks in it are then updated on their own. */
@@ -252,15 +278,7 @@ function holdsDraft(element: Element, old: Tree): boolean {
 function dropRewrite(old: Tree, olds: Tree[], span: Span, { owned }: Update): void {
   const isPresent = isBound(old, span.parent);
   if (!readText(old) || (isPresent && old.live.nodeValue === old.value)) return;
-  const nodes = listNodes(span);
-  const before = olds
-    .slice(0, olds.indexOf(old))
-    .map(({ live }) => nodes.indexOf(live as ChildNode));
-  const gap: ChildNode[] = [];
-  for (const node of nodes.slice(Math.max(-1, ...before) + 1)) {
-    if (owned.has(node) && node !== old.live) break;
-    gap.push(node);
-  }
+  const gap = listGap(old, olds, listNodes(span), owned);
   const text = gap.map(({ textContent }) => textContent).join("");
   if (!text.trim() || (isPresent && text !== old.value)) return;
   const holdsInput = (node: Node) => isElement(node) && node.querySelector("input, textarea");
@@ -391,7 +409,7 @@ function arrange(span: Span, trees: Tree[], settled: Set<Tree>, first?: Node): v
 }
 
 /** Inserts a node. One that is in the page keeps its focus and, in newer browsers, all state. */
-function move(
+export function move(
   parent: Node & { moveBefore?: Node["insertBefore"] },
   node: Node,
   before: Node | null,

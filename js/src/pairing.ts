@@ -1,5 +1,9 @@
 // Decides which elements of two responses are the same. An element must never stand for two
 // rows, so a doubtful pair is left unpaired, and the page gets a new element.
+//
+// A key decides first, unless the row's links contradict it. Then come equal HTML and the clues of
+// identity.ts. A fixed panel, such as a dashboard's card, needs neither: it keeps its elements if
+// its heading is unchanged and unique among its siblings. What is left pairs by its place.
 import {
   type Clue,
   compareClues,

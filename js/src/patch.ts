@@ -47,6 +47,7 @@ export function patch(element: Element, html: string): Element[] {
   const state: Patched = {
     trees: morph({ parent: element }, olds, news, changes, {
       isPinned: (node) => drafts.isPinned(node),
+      keepEditor: (editor) => drafts.keepEditor(editor, true),
       hold: () => drafts.hold(asBlock(element), asBlock(source), olds, news),
     }),
   };

@@ -1,4 +1,5 @@
 // Decides when a page is refreshed, and reports whether it is live.
+import { isCovered } from "./baseline.js";
 import { type Block, findBlocks, isLive } from "./blocks.js";
 import type { FetchOptions } from "./fetching.js";
 import { createLoader, type Loader } from "./loader.js";
@@ -58,6 +59,8 @@ export class Refresher {
   #hasFailedLoad = false;
   #isCached = false;
   #verdict = SAME_RELEASE;
+  /** Set while the address is that of a modal, and lacks the blocks. The next sync() clears it. */
+  #isPaused = false;
   /** Starts the next refresh by the clock, or offers a postponed one again. */
   #timer: Timer;
 
@@ -94,6 +97,7 @@ export class Refresher {
     const subscriptions = this.#subscriptions;
     subscriptions.visit = visit;
     this.#isOvertaken = true;
+    this.#isPaused = false;
     this.#rechecks.reset();
     this.#verdict = SAME_RELEASE;
     this.#signatures.deniedRoutes.clear();
@@ -126,7 +130,7 @@ export class Refresher {
     if (root.hasAttribute(STOPPED) || hasOutdatedBlock || this.#signatures.hasDeniedBlock())
       root.setAttribute(STATUS, "stopped");
     else if (isRetrying) root.setAttribute(STATUS, "reconnecting");
-    else if (!this.#isLive()) root.removeAttribute(STATUS);
+    else if (this.#isPaused || !this.#isLive()) root.removeAttribute(STATUS);
     else if (state === "open") root.setAttribute(STATUS, "live");
   }
 
@@ -208,7 +212,9 @@ export class Refresher {
     const intervals = page ? this.#live.listBlocks().map(({ every }) => every ?? Infinity) : [];
     const clockMs = 1000 * Math.min(...intervals);
     const isOtherRelease = this.#verdict.release !== "same";
-    this.#markStopped(!channels && clockMs === Infinity && !isOtherRelease);
+    const isIdle = !channels && clockMs === Infinity && !isOtherRelease;
+    this.#isPaused = isIdle && isCovered();
+    this.#markStopped(isIdle && !this.#isPaused);
 
     // Without Content-Length, a truncated page looks like one that has fewer blocks.
     // During a deploy, the next response may come from this page's release again.

@@ -1,18 +1,23 @@
 // Finds the forms that the server may have rejected. A refresh is a GET, and would erase their values
 // and error messages. A saved form can look the same as a rejected form, so forms.ts holds both
-// until a refresh shows the same values. live/submissions.py lists what the POST submitted.
+// until a refresh shows the same form, or until saves.ts finds that a swapped form was saved.
+//
+// A form from a POST, or from a partial with the tag, is held if it has error markup or shows what
+// was submitted; live/submissions.py lists that. Of several such forms, the closest match is held.
+// A form that a partial without the tag has changed is held if it shows other values than before.
 import { type Block, getSpan, isInBlock } from "./blocks.js";
 import { crc32 } from "./checksum.js";
+import { hasNewFields } from "./editors.js";
 import {
   type Control,
-  describeValues,
   ERRORS,
   listControls,
+  listFields,
   mayBeRejected,
   postedForms,
-  readDefault,
 } from "./edits.js";
 import { attach } from "./morph.js";
+import { listChanged, noteSwappedForm, renderings, watchSubmissions } from "./saves.js";
 import { contains, TOKEN_FIELD, type Tree, walk } from "./tree.js";
 
 const CHOICE = /checkbox|radio|select/;
@@ -24,6 +29,7 @@ let onHold = () => {};
 /** Calls `listener` whenever a form is held, which only a refresh can end. */
 export function watchRejections(listener: () => void): void {
   onHold = listener;
+  watchSubmissions();
   addEventListener("reset", ({ target, defaultPrevented }) => {
     if (!defaultPrevented) postedForms.delete(target as Element);
   });
@@ -42,29 +48,42 @@ export function protectRejectedForms(blocks: Block[], submitted: Set<number>): v
   if (forms.some(mayBeRejected)) onHold();
 }
 
-/** Whether a form of the baseline has lost all of its controls. */
-function isReplaced({ name, children }: Tree): boolean {
-  const controls =
-    name === "form" ? walk(children).filter(({ attributes }) => attributes.has("name")) : [];
-  return controls.length > 0 && controls.every(({ live }) => live && !live.isConnected);
-}
+/**
+ * Finds the forms in which a partial without the tag has replaced controls. `trees` are the block's
+ * baseline, and `added` are the document's new elements.
+ */
+export function protectSwappedForms(block: Block, trees: Tree[], added: Element[]): void {
+  const controls = added
+    .flatMap((element) => [element, ...element.querySelectorAll("[name]")] as Control[])
+    .filter((control) => control.form && control.name && isInBlock(block, control));
+  if (!controls.length) return;
+  const known = new Set(walk(trees).map(({ live }) => live));
+  const swapped = new Set<unknown>(controls.filter((control) => !known.has(control)));
+  if (!swapped.size) return;
 
-/** Finds the forms that a partial without the tag has replaced. `trees` are the block's baseline. */
-export function protectSwappedForms(block: Block, trees: Tree[]): void {
-  const replaced = walk(trees).filter(isReplaced);
-  // After a second rejection, the values can be those of the first.
-  const held = replaced.filter(({ live }) => mayBeRejected(live as HTMLFormElement));
-  if (replaced.length) attach(trees, getSpan(block));
-  for (const tree of replaced) {
-    // If `attach` has found no controls, the partial is not a version of this form.
-    if (isReplaced(tree)) continue;
+  const forms = walk(trees).filter(({ name }) => name === "form");
+  const oldForms = forms.map(({ live }) => live as HTMLFormElement);
+  attach(trees, getSpan(block));
+  forms.forEach((tree, index) => {
     const form = tree.live as HTMLFormElement;
-    const sent = describeValues(tree.source as HTMLFormElement, readDefault);
-    const isUnchanged = describeValues(form, readDefault) === sent && !form.querySelector(ERRORS);
-    if (isUnchanged && !held.includes(tree)) continue;
+    const old = oldForms[index] as HTMLFormElement;
+    const parts = walk(tree.children).filter(({ attributes }) => attributes.has("name"));
+    // If no new control stands for an old one, the partial is not a version of this form.
+    if (!parts.some(({ live }) => swapped.has(live))) return;
+    // A form can enclose a list. An editor in that list is held on its own.
+    if (
+      added.some((element) => contains(form, element.parentNode) && hasNewFields(element, [tree]))
+    )
+      return;
+    // The source of a held form is the newest response, but those of its controls are not.
+    const original = renderings.get(old)?.original ?? parts.map(({ source }) => source as Control);
+    const fields = listFields(form).filter((field) => swapped.has(field));
+    const isChanged = listChanged(fields, original, listControls(form)).length > 0;
+    if (!isChanged && !form.querySelector(ERRORS) && !mayBeRejected(old)) return;
+    noteSwappedForm(form, old, original);
     postedForms.set(form, "swap");
     onHold();
-  }
+  });
 }
 
 /** Returns 0 if a form shows nothing that was submitted. Similar forms differ in their scores. */

@@ -1,8 +1,10 @@
-// Notices rows that the application has added to a block's list, as "Load more" does. No refresh
-// updates them, and the list gets a hole when the server's rows shift.
+// Handles what the application loads into a block itself. A row that the server sends too must show
+// once. Other rows and lazily loaded panels never update, so they cause warnings.
+import { type Block, findBlocks, isInBlock } from "./blocks.js";
 import { getKey } from "./identity.js";
+import { move } from "./morph.js";
 import { getKind, isItem } from "./pairing.js";
-import { isIgnored, readTrees, type Tree, walk } from "./tree.js";
+import { IGNORED, isIgnored, isTag, readTrees, type Tree, walk } from "./tree.js";
 import { warnOnce } from "./warnings.js";
 
 /** Equal for the rows of one loop, but not for a footer or a placeholder that a script adds. */
@@ -14,13 +16,19 @@ function describeRow(row: Tree): string {
 const isRow = (tree: Tree) =>
   tree.name !== "option" && (isItem(tree) || (tree.repeated && tree.attributes.has("class")));
 
-/** `trees` are those of a response that a block now shows in full. */
+/**
+ * Warns about rows such as those of "Load more". The list gets a hole when the server's rows shift.
+ * `trees` are those of a response that a block now shows in full.
+ */
 export function warnAboutForeignRows(trees: Tree[]): void {
   for (const siblings of [trees, ...walk(trees).map(({ children }) => children)]) {
-    const rows = siblings.filter(isRow);
+    // The next rows can take the place of a last row that has loaded them.
+    const replaced = siblings.filter((tree) => isTag(tree) && !tree.live?.isConnected);
+    const rows = siblings.filter((tree) => isRow(tree) && tree.live?.isConnected);
     const shown = rows[0]?.live?.parentElement;
     const sent = rows[0]?.source.parentElement;
-    if (!shown || !sent || shown.childElementCount <= sent.childElementCount) continue;
+    if (!shown || !sent || shown.childElementCount + replaced.length <= sent.childElementCount)
+      continue;
     const looks = rows.map(describeRow);
     const countRows = ({ children }: Element) =>
       readTrees(children).filter((row) => !isIgnored(row) && looks.includes(describeRow(row)))
@@ -29,4 +37,64 @@ export function warnAboutForeignRows(trees: Tree[]): void {
       warnOnce("Added rows do not update. Put the list's length into the address.", shown);
     }
   }
+}
+
+/**
+ * A row that is appended to the block's parent lands behind the end marker. Moves such rows into the
+ * block if `news` have their ids, so that the merge adopts them. `blocks` are all of the document's.
+ */
+export function gatherRows({ end }: Block, news: Tree[], blocks: Block[]): void {
+  const parent = end.parentNode as Element;
+  const ids = new Set(news.map(({ attributes }) => attributes.get("id")));
+  for (const row of [...parent.children]) {
+    const isStray = ids.has(row.id) && !blocks.some((block) => isInBlock(block, row));
+    if (isStray) move(parent, row, end);
+  }
+}
+
+/** An id that the server sends belongs to one element. Removes those of `elements` that repeat it. */
+export function removeCopies(trees: Tree[], elements: Element[]): void {
+  const candidates = elements.filter(({ id }) => id);
+  if (!candidates.length) return;
+  const owned = new Set(walk(trees).map(({ live }) => live as Element | undefined));
+  const originals = new Map([...owned].map((element) => [element?.id, element]));
+  for (const copy of candidates) {
+    const original = originals.get(copy.id);
+    // Elsewhere, as in a modal or another block, a partial can show the same record on purpose.
+    if (owned.has(copy) || !original || original.parentNode !== copy.parentNode) continue;
+    const separates = (block: Block) => isInBlock(block, copy) && !isInBlock(block, original);
+    if (findBlocks(document).some(separates)) continue;
+    // The clone that follows the pointer during a drag has a position.
+    if (!copy.matches(`${IGNORED}, :focus-within, [style*=position]`)) copy.remove();
+  }
+}
+
+/** Whether htmx loads an element's content once. `previous` is the element before it. */
+function isLazyPanel(tree: Tree, previous?: Tree): boolean {
+  const { attributes } = tree;
+  const read = (name: string) => attributes.get(name) ?? attributes.get(`data-${name}`) ?? "";
+  const trigger = read("hx-trigger");
+  const swap = read("hx-swap");
+  if (!read("hx-get") || !/(^|,)\s*(load|revealed|intersect)\b/.test(trigger)) return false;
+  // A progress bar polls by replacing itself after a delay.
+  const isPolling = /tidegate:|every/.test(trigger) || /delay.*outer/.test(trigger + swap);
+  const keepsContent = /before|after|none/.test(swap);
+  const isInAddress = read("hx-push-url") || read("hx-replace-url");
+  // Infinite scrolling replaces the end of a list with the next rows.
+  const isEndOfList = !/load/.test(trigger) && /outer/.test(swap) && previous && isRow(previous);
+  return !(isPolling || keepsContent || isInAddress || isEndOfList);
+}
+
+/** A refresh sees only the placeholder of such a panel, which never changes. */
+export function warnAboutLazyPanels(siblings: Tree[]): void {
+  const elements = siblings.filter((tree) => isTag(tree) && !isIgnored(tree));
+  elements.forEach((tree, index) => {
+    if (isLazyPanel(tree, elements[index - 1])) {
+      warnOnce(
+        'A panel does not update. Use hx-trigger="load, tidegate:refresh from:document" and hx-swap="innerHTML".',
+        tree.live,
+      );
+    }
+    warnAboutLazyPanels(tree.children);
+  });
 }

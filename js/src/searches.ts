@@ -1,11 +1,18 @@
-// htmx can load a search or a filter into a block without putting it into the address. A refresh
-// of the address would undo that, so refreshes request the URL that htmx has loaded.
-import { isFromPage } from "./baseline.js";
+// htmx can load a search into a block without putting it into the address. A refresh of the address
+// would undo that search, so refreshes follow it: they request the URL that htmx has loaded.
+//
+// A filter such as "?done=1" and an action such as "?buy=1" look alike, and a refresh must never
+// repeat an action. So only a typed search is followed. `classify` has the rules, which are final:
+// answer any further case with a warning or a documented attribute.
+import { findLastTrees, isFromPage } from "./baseline.js";
 import { type Block, findBlocks, isInBlock, listContent } from "./blocks.js";
-import { getKey } from "./identity.js";
+import { hasNewFields } from "./editors.js";
+import { type Control, listControls } from "./edits.js";
+import { describeControls, getKey } from "./identity.js";
 import { isItem } from "./pairing.js";
+import { dropDigits } from "./successors.js";
 import { getAddress, stripQuery } from "./swaps.js";
-import { contains, IGNORED, readText, readTrees, walk } from "./tree.js";
+import { contains, IGNORED, readText, readTrees, type Tree, walk } from "./tree.js";
 import { warnOnce } from "./warnings.js";
 
 /** The detail of a swap's events. htmx 4 has only `ctx`, and htmx 2 only the rest. */
@@ -21,19 +28,26 @@ interface SwapDetail {
   requestConfig?: { elt?: Element; verb: string };
 }
 
-/** A swap whose target holds a block's content. */
+/** What was known just before a swap of some of a block's content. */
 interface Swap {
-  target: Element;
-  /** The target's children before the swap. If they all stay, it has only added some. */
-  children: Element[];
-  /** The page's address before the swap. */
-  address: string;
+  /** The element that has sent the request. */
+  sender: Element;
+  /** Whether that is a text input, or a form that has one, outside any row. */
+  isTyped: boolean;
   /** Missing unless the request was a GET. */
   url?: string;
-  /** Whether the address renders the block, and the target has most of its content. */
-  replacesList: boolean;
-  /** Whether a link or a button has sent it, and not a form or a field. */
-  isClick: boolean;
+  address: string;
+  target: Element;
+  /** Returns the element in the target's place. An outerHTML swap puts another one there. */
+  findContent(): Element | undefined;
+  /** The target's children. If they all stay, the swap has only added some. */
+  children: Element[];
+  /** Whether the target holds the list of a block that the address renders. */
+  hasList: boolean;
+  /** The baseline of the block around the target, if the sender is in the target. */
+  baseline?: Tree[];
+  /** Whether the target has fields that this baseline lacks. */
+  wasEditor: boolean;
 }
 
 interface Search {
@@ -41,15 +55,27 @@ interface Search {
   url: string;
   /** The page's address at that time. The search does not apply at another address. */
   address: string;
-  /** The id of the swap's target. */
-  id: string;
-  isClick: boolean;
+  /** The element that shows the results. Another swap can replace it by one with the same id. */
+  list?: Element;
 }
+
+/** What a swap means for later refreshes. */
+type Effect =
+  /** Nothing. It has changed a row, a panel or an editor, or only added elements. */
+  | "none"
+  /** They request its URL. */
+  | "search"
+  /** They request the address, which describes what the swap has loaded. */
+  | "address"
+  /** They keep the search, although the swap may have shown the list without it. */
+  | "keep"
+  /** They request the address, and so undo the swap. That causes a warning. */
+  | "undo";
 
 /** A target with this share of a block's text holds the block's list. */
 const MIN_LIST_SHARE = 0.5;
 
-/** Set by a swap. Cleared when a swap changes the address, and by `abandonSearch`. */
+/** The search that refreshes follow. */
 let search: Search | undefined;
 /** The rows that htmx has loaded since the last refresh. */
 let loadedRows: Element[] = [];
@@ -59,20 +85,18 @@ export function getRefreshUrl(): string {
   return search?.address === getAddress() ? search.url : getAddress();
 }
 
-function isSearching(): boolean {
+export function isSearching(): boolean {
   return getRefreshUrl() !== getAddress();
 }
 
-/** Makes refreshes request the address again. */
+/** Makes refreshes request the address again, and warns that they will not request `url`. */
 export function abandonSearch(url = getRefreshUrl()): void {
-  warnOnce("A refresh undoes what htmx has loaded into a block. Add hx-push-url for", url);
+  warnOnce(
+    "A refresh undoes what htmx has loaded. Use GET with hx-push-url for a filter, or POST for an action.",
+    url,
+  );
   search = undefined;
   loadedRows = [];
-}
-
-/** Call it if a refresh has written something. A link such as `?vote=1` must not be repeated. */
-export function abandonClick(): void {
-  if (search?.isClick && isSearching()) abandonSearch();
 }
 
 /**
@@ -95,54 +119,101 @@ function measureShare(block: Block, target: Element): number {
   return measureText([target]) / measureText(listContent(block));
 }
 
+/** Whether `sender` is in a row, at any depth of `siblings`. `blocks` are those that it fills. */
+function isInRow(sender: Element, siblings: Tree[], blocks: Block[]): boolean {
+  const tree = siblings.find(({ source }) => contains(source, sender));
+  // A field's own id says nothing about a row.
+  if (!tree?.children.length) return false;
+  // Classes are no help, because htmx adds one to the sender.
+  const describe = (row: Tree) => row.name + dropDigits(describeControls(row));
+  const hasTwin = siblings.some((other) => other !== tree && describe(other) === describe(tree));
+  // A menu, a table's header and the frame around a block have items that are no records.
+  const isLayout =
+    sender.closest("nav, thead") || blocks.some(({ start }) => contains(tree.source, start));
+  return hasTwin || (isItem(tree) && !isLayout) || isInRow(sender, tree.children, blocks);
+}
+
+function hasTextInput(sender: Element): boolean {
+  const controls = sender instanceof HTMLFormElement ? listControls(sender) : [sender as Control];
+  return controls.some((control) => control.matches("input") && /text|search/.test(control.type));
+}
+
+/** Returns nothing for a swap that concerns no block, or only one of its rows. */
 function readSwap(detail: SwapDetail): Swap | undefined {
   const { ctx, requestConfig } = detail;
   const { target } = ctx ?? detail;
   if (!(target instanceof Element)) return;
-  const trigger = ctx?.sourceElement ?? requestConfig?.elt ?? null;
+  const sender = ctx?.sourceElement ?? requestConfig?.elt ?? document.body;
   const blocks = findBlocks(document).filter((block) => measureShare(block, target));
   const filled = blocks.filter((block) => measureShare(block, target) >= MIN_LIST_SHARE);
+  // The results of a search are the list, even if they are few.
+  const list = isSearching() ? search?.list : undefined;
+  const hasResults = !!list && contains(target, document.getElementById(list.id) ?? list);
+  const replacesSender = contains(target, sender);
   // A small element that replaces itself is a "Load more" button, or a panel that loads lazily.
-  const affected = contains(target, trigger) ? filled : blocks;
-  if (!affected.length) return;
+  if (!hasResults && !(replacesSender ? filled : blocks).length) return;
   const isGet = /get/i.test(`${ctx?.request.method ?? requestConfig?.verb}`);
   const url = (ctx?.response?.raw?.url ?? detail.xhr?.responseURL) as string;
+  const outer = blocks.find((block) => !block.nested && isInBlock(block, target));
+  const baseline = replacesSender && outer ? findLastTrees(outer) : undefined;
+  const siblings = (target.parentNode as ParentNode).children;
+  const position = [...siblings].indexOf(target);
   return {
-    target,
-    children: [...target.children],
-    address: getAddress(),
+    sender,
+    isTyped: hasTextInput(sender) && !isInRow(sender, readTrees(document.body.children), blocks),
     url: isGet ? url.split("#")[0] : undefined,
-    replacesList: trigger !== target && filled.some(isFromPage),
-    isClick: !!trigger?.matches("a, button"),
+    address: getAddress(),
+    target,
+    findContent: () => siblings[position],
+    children: [...target.children],
+    hasList: hasResults || (sender !== target && filled.some(isFromPage)),
+    baseline,
+    wasEditor: !!baseline && hasNewFields(target, baseline),
   };
 }
 
-/** Returns whether refreshes must restart. A change of address already restarts them. */
-function noteSwap({ target, children, address, url, replacesList, isClick }: Swap): boolean {
-  const hasOnlyAdded = children.length && children.every((child) => contains(document, child));
-  if (hasOnlyAdded) return false;
-  const hasMoved = address !== getAddress();
-  const wasSearching = isSearching();
-  if (hasMoved) {
-    search = undefined; // the address now says what the page shows
-  } else if (!url) {
-    // The response to a POST may show the list without the search.
-    if (!wasSearching) return false;
-  } else if (stripQuery(url) === stripQuery(address)) {
-    // A search of this page. One URL cannot hold the searches of two lists.
-    const isSecondList = wasSearching && url !== address && search?.id !== target.id;
-    if (isSecondList) abandonSearch();
-    search = { url, address, id: target.id, isClick };
-  } else {
-    // Another view has answered, and a refresh cannot request that view.
-    if (replacesList) abandonSearch(url);
-    return replacesList;
+/** Call it after the swap. The first rule that applies decides. */
+function classify(swap: Swap): Effect {
+  const { sender, isTyped, url, address, target, children, hasList, baseline, wasEditor } = swap;
+  const hasOnlyAdded = children.length && children.every((child) => child.isConnected);
+  if (hasOnlyAdded) return "none";
+  if (address !== getAddress()) return "address";
+  if (isTyped && url && stripQuery(url) === stripQuery(address)) return "search";
+  if (!hasList) return "none";
+  if (url === address) return "address";
+
+  // A block that shows a single record has most of its text in that record, or in its editor.
+  if (wasEditor || (baseline && hasNewFields(swap.findContent(), baseline))) return "none";
+
+  // A POST from a form or a button is an action, and a list that requests itself is reloading.
+  const isSearchByPost = isTyped && sender.isConnected && sender.matches("input");
+  const isFilter = url ? sender !== target : isSearchByPost;
+  if (isFilter) return "undo";
+  return isSearching() ? "keep" : "none";
+}
+
+/** Returns whether refreshes must restart. */
+function noteSwap(swap: Swap): boolean {
+  const { url, address } = swap;
+  const list = swap.findContent();
+  const effect = classify(swap);
+  if (effect === "none") return false;
+  if (effect === "undo") {
+    abandonSearch(url);
+    return true;
   }
-  const container = target.isConnected ? target : document.getElementById(target.id);
-  loadedRows = walk(readTrees(container?.children ?? []))
+  if (effect === "address") search = undefined;
+  if (effect === "search") {
+    // One URL cannot hold the searches of two lists.
+    const isSecondList = isSearching() && url !== address && search?.list?.id !== list?.id;
+    if (isSecondList) abandonSearch();
+    search = { url: url as string, address, list };
+  }
+  loadedRows = walk(readTrees(list?.children ?? []))
     .filter((tree) => getKey(tree) && isItem(tree))
     .map(({ source }) => source as Element);
-  return !hasMoved;
+  // A change of address has already restarted them.
+  return address === getAddress();
 }
 
 /** Calls `onChange` after a swap that may have started, changed or ended a search. */

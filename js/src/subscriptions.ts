@@ -2,6 +2,7 @@
 import { isRedirected } from "./fetching.js";
 import { watchChanges } from "./follow.js";
 import type { Loader } from "./loader.js";
+import { abandonSearch, isSearching } from "./searches.js";
 import type { Signatures } from "./signatures.js";
 import { isQuiet, type Visit } from "./visit.js";
 import { backoff } from "./waits.js";
@@ -12,6 +13,8 @@ const USUAL_LAG_MS = 1500;
 const LAG_MARGIN_MS = 1000;
 /** Stands in for the signature of a block that follows a route. */
 const ROUTE = "route";
+/** The mark of an event that a refresh has published; see gateway/side_effects.py. */
+const FROM_REFRESH = 1;
 
 export type Timer = ReturnType<typeof setTimeout> | undefined;
 
@@ -165,6 +168,11 @@ export class Subscriptions {
         send,
         // A hidden tab then renders at most once per poll.
         keepOpen: false,
+        onEvent: (event) => {
+          // The refresh may have been this page's. Its search is then an action, and must not recur.
+          if (event._meta?.["tidegate-side-effect"] === FROM_REFRESH && isSearching())
+            abandonSearch();
+        },
         onStatus: (status) => {
           if (status === "open") this.#refusals = 0;
           showStatus();

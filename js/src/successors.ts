@@ -1,6 +1,7 @@
-// Pairs an edited form, and the elements around its controls, where pairing.ts had doubts. Those
-// elements cannot be replaced, so leaving them unpaired would show the form twice.
+// Pairs an edited form or an editor, and the elements around its controls, where pairing.ts had
+// doubts. Those elements cannot be replaced, so leaving them unpaired would show the form twice.
 import {
+  type Clue,
   compareClues,
   describeControls,
   getClues,
@@ -9,13 +10,13 @@ import {
   hasNumber,
   listOwnClues,
 } from "./identity.js";
-import { link } from "./morph.js";
+import { link, unlink } from "./morph.js";
 import { getKind, isItem } from "./pairing.js";
 import { memoize, type Tree, walk } from "./tree.js";
 
 export const CONTROL = /^(button|input|select|textarea)$/;
 
-const dropDigits = (text: string) => text.replace(/\d+/g, "");
+export const dropDigits = (text: string) => text.replace(/\d+/g, "");
 
 /** Equal for the rows of one loop. */
 const getLooks = memoize((tree) => getKind(tree) + dropDigits(describeControls(tree)));
@@ -30,37 +31,57 @@ export function listRecords(trees: Tree[]): string[] {
 }
 
 /**
- * Whether two elements show the same record. Unless a key decides, one sign is enough, but a row
- * that has look-alikes among `others` needs two.
+ * Whether two elements show the same record. `others` are the elements that `old` could be confused
+ * with. The first of these steps that has an answer decides:
+ *
+ * 1. Each has one field with a primary key.
+ * 2. Something proves that they are different records.
+ * 3. Signs of sameness are counted. One is enough, but a row that has look-alikes needs two.
  */
 export function isSameRecord(old: Tree, next: Tree, others: Tree[] = []): boolean {
   const before = listRecords([old]);
   const after = listRecords([next]);
   if (before.length === 1 && after.length === 1) return before[0] === after[0];
+
   const { shared, conflicts } = compareClues(getClues(old), getClues(next));
-  const doubts = conflicts.filter(({ rank, renumbered }) => renumbered && rank !== "data");
-  if (doubts.some(({ slot }) => /^form (?!.*vals)/.test(slot))) return false;
-  if (isItem(old) && getKey(old) !== getKey(next)) return false;
-  // Fields can carry the key in their names, as "qty-7" does.
+  /** The links and actions in which a number has changed, as from /rows/7 to /rows/8. */
+  const retargeted = conflicts.filter(({ rank, renumbered }) => renumbered && rank !== "data");
+  // A form's hx-vals can hold a version number, so they prove nothing.
+  const submitsElsewhere = retargeted.some(({ slot }) => /^form (?!.*vals)/.test(slot));
+  const hasOtherKey = isItem(old) && getKey(old) !== getKey(next);
+  if (submitsElsewhere || hasOtherKey || hasOtherNames(old, next)) return false;
+
+  const peers = others.filter((other) => other !== old && getLooks(other) === getLooks(old));
+  const keepsTargets = !retargeted.length;
+  const keepsTitle = hasSameTitle(old, next, peers);
+  const keepsOwnKey = shared.some((clue) => isOwnKey(clue, peers));
+  const signs = [keepsTargets, keepsTitle, keepsOwnKey].filter(Boolean);
+  const needed = peers.length ? 2 : 1;
+  return signs.length >= needed;
+}
+
+/** Fields can carry the key in their names, as "qty-7" does. Whether all changed, and the title too. */
+function hasOtherNames(old: Tree, next: Tree): boolean {
   const oldNames = new Set(listNames(old));
   const newNames = listNames(next);
-  const isRenamed =
-    oldNames.size && newNames.length && !newNames.some((name) => oldNames.has(name));
-  if (isRenamed && getTitle(old) !== getTitle(next)) return false;
-  const peers = others.filter((other) => other !== old && getLooks(other) === getLooks(old));
-  const hasTitle = (tree: Tree) => dropDigits(getTitle(tree)) === dropDigits(getTitle(old));
-  const signs = [
-    !doubts.length,
-    peers.some(hasTitle)
-      ? [next, ...peers].every((tree) => (getTitle(tree) === getTitle(old)) === (tree === next))
-      : hasTitle(next),
-    shared.some(
-      (clue) =>
-        (clue.rank === "data" ? clue.slot === "form id" : hasNumber(clue)) &&
-        !peers.some((peer) => getClues(peer).has(`${clue.slot}=${clue.value}`)),
-    ),
-  ];
-  return signs.filter(Boolean).length > (peers.length ? 1 : 0);
+  if (!oldNames.size || !newNames.length) return false;
+  return !newNames.some((name) => oldNames.has(name)) && getTitle(old) !== getTitle(next);
+}
+
+/** Whether `next` has the title of `old`, and that title tells `old` from its look-alikes. */
+function hasSameTitle(old: Tree, next: Tree, peers: Tree[]): boolean {
+  const title = getTitle(old);
+  const hasWords = (tree: Tree) => dropDigits(getTitle(tree)) === dropDigits(title);
+  // A number in a title is usually a count, as in "Ash (3)".
+  if (!peers.some(hasWords)) return hasWords(next);
+  // Among "Order 7" and "Order 8", the number is the name.
+  return getTitle(next) === title && !peers.some((peer) => getTitle(peer) === title);
+}
+
+/** Whether a clue can name a record, and none of the look-alikes has it. */
+function isOwnKey(clue: Clue, peers: Tree[]): boolean {
+  const isKey = clue.rank === "data" ? clue.slot === "form id" : hasNumber(clue);
+  return isKey && !peers.some((peer) => getClues(peer).has(`${clue.slot}=${clue.value}`));
 }
 
 /** Pairs a form, its ancestors, and the elements that `isWanted`. Returns the form's successor. */
@@ -119,7 +140,7 @@ function pairForm(form: Element, oldRoots: Tree[], newRoots: Tree[]): Tree | und
   const getTarget = (tree: Tree) => JSON.stringify(listOwnClues(tree));
   const isNamed = getKey(old) || listOwnClues(old).some(hasNumber);
   const candidates = news.filter((candidate) => {
-    if (candidate.name !== "form" || candidate.previous) return false;
+    if (candidate.name !== old.name || candidate.previous) return false;
     const nextPath = listPath(candidate, news);
     // Elsewhere in the block, a form without an id or a key in its action is another row's.
     const hasMoved = findParent(nextPath.at(-1), news)?.previous !== findParent(path.at(-1), olds);
@@ -144,8 +165,7 @@ function findParent(tree: Tree | undefined, all: Tree[]): Tree | undefined {
 }
 
 function relink(old: Tree, next: Tree, news: Tree[]): void {
-  for (const tree of walk(news.filter((other) => other === next || other.previous === old))) {
-    tree.previous = undefined;
-  }
+  unlink(old, news);
+  for (const tree of walk([next])) tree.previous = undefined;
   link(old, next);
 }

@@ -4,7 +4,11 @@ import { findComment, findLastTrees } from "./baseline.js";
 import { type Block, findBlocks, findWholeBlocks } from "./blocks.js";
 import { getKind, pairElements } from "./pairing.js";
 import { protectSwappedForms } from "./rejections.js";
-import { isTag, readText, readTrees, type Tree } from "./tree.js";
+import { removeCopies } from "./rows.js";
+import { isElement, isTag, readText, readTrees, type Tree } from "./tree.js";
+
+/** `history.pushState` fires no event, and need not come with a change of the document. */
+const ADDRESS_CHECK_MS = 500;
 
 /** A block, and where it was last seen. */
 interface Seen {
@@ -60,10 +64,17 @@ export function watchSwaps(onSwap: () => void): () => void {
   reviveMarkers();
   remember();
   document.addEventListener("htmx:beforeHistorySave", backUpMarkers);
-  new MutationObserver(() => {
+  setInterval(() => {
+    if (address !== getAddress()) check();
+  }, ADDRESS_CHECK_MS);
+  new MutationObserver((records) => {
     check();
+    const added = records.flatMap(({ addedNodes }) => [...addedNodes].filter(isElement));
     for (const { block } of seen) {
-      if (!block.nested) protectSwappedForms(block, findLastTrees(block) ?? []);
+      const trees = block.nested ? undefined : findLastTrees(block);
+      if (!trees) continue;
+      removeCopies(trees, added);
+      protectSwappedForms(block, trees, added);
     }
   }).observe(document, {
     childList: true,

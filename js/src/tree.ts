@@ -19,6 +19,10 @@ export interface Tree {
   listed?: boolean;
   /** Whether it is a panel beside others, such as a card of a dashboard, or inside one. */
   inPanel?: boolean;
+  /** Whether all of its content was replaced in the page since the server sent it. */
+  swapped?: boolean;
+  /** Whether it stands for an editor that is held. `attach` clears it, and each update decides. */
+  isEditor?: boolean;
 }
 
 export function readTrees(nodes: Iterable<Node>, decode = (text: string) => text): Tree[] {
@@ -154,10 +158,10 @@ const IGNORING = ["data-tidegate-ignore", "data-turbo-permanent"];
 /** Selects the elements that refreshes leave alone. */
 export const IGNORED = `[${IGNORING.join("],[")}]`;
 
-export function isIgnored({ attributes, live }: Tree): boolean {
-  return IGNORING.some(
-    (name) => attributes.has(name) || (live && isElement(live) && live.hasAttribute(name)),
-  );
+export function isIgnored({ attributes, live, isEditor }: Tree): boolean {
+  const has = (name: string) =>
+    attributes.has(name) || (live && isElement(live) && live.hasAttribute(name));
+  return isEditor || IGNORING.some(has);
 }
 
 export function isTag({ name }: Tree): boolean {

@@ -10,10 +10,11 @@ import {
 } from "./blocks.js";
 import { Drafts } from "./forms.js";
 import { compareClues, getClues, getKey } from "./identity.js";
-import { type Changes, morph } from "./morph.js";
+import { type Changes, type Guard, morph } from "./morph.js";
 import { pairElements } from "./pairing.js";
-import { warnAboutForeignRows } from "./rows.js";
+import { gatherRows, removeCopies, warnAboutForeignRows, warnAboutLazyPanels } from "./rows.js";
 import { removeUnsentRows } from "./searches.js";
+import { getAddress } from "./swaps.js";
 import {
   contains,
   groupBy,
@@ -26,12 +27,15 @@ import {
 } from "./tree.js";
 import { warnOnce } from "./warnings.js";
 
-/** The start markers of blocks from a POST or a partial that the last response did not have. */
-const absent = new WeakSet<Comment>();
+/**
+ * The start markers of blocks from a POST, a partial or another address that the last response did
+ * not have, with that response's address. At any other address, as after a modal, they get a new try.
+ */
+const absent = new WeakMap<Comment, string>();
 
 /** Returns the blocks that a refresh can update. Nothing renews the signatures of the others. */
 export function listLiveBlocks(): Block[] {
-  return findBlocks(document).filter(({ start }) => !absent.has(start));
+  return findBlocks(document).filter(({ start }) => absent.get(start) !== getAddress());
 }
 
 /**
@@ -53,6 +57,14 @@ export function updateBlocks(
     blocks.flatMap((block) => findLastTrees(block) ?? []),
     document.querySelectorAll("form"),
   );
+  const hasAccess = (block: Block) => {
+    const source = sources.get(block);
+    return source && (source.signature || !block.signature);
+  };
+  // After a login as another user, a block has another channel.
+  const lost = blocks.filter(
+    (block) => !hasAccess(block) || sources.get(block)?.channel !== block.channel,
+  );
   /** The blocks that now show all of the response, with its trees. */
   const updated = new Map<Block, Tree[]>();
   for (const block of blocks) {
@@ -65,21 +77,25 @@ export function updateBlocks(
     if (!source && !isFromPage(block)) {
       if (block.signature)
         warnOnce("A block cannot update, because a GET of the address lacks it.", start.parentNode);
-      absent.add(start);
+      absent.set(start, getAddress());
       continue;
     }
     if (!source && block.signature) emptied = true;
     // An emptied block loses its signature. It keeps its channel, so that it can fill again.
     start.data = source?.start.data ?? start.data.split(" ", 3).join(" ");
     const news = source ? readTrees(listContent(source)) : [];
-    const hasAccess = source && (source.signature || !block.signature);
-    const guard = hasAccess
-      ? {
-          isPinned: (node?: Node) => drafts.isPinned(node),
-          hold: () => drafts.hold(block, source, olds, news),
-        }
-      : undefined;
-    const shown = morph(getSpan(block), olds, news, changes, guard);
+    const guard: Guard = {
+      isPinned: (node) => drafts.isPinned(node),
+      keepEditor(editor) {
+        const isLost = lost.some((other) => isInBlock(other, editor.old.live as Node));
+        return drafts.keepEditor(editor, !isLost);
+      },
+      hold: () => drafts.hold(block, source as Block, olds, news),
+    };
+    gatherRows(block, news, blocks);
+    const shown = morph(getSpan(block), olds, news, changes, hasAccess(block) ? guard : undefined);
+    removeCopies(shown, [...(start.parentNode as Element).querySelectorAll("[id]")]);
+    warnAboutLazyPanels(shown);
     // The server's copy does not describe a block in which changes wait.
     setBaseline(block, shown, drafts.staleBlocks.has(block) ? undefined : source);
     if (!drafts.staleBlocks.has(block)) updated.set(block, shown);

@@ -1,7 +1,8 @@
 """A help desk with htmx, for the test of random users. Usage: FRAMEWORK PORT
 
-Its page has three blocks: a summary, a form per ticket, and search results. The routes under
-/control stand for other people: they write tickets, deploy, and give the middleware work.
+Its page has four blocks: a summary, a form per ticket, a table with editors, and search results. A
+ticket whose title starts with "done" has no form. The routes under /control stand for other people:
+they write tickets, deploy, and give the middleware work.
 """
 
 import sys
@@ -12,14 +13,21 @@ HTMX = Path(__file__).parents[1] / "interop/node_modules/htmx2/dist/htmx.js"
 
 PAGE = """<!doctype html><head>
 <link rel="stylesheet" href="/assets/site.@assets@.css"><script src="/htmx.js"></script></head>
-<body data-assets="@assets@" data-summary="@summary@" data-forms="@forms@" data-results="@results@">
+<body data-assets="@assets@" data-summary="@summary@" data-forms="@forms@" data-results="@results@"
+  data-table="@table@">
 <input id="chat">
 <section id="summary">@live@<p>Summary @summary@:
   {% for ticket in tickets %}{{ ticket.title }} is {{ ticket.state }}. {% endfor %}</p>
 {% endlive %}</section>
 <section id="forms">@live@<h2>Forms @forms@</h2>
-  {% for ticket in tickets %}{% include "form.html" %}{% endfor %}
+  {% for ticket in unfinished %}{% include "form.html" %}{% endfor %}
 {% endlive %}</section>
+<form id="add" hx-post="/table/add/0" hx-target="#rows" hx-swap="beforeend">
+  <input name="title"><button>Add</button></form>
+<section id="table"><table><tbody id="rows" hx-target="closest tr" hx-swap="outerHTML">
+  @live@<tr><th>Table @table@</th></tr>
+  {% for ticket in tickets %}{% include "row.html" %}{% endfor %}
+{% endlive %}</tbody></table></section>
 <input id="search" name="q" value="{{ q }}" hx-get="/" hx-trigger="input" hx-target="#found"
   hx-push-url="{{ pushes }}">
 <section id="results">@live@<h2>Results @results@</h2>
@@ -31,12 +39,21 @@ PARTIALS = {
       hx-swap="outerHTML"><input name="title" value="{{ ticket.title }}"> {{ ticket.state }}
       {% if error %}<p class="{{ error }}">Choose another title.</p>{% endif %}
       <button>Save</button> <button type="reset">Cancel</button></form>""",
+    "row.html": """<tr id="row-{{ ticket.id }}"><td>{{ ticket.title }} is {{ ticket.state }}</td>
+      <td><button hx-get="/table/show/{{ ticket.id }}?from={{ ticket.state }}">Reload</button>
+      <button hx-get="/table/edit/{{ ticket.id }}">Edit</button></td></tr>""",
+    "editor.html": """<tr id="row-{{ ticket.id }}">
+      <td><input name="title" value="{{ ticket.title }}"></td>
+      <td><button hx-post="/table/rename/{{ ticket.id }}" hx-include="closest tr">Save</button>
+      <button hx-get="/table/show/{{ ticket.id }}">Cancel</button></td></tr>""",
     "found.html": """{% for row in found %}
       <li id="found-{{ row.id }}">{{ row.title }} is {{ row.state }}</li>{% endfor %}""",
 }
 
+FIRST_ADDED = 10  # the test chooses the lower ids itself
+
 templates = dict(PARTIALS)
-versions = {"assets": 0, "summary": 0, "forms": 0, "results": 0}
+versions = {"assets": 0, "summary": 0, "forms": 0, "table": 0, "results": 0}
 due = []  # the ids and states that the middleware has yet to write
 due_lock = threading.Lock()
 
@@ -69,6 +86,7 @@ class Desk:
         search = query.get("q", "")
         found = [ticket for ticket in tickets if search in ticket.title]
         context = {"tickets": tickets, "found": found, "q": search}
+        context["unfinished"] = [row for row in tickets if not row.title.startswith("done")]
         context["pushes"] = cookies.get("pushes", "false")
         is_partial = "HX-Request" in request.headers
         return self.render(request, "found.html" if is_partial else "page.html", context)
@@ -84,6 +102,16 @@ class Desk:
         (stored,) = [ticket for ticket in self.list_tickets() if ticket.id == key]
         ticket = {"id": key, "title": title, "state": stored.state}
         return self.render(request, "form.html", {"ticket": ticket, "error": error})
+
+    def use_table(self, request, action, key, values):
+        if action == "add":
+            key = max(FIRST_ADDED, *(ticket.id + 1 for ticket in self.list_tickets()))
+            self.write_ticket(key, title=values["title"], state="new")
+        elif action == "rename":
+            self.write_ticket(key, title=values["title"])
+        (ticket,) = [ticket for ticket in self.list_tickets() if ticket.id == key]
+        template = "editor.html" if action == "edit" else "row.html"
+        return self.render(request, template, {"ticket": ticket})
 
     def control(self, action, name, values):
         match action:
@@ -152,6 +180,10 @@ def serve_flask(port):
     @app.post("/save/<int:key>")
     def save(key):
         return desk.save(request, key, request.form["title"])
+
+    @app.route("/table/<action>/<int:key>", methods=["GET", "POST"])
+    def use_table(action, key):
+        return desk.use_table(request, action, key, request.form)
 
     @app.post("/control/<action>/<name>")
     def control(action, name):
@@ -227,6 +259,9 @@ def serve_django(port):
     def control(request, action, name):
         return HttpResponse(desk.control(action, name, request.POST.dict()))
 
+    def use_table(request, action, key):
+        return desk.use_table(request, action, key, request.POST)
+
     globals()["desk"] = desk
     globals()["urlpatterns"] = [
         path("", lambda request: desk.show(request, request.GET, request.COOKIES)),
@@ -234,6 +269,7 @@ def serve_django(port):
         path("htmx.js", lambda request: HttpResponse(HTMX.read_bytes(), "text/javascript")),
         path("assets/<name>", lambda request, name: HttpResponse(content_type="text/css")),
         path("save/<int:key>", lambda request, key: desk.save(request, key, request.POST["title"])),
+        path("table/<action>/<int:key>", use_table),
         path("control/<action>/<name>", control),
         path("live/", include("tidegate.django.urls")),
     ]

@@ -304,3 +304,113 @@ async def test_two_edited_forms_outlast_their_wrapper(page):
     for _ in range(2):
         await update(page, html)
         assert await read_data(page) == ["stamp=1&note=a", "stamp=1&note=b"]
+
+
+ROW = '<li id="row-7"><b>{Ash|Elm}</b><button value="{close|open}">Go</button></li>'
+EDITOR = '<li id="row-7"><input name="title"><button value="save">Save</button></li>'
+
+
+async def swap_row(page, html):
+    await page.locator("#row-7").evaluate("(row, html) => row.outerHTML = html", html)
+
+
+@pytest.mark.parametrize("editor", [EDITOR, f"<form>{DRAFT}</form>"])
+@pytest.mark.parametrize("response", ["<section><ul></ul></section>", "<p>No rows</p>"])
+async def test_editor_outlives_its_record_until_it_is_closed(page, editor, response):
+    await show(page, f"<section><ul>{ROW}</ul></section>")
+    await swap_row(page, editor)
+    await page.fill("input", "x")
+    for _ in range(2):
+        await update(page, response)
+        assert await page.input_value("[data-tidegate-stale] input") == "x"
+    await page.locator("[data-tidegate-stale]").evaluate("editor => editor.remove()")
+    await update(page, response)
+    assert re.sub("<!--.*?-->", "", await page.inner_html("body")) == response
+
+
+@pytest.mark.parametrize("editor", [EDITOR, f"<form>{DRAFT}</form>"])
+@pytest.mark.parametrize(
+    ("response", "text"),
+    [
+        ("<!-- no block -->", ""),
+        ("<!--tidegate 0 other signature--><ul></ul><!--/tidegate-->", ""),
+        (f"<!--tidegate 0 other signature--><ul>{ROW}</ul><!--/tidegate-->", "ElmGo"),
+    ],
+)
+async def test_losing_access_removes_an_editor(page, editor, response, text):
+    await show(page, f"<ul>{ROW}</ul>")
+    await swap_row(page, editor)
+    await page.fill("input", "x")
+    await update(page, response)
+    assert await page.locator("input").count() == 0
+    assert await page.text_content("body") == text
+
+
+async def test_losing_access_to_an_inner_block_removes_its_editor(page):
+    await show(page, f"[[<h1>Desk</h1><ul>[[{ROW}]]</ul>]]")
+    await swap_row(page, EDITOR)
+    await update(page, "[[<h1>Desk</h1><ul></ul>]]")
+    assert await page.locator("input").count() == 0
+
+
+async def test_appended_reply_box_is_no_editor(page):
+    await show(page, f"<ul>{ROW}</ul>")
+    await page.locator("li").evaluate(
+        "(row, html) => row.insertAdjacentHTML('beforeend', html)", DRAFT
+    )
+    await page.fill("input", "x")
+    await update(page, f"<ul>{ROW}</ul>")
+    assert (await page.inner_text("b"), await page.input_value("input")) == ("Elm", "x")
+    assert await page.locator("[data-tidegate-stale]").count() == 0
+
+
+async def test_first_row_with_a_field_is_no_editor_of_the_placeholder(page):
+    row = '<li id="row-7"><b>{Ash|Elm}</b>DRAFT</li>'
+    await show(page, "<ul><li>No rows</li></ul>")
+    await page.locator("ul").evaluate("(list, row) => list.innerHTML = row", choose(row, 1))
+    await update(page, f"<ul>{row}</ul>")
+    assert await page.locator("li").all_inner_texts() == ["Elm"]
+
+
+async def test_row_behind_the_block_keeps_its_draft_when_the_server_sends_it(page):
+    row = '<li id="row-7"><b>{Ash|Elm}</b>DRAFT</li>'
+    await show(page, "<ul>[[]]</ul>")
+    append = "(list, html) => list.insertAdjacentHTML('beforeend', html)"
+    await page.locator("ul").evaluate(append, choose(row, 1))
+    await page.fill("input", "hel")
+    await update(page, f"<ul>[[{row}]]</ul>")
+    await page.keyboard.type("lo")
+    assert (await page.inner_text("b"), await page.input_value("input")) == ("Elm", "hello")
+
+
+@pytest.mark.parametrize(
+    ("layout", "copy", "count"),
+    [
+        ("<ul>[[ROW]]</ul>", "ROW", 1),
+        ("<ul>[[ROW]]</ul>", '<li id="row-7" style="position: fixed"></li>', 2),
+        ("<ul>[[ROW]]</ul>", "<dialog>ROW</dialog>", 2),
+        ("<ul>[[ROW]][[ROW]]</ul>", "", 2),
+    ],
+    ids=["copy", "dragged", "modal", "other block"],
+)
+async def test_only_a_copy_beside_a_row_goes(page, layout, copy, count):
+    html = layout.replace("ROW", ROW)
+    await show(page, html)
+    append = "(list, html) => list.insertAdjacentHTML('beforeend', html)"
+    await page.locator("ul").evaluate(append, choose(copy.replace("ROW", ROW), 1))
+    await update(page, html)
+    assert await page.locator("[id=row-7]").count() == count
+
+
+async def test_drawn_icon_goes_when_the_server_changes_it(page):
+    draw = """icons => icons.forEach((icon) => {
+        icon.outerHTML = `<svg class="${icon.className}"></svg>`;
+    })"""
+    html = '<p><i class="gear"></i><i class="{clock|tick}"></i> Export {<i class="stop"></i>|}</p>'
+    await show(page, html)
+    await page.locator("i").evaluate_all(draw)
+    await page.evaluate("window.gear = document.querySelector('.gear')")
+    await update(page, html)
+    read = "all => all.map(icon => `${icon.localName}.${icon.classList}`)"
+    assert await page.locator("p > *").evaluate_all(read) == ["svg.gear", "i.tick"]
+    assert await page.evaluate("gear.isConnected")

@@ -42,8 +42,8 @@ PARTIALS = {
 PAGES = {
     "editor": COUNTER + '<div id="list">{% include "forms.html" %}</div>',
     "enclosing": COUNTER + '<form id="form-1">{% include "first.html" %}</form>',
-    "around": '<ul id="list">{% include "tagged.html" %}</ul><aside></aside>',
-    "inside": """{% live desk %}<ul id="list">{% include "rows.html" %}</ul>
+    "around": '<input><ul id="list">{% include "tagged.html" %}</ul><aside></aside>',
+    "inside": """<input>{% live desk %}<ul id="list">{% include "rows.html" %}</ul>
         <div id="more"><button>More</button></div>{% endlive %}<aside></aside>""",
     "footer": '<ul id="list">{% include "tagged.html" %}<li id="row-0"><b>Sum</b></li></ul>',
     "lazy": """{% live desk %}{% for row in rows %}<b>{{ row.title }}</b>
@@ -211,10 +211,10 @@ async def test_a_rejected_form_around_a_block_keeps_its_messages(desk):
 )
 async def test_a_search_outside_the_address_stays_live(desk, template, partial, htmx):
     await desk.open(template, htmx=htmx)
-    await desk.swap(f"?partial={partial}&q=as", "#list")
+    await desk.swap(f"?partial={partial}&q=as", "#list", source="input")
     await desk.change({4: "fir", 5: "basswood"})
     await desk.shows("ash", "aspen", "basswood")
-    await desk.swap(f"?partial={partial}&q=", "#list")
+    await desk.swap(f"?partial={partial}&q=", "#list", source="input")
     await desk.change({4: "", 6: "oak"})  # a row that no refresh has sent yet
     await desk.shows("ash", "elm", "aspen", "basswood", "oak")
 
@@ -223,7 +223,7 @@ async def test_a_search_outside_the_address_stays_live(desk, template, partial, 
 @pytest.mark.long
 async def test_a_search_that_refreshes_cannot_request_causes_a_warning(desk, page, path):
     await desk.open("around")
-    await desk.swap(path, "#list")
+    await desk.swap(path, "#list", source="input")
     await desk.change({4: "fir"})
     await expect(page.locator("#row-4")).to_be_attached(timeout=TIMEOUT_MS)
     await desk.has_status("live")
@@ -243,15 +243,12 @@ async def test_a_search_that_pushes_another_url_causes_no_warning(desk, page):
 
 
 @pytest.mark.long
-async def test_a_button_that_writes_is_not_repeated_for_ever(desk, page):
+async def test_a_button_that_writes_is_not_repeated(desk):
     await desk.open("inside")
-    async with page.expect_console_message(lambda message: "hx-push-url" in message.text):
-        await desk.swap("?partial=rows&vote=1", "#list", source="button")
-    votes = await page.inner_text("#row-1")
+    await desk.swap("?partial=rows&vote=1", "#list", source="button")
     for title in "fir", "oak":
         await desk.change({2: title})
-        await desk.shows(title, selector="#row-2")
-    assert len(await page.inner_text("#row-1")) <= len(votes) + 1
+        await desk.shows("ash+", title, "aspen")
     assert "vote=1" in desk.take_warning()
 
 

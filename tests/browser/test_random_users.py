@@ -1,8 +1,8 @@
 """Whatever two users do, no guess of Tidegate's silently stops an update.
 
 Once the site is quiet, each block equals a fresh render. The only exceptions are those that the
-test has caused: a draft, a rejected form, or a block whose template has changed. The user's text
-then stays, and the page says that it is stale.
+test has caused: a draft, a rejected form, an open editor, or a block whose template has changed.
+The user's text then stays, and the page says that it is stale.
 """
 
 import asyncio
@@ -24,8 +24,9 @@ from tests.support.servers import serve_command
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]
 
-BLOCKS = ["summary", "forms", "results"]
+BLOCKS = ["summary", "forms", "table", "results"]
 EDITABLE = [1, 2, 3]  # tickets that are never deleted
+FINISHABLE = 6  # a ticket that users take off the list of forms
 COLOURS = ["red", "green", "blue"]
 QUIET_SECONDS = 60
 """Longer than the pause after a few writes in middleware."""
@@ -43,13 +44,15 @@ READ = """(html) => {
   const describe = (element) => ({
     text: element.textContent.replace(/\\s+/g, " ").trim(),
     value: element.querySelector("input")?.value,
+    action: element.querySelector("button")?.getAttribute("hx-post"),
     isStale: element.hasAttribute("data-tidegate-stale"),
   });
   const read = (root) => ({
     versions: { ...root.body.dataset },
     blocks: Object.fromEntries([...root.querySelectorAll("section")].map((block) => [
       block.id,
-      [...block.querySelectorAll(":scope > p, h2, form, li")].map((row) => [row.id, describe(row)]),
+      [...block.querySelectorAll(":scope > p, h2, form, li, tr")]
+        .map((row) => [row.id, describe(row)]),
     ])),
   });
   return {
@@ -72,12 +75,22 @@ class Edit:
     is_overwritten: bool = False  # somebody else has changed the title since
 
 
+@dataclass
+class Editor:
+    """A row of the table that a user has swapped for its editor."""
+
+    key: int
+    value: str
+    is_outdated: bool = False  # somebody has changed the ticket's state since
+
+
 class User:
     def __init__(self, name, page, server):
         self.name = name
         self.page = page
         self.server = server
         self.edits = {}  # by the form's id
+        self.editors = {}  # by the row's id
         self.search = ""
         self.stream_url = None
         page.on("request", self.note_stream)
@@ -92,6 +105,7 @@ class User:
         await self.page.goto(self.server)
         await self.page.wait_for_selector("html[data-tidegate-status=live]")
         self.edits.clear()
+        self.editors.clear()
         self.search = ""
 
     async def wait_for_swap(self, action):
@@ -120,6 +134,10 @@ class User:
         return problems
 
     def find_lost_text(self, rows):
+        for row, editor in self.editors.items():
+            expected = (editor.value, f"/table/rename/{editor.key}")
+            if row in rows and (rows[row]["value"], rows[row]["action"]) != expected:
+                yield f"{row} is no longer {editor}: {rows[row]}"
         for form, edit in self.edits.items():
             if form not in rows or edit.is_saved:
                 continue
@@ -135,6 +153,10 @@ class User:
         for (key, row), (_, fresh_row) in zip(shown, fresh, strict=True):
             edit = self.edits.get(key)
             if row == fresh_row:
+                continue
+            if editor := self.editors.get(key):
+                if editor.is_outdated and not row["isStale"]:
+                    yield f"{key} is {editor}, and not marked as stale"
                 continue
             # A save that was overwritten before any refresh cannot be told from a rejection.
             if edit is None or (edit.is_saved and not edit.is_overwritten):
@@ -170,7 +192,8 @@ class Scenario:
                 *[self.type_draft, self.clear_field, self.cancel, self.chat, self.search] * 2,
                 *[self.save, self.write_title, self.write_state] * 3,
                 *[self.save_invalid, self.save_taken, self.save_as_shown, self.add_or_delete],
-                *[self.write_in_middleware, self.deploy, self.visit],
+                *[self.add_row, self.open_editor, self.close_editor] * 2,
+                *[self.finish, self.write_in_middleware, self.deploy, self.visit],
             ]
             self.chance.shuffle(actions)
             for action in actions:
@@ -215,6 +238,9 @@ class Scenario:
         await self.control(f"write/{key}", **values)
         if "title" in values:
             self.note_title(key, values["title"])
+        for user in self.users:
+            if "state" in values and (editor := user.editors.get(f"row-{key}")):
+                editor.is_outdated = True
 
     def note_title(self, key, title):
         if self.titles.get(key) == title:
@@ -231,6 +257,12 @@ class Scenario:
         user.edits[form] = Edit(text, is_rejected=earlier is not None and earlier.is_rejected)
 
     async def submit(self, user, key):
+        # As the manual says, a refusal without error markup looks like a save if somebody else
+        # changes the same field between the refreshes before and after it.
+        typed = await user.page.input_value(f"#ticket-{key} input")
+        is_unmarked = not typed or typed.startswith("taken")
+        if is_unmarked:
+            await self.wait_for_refreshes()
         async with user.page.expect_response(f"**/save/{key}") as saving:
             await user.wait_for_swap(user.page.click(f"#ticket-{key} >> text=Save"))
         response = await saving.value
@@ -239,6 +271,12 @@ class Scenario:
         if not is_rejected:
             self.note_title(key, title)
         user.edits[f"ticket-{key}"] = Edit(title, is_saved=not is_rejected, is_rejected=is_rejected)
+        if is_unmarked:
+            await self.wait_for_refreshes()
+
+    async def wait_for_refreshes(self):
+        await self.write(1, state=f"state {next(self.serials)}")
+        await self.check()
 
     async def type_draft(self, user):
         await self.fill(user, self.choose_ticket(), self.invent_title())
@@ -276,6 +314,42 @@ class Scenario:
         await self.chat(user)  # or the page might reload during the save
         await self.submit(user, self.choose_ticket())
 
+    async def finish(self, user):
+        """The user saves a form whose row then leaves the list."""
+        await self.write(FINISHABLE, title=self.invent_title(), state="new")
+        await self.check()
+        form = f"ticket-{FINISHABLE}"
+        if await user.page.locator(f"#{form}").count():  # or a deploy has stopped the block
+            await self.fill(user, FINISHABLE, f"done {next(self.serials)}")
+            await self.submit(user, FINISHABLE)
+            del user.edits[form]
+            await self.check()
+
+    async def add_row(self, user):
+        await user.page.fill("#add input", self.invent_title())
+        await user.wait_for_swap(user.page.click("#add button"))
+
+    async def open_editor(self, user):
+        key = self.choose_ticket()
+        row = f"row-{key}"
+        await self.chat(user)  # or the page might reload during the swap
+        if row not in user.editors:
+            await user.wait_for_swap(user.page.click(f"#{row} >> text=Edit"))
+        editor = user.editors.setdefault(row, Editor(key, ""))
+        editor.value = self.invent_title()
+        await user.page.fill(f"#{row} input", editor.value)
+
+    async def close_editor(self, user):
+        if not user.editors:
+            await self.open_editor(user)
+        row = self.chance.choice([*user.editors])
+        button = self.chance.choice(["Save", "Cancel"])
+        self.history[-1] += f" {row} {button}"
+        await user.wait_for_swap(user.page.click(f"#{row} >> text={button}"))
+        editor = user.editors.pop(row)
+        if button == "Save":
+            self.note_title(editor.key, editor.value)
+
     async def write_title(self, _user):
         await self.write(self.choose_ticket(), title=self.invent_title())
 
@@ -302,8 +376,7 @@ class Scenario:
         part = self.chance.choice(["assets", *BLOCKS])
         self.history[-1] += f" {part}"
         await self.control(f"deploy/{part}")
-        await self.write(1, state=f"state {next(self.serials)}")
-        await self.check()  # so that no user acts during a reload
+        await self.wait_for_refreshes()  # so that no user acts during a reload
 
     async def visit(self, user):
         await user.visit()
