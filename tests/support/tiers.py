@@ -85,6 +85,7 @@ SLOW = {
     "stream/test_handover.py",
     "stream/test_protocol.py",
     "stream/test_protocol_limits.py",
+    "sync_runs",
     "test_readme.py",
     "web",
     "wsgi_push/test_push_streams.py",
@@ -169,6 +170,7 @@ QUICK = {
     "stream/test_handover.py::test_the_socket_is_ready_for_an_engine",
     "stream/test_protocol.py::test_every_request_offers_detach",
     "stream/test_protocol_limits.py::test_oversized_head_is_rejected",
+    "sync_runs/test_sync_views.py::test_answers_hold_no_worker[flask]",
     "test_readme.py::test_the_app_of_the_quickstart_streams_resumes_and_drains",
     "wsgi_push/test_push_streams.py::test_streams_hold_no_worker_and_resume[flask-gthread]",
 }

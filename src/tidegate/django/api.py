@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django.db import connections
 from django.template.response import SimpleTemplateResponse
@@ -19,9 +19,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from tidegate.gateway import Grant
+    from tidegate.gateway.hosted import HostedGateway
+    from tidegate.runs import Runs
 
-    # Users know it as a `Gateway`. Type checkers need the subclass, which adds ``sync``.
-    from tidegate.gateway.hosted import HostedGateway as Gateway
+    class Gateway(HostedGateway):
+        """Users know it as a `Gateway`. Type checkers need ``sync`` and ``runs`` too."""
+
+        runs: Runs
 
 
 def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
@@ -66,10 +70,11 @@ def get_gateway() -> Gateway:
     """Return the project's `tidegate.gateway.Gateway`, without starting it.
 
     Its operations, such as ``revoke``, work in any event loop, and under ``.sync`` without one.
+    Its ``runs`` are the process's `Runs`, with the options in ``TIDEGATE["RUNS"]``.
     """
     from tidegate.django.runtime import get_service  # noqa: PLC0415 - see `stream`
 
-    return get_service().gateway
+    return cast("Gateway", get_service().gateway)
 
 
 class EventStreamRenderer:

@@ -12,6 +12,7 @@ from django.db import connections
 
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.service import ProjectService
+from tidegate.django.sync_views import DjangoViews
 from tidegate.live.operations import (
     check_broker_is_shared,
     start_for_backlog,
@@ -43,7 +44,10 @@ def get_service() -> ProjectService:
         if _process.service is None or (_process.runtime and not _process.runtime.usable):
             _process.service = ProjectService()
             _process.runtime = None
-            _process.service.gateway.start_elsewhere = _submit
+            gateway: Any = _process.service.gateway  # its own layer cannot name `Runs`
+            gateway.start_elsewhere = _submit
+            gateway.runs = _process.service.runs
+            gateway.views = DjangoViews(_is_test, get_runtime)
         return _process.service
 
 

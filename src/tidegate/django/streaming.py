@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import async_to_sync, sync_to_async
@@ -12,8 +10,10 @@ from django.db import connections
 from django.http import HttpResponse, StreamingHttpResponse
 
 from tidegate.django.runtime import get_runtime
+from tidegate.django.sync_views import get_loop, release_connections
 from tidegate.gateway.reauthorization import STARTED
 from tidegate.integrations.django import DeferredResponse, can_defer
+from tidegate.live.pipe import TIMEOUT, Pipe
 from tidegate.live.polling import respond_to_poll
 
 # isort: split
@@ -23,27 +23,20 @@ from starlette.requests import Request
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
-    from starlette.responses import Response
-    from starlette.types import Message, Scope
+    from starlette.types import Scope
 
     from tidegate.gateway import Grant
     from tidegate.live.push.body import PushBody
     from tidegate.live.runtime import Runtime
 
 
-_LOG: Final = logging.getLogger("tidegate.live")
 OWN_STREAM: Final = "tidegate.own_stream"
 """The ASGI scope has this key once a view has opened a Tidegate stream."""
-
-_TIMEOUT: Final = 120.0
-"""Longer than a start, a heartbeat interval and the write timeout."""
 
 _STANDBY_ADVICE: Final = (
     "Without a broker such as Redis, one host serves live updates, or one process if its history "
     'is in memory. Set TIDEGATE["BROKER"], or run `manage.py tidegate` and proxy this path to it.'
 )
-
-_tasks: Final[set[asyncio.Task[None]]] = set()
 
 
 def open_stream(
@@ -51,7 +44,7 @@ def open_stream(
 ) -> Any:
     """Return the response for authorized channels. Call it from a synchronous view."""
     is_asgi = hasattr(request, "scope")
-    runtime = get_runtime(async_to_sync(_get_loop)() if is_asgi else None)
+    runtime = get_runtime(async_to_sync(get_loop)() if is_asgi else None)
     scope = request.scope if can_defer(request) else _build_scope(request)
     if is_asgi:
         request.scope[OWN_STREAM] = True
@@ -59,13 +52,12 @@ def open_stream(
     if authorized_at is not None:
         scope[STARTED] = authorized_at
     opening = runtime.service.stream(Request(scope), grant, headers=headers)
-    if not any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
-        connections.close_all()  # opening can take a while
-    stream = runtime.submit(opening).result(_TIMEOUT)
+    release_connections()  # opening can take a while
+    stream = runtime.submit(opening).result(TIMEOUT)
     if can_defer(request):
         return DeferredResponse(stream, request)
-    pipe = _Pipe(stream, scope)
-    start = runtime.submit(pipe.read()).result(_TIMEOUT)
+    pipe = Pipe(stream, scope)
+    start = runtime.submit(pipe.read()).result(TIMEOUT)
     headers = {name.decode(): value.decode("latin-1") for name, value in start.get("headers", ())}
     headers["content-encoding"] = "identity"  # GZipMiddleware would hold events back
     content = (_iterate_async if is_asgi else _iterate)(runtime, pipe)
@@ -125,69 +117,24 @@ class _PushResponse(StreamingHttpResponse):  # type: ignore[misc]
         return iter(self.streaming_content)
 
 
-class _Pipe:
-    """Runs an ASGI response from the first `read`, and buffers one of its messages."""
-
-    def __init__(self, response: Response, scope: Scope) -> None:
-        self._response = response
-        self._scope = scope
-        self._messages: asyncio.Queue[Message] = asyncio.Queue(1)
-        self._task: asyncio.Task[None] | None = None
-
-    async def read(self) -> Message:
-        """Return the next message, or an empty one at the end."""
-        if self._task is None:
-            self._task = asyncio.create_task(self._run(), name="tidegate stream")
-            _tasks.add(self._task)
-            self._task.add_done_callback(self._finish)
-        if self._task.done() and self._messages.empty():
-            return {}
-        return await self._messages.get()
-
-    def close(self) -> None:
-        """Release the subscription, from any thread."""
-        if self._task is not None:
-            with suppress(RuntimeError):  # the loop is closed
-                self._task.get_loop().call_soon_threadsafe(self._task.cancel)
-
-    async def _run(self) -> None:
-        # Django detects a disconnect, and then closes the pipe.
-        await self._response(self._scope, asyncio.get_running_loop().create_future, self._send)
-
-    async def _send(self, message: Message) -> None:
-        async with asyncio.timeout(_TIMEOUT):
-            await self._messages.put(message)
-
-    def _finish(self, task: asyncio.Task[None]) -> None:
-        _tasks.discard(task)
-        with suppress(asyncio.QueueFull):
-            self._messages.put_nowait({})
-        if not task.cancelled() and (error := task.exception()):
-            _LOG.error("A stream failed", exc_info=error)
-
-
-def _iterate(runtime: Runtime[Any], pipe: _Pipe) -> Iterator[bytes]:
+def _iterate(runtime: Runtime[Any], pipe: Pipe) -> Iterator[bytes]:
     try:
         connections.close_all()  # Django would hold them until the response ends
         while not runtime.loop.is_closed() and (
-            message := runtime.submit(pipe.read()).result(_TIMEOUT)
+            message := runtime.submit(pipe.read()).result(TIMEOUT)
         ):
             yield message.get("body", b"")
     finally:
         pipe.close()
 
 
-async def _iterate_async(runtime: Runtime[Any], pipe: _Pipe) -> AsyncIterator[bytes]:
+async def _iterate_async(runtime: Runtime[Any], pipe: Pipe) -> AsyncIterator[bytes]:
     try:
         await sync_to_async(connections.close_all)()
         while message := await asyncio.wrap_future(runtime.submit(pipe.read())):
             yield message.get("body", b"")
     finally:
         pipe.close()
-
-
-async def _get_loop() -> asyncio.AbstractEventLoop:
-    return asyncio.get_running_loop()
 
 
 def _build_scope(request: Any) -> Scope:

@@ -12,11 +12,22 @@ import os
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Final,
+    NamedTuple,
+    ParamSpec,
+    Self,
+    TypeVar,
+    cast,
+)
 
 from tidegate.errors import BrokerUnavailable, TidegateError
 from tidegate.gateway.gateway import Gateway
 from tidegate.gateway.side_effects import context_origin, find_origin
+from tidegate.gateway.views import Views
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -37,6 +48,23 @@ Operation = Callable[["HostedGateway"], Coroutine[Any, Any, _T]]
 _LOG: Final = logging.getLogger("tidegate.live")
 _TIMEOUT: Final = 10.0
 _TIMED_OUT: Final = f"live updates did not respond within {_TIMEOUT:g} s; see the server's log"
+
+
+class RunCloser(NamedTuple):
+    """Ends one `Runs`.
+
+    Attributes:
+        close: drains and closes it.
+        wait: for a server that does not wait for the streams. It refuses new runs, and returns
+            once no run or stream is left, or after ``expire``.
+        expire: makes ``close`` fail the remaining runs at once.
+        seconds: its ``shutdown_timeout``.
+    """
+
+    close: Callable[[], Awaitable[None]]
+    wait: Callable[[], Awaitable[None]]
+    expire: Callable[[], None]
+    seconds: float
 
 
 def _forwarded(method: _Method[_P, _T], *, works_stopped: bool = False) -> _Method[_P, _T]:
@@ -78,6 +106,7 @@ class HostedGateway(Gateway):
             server's lifespan decides when it runs.
         host_readings: the host's own metrics.
         run_closers: closes each `Runs` that is in use. ``None`` while none may start.
+        views: adapts the blocking calls of runs to the host's framework.
     """
 
     def __init__(
@@ -93,7 +122,8 @@ class HostedGateway(Gateway):
         self.start_host = start_host
         self.host_readings = host_readings
         self.start_elsewhere: Callable[[Operation[Any]], Future[Any]] | None = None
-        self.run_closers: set[Callable[[], Awaitable[None]]] | None = None
+        self.run_closers: set[RunCloser] | None = None
+        self.views = Views()
         # Where it was last entered.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
@@ -143,7 +173,7 @@ class HostedGateway(Gateway):
         """Refuse new runs, and give those in progress their ``shutdown_timeout``."""
         closers = self.run_closers or ()
         self.run_closers = None
-        await asyncio.gather(*(close() for close in closers))
+        await asyncio.gather(*(closer.close() for closer in closers))
 
     async def run(self, operation: Operation[_T]) -> _T:
         """Await an operation in any event loop."""
@@ -158,8 +188,8 @@ class HostedGateway(Gateway):
         """Wait for an operation in a thread."""
         if self._is_home():
             raise RuntimeError(
-                "gateway.sync would block the event loop that has to serve it. In async code, "
-                "await the gateway's own method instead."
+                "gateway.sync would block the event loop that has to serve it, as would any other "
+                "call under `sync`. In async code, await the method of the same name instead."
             )
         if (future := self._submit(operation)) is None:
             raise BrokerUnavailable("live updates are not running; see the server's log")

@@ -23,7 +23,7 @@ from tidegate.integrations.common import (
     read_type,
     to_chunk,
 )
-from tidegate.runs import RunProtocol
+from tidegate.runs import RunProtocol, blocking
 from tidegate.runs.claims import StartRules
 from tidegate.runs.follow_stream import FollowProtocol
 from tidegate.runs.reader import INTERRUPTED, interruption
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from tidegate.integrations.common import AnyRequest, Chunk, Items, Save
     from tidegate.runs import Run, Runs, Source, User
 
-__all__ = ["PROTOCOL", "connect", "discard", "resume", "start", "stop", "stream"]
+__all__ = ["PROTOCOL", "connect", "discard", "resume", "start", "stop", "stream", "sync"]
 
 _TEXT_DELTAS: Final = ("TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_CHUNK")
 _REASONING_DELTAS: Final = ("REASONING_MESSAGE_CONTENT", "REASONING_MESSAGE_CHUNK")
@@ -164,6 +164,45 @@ async def discard(runs: Runs, thread_id: str, *, user: User) -> None:
             "each visitor an id, such as that of the session, and pass it as user to every call."
         )
     await runs.discard(_thread_key(thread_id), user=user)
+
+
+class _Sync:
+    """The same functions for a synchronous view, with Flask's or Django's request and response."""
+
+    resume = staticmethod(blocking.make_responder(resume))
+    stop = staticmethod(blocking.make_responder(stop))
+
+    @staticmethod
+    def start(
+        runs: Runs,
+        body: Any,
+        source: Source,
+        *,
+        user: User,
+        on_end: blocking.SyncOnEnd | None = None,
+    ) -> Run:
+        return blocking.call(start, runs, body, source, user=user, on_end=on_end)
+
+    @staticmethod
+    def stream(
+        runs: Runs,
+        request: AnyRequest,
+        body: Any,
+        source: Source,
+        *,
+        user: User,
+        on_end: blocking.SyncOnEnd | None = None,
+        **options: Any,
+    ) -> Any:
+        options |= {"user": user, "on_end": on_end}
+        return blocking.respond(stream, runs, request, body, source, **options)
+
+    @staticmethod
+    def discard(runs: Runs, thread_id: str, *, user: User) -> None:
+        blocking.call(discard, runs, thread_id, user=user)
+
+
+sync: Final = _Sync()
 
 
 def _key(thread_id: str, run_id: str) -> str:

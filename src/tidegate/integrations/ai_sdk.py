@@ -27,7 +27,7 @@ from tidegate.integrations.common import (
     to_chunk,
 )
 from tidegate.integrations.ui_messages import build_message, split_message
-from tidegate.runs import RunProtocol
+from tidegate.runs import RunProtocol, blocking
 from tidegate.runs.claims import StartRules
 from tidegate.runs.follow_stream import FollowProtocol
 from tidegate.runs.reader import INTERRUPTED
@@ -50,6 +50,7 @@ __all__ = [
     "stop",
     "stream",
     "stream_queued",
+    "sync",
 ]
 
 _BODY_SECONDS: Final = 10.0
@@ -289,6 +290,47 @@ async def stop(runs: Runs, chat_id: str, *, user: User, message_id: str | None =
         return Response(status_code=204)
     await runs.stop(chat_id, user=user, request_id=message_id)
     return Response(status_code=204)
+
+
+class _Sync:
+    """The same functions for a synchronous view, with Flask's or Django's request and response."""
+
+    resume = staticmethod(blocking.make_responder(resume))
+    stop = staticmethod(blocking.make_responder(stop))
+
+    @staticmethod
+    def start(
+        runs: Runs,
+        chat_id: str,
+        source: Source,
+        *,
+        user: User,
+        body: Any = None,
+        message_id: str | None = None,
+        on_end: blocking.SyncOnEnd | None = None,
+        request_ids: Iterable[str] = (),
+    ) -> Run:
+        ids = {"message_id": message_id, "request_ids": request_ids}
+        return blocking.call(
+            start, runs, chat_id, source, user=user, body=body, on_end=on_end, **ids
+        )
+
+    @staticmethod
+    def stream(
+        runs: Runs,
+        request: AnyRequest,
+        chat_id: str,
+        source: Source,
+        *,
+        user: User,
+        on_end: blocking.SyncOnEnd | None = None,
+        **options: Any,
+    ) -> Any:
+        options |= {"user": user, "on_end": on_end}
+        return blocking.respond(stream, runs, request, chat_id, source, **options)
+
+
+sync: Final = _Sync()
 
 
 def _name_successor(run: Run) -> str:

@@ -12,12 +12,13 @@ from starlette.responses import Response
 from tidegate._internal.serialization import to_builtins
 from tidegate.channel.event import encode_json
 from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused
+from tidegate.runs.blocking import build_refusal
 from tidegate.runs.claims import ALREADY_ANSWERED
 from tidegate.runs.reader import INTERRUPTED
 from tidegate.runs.sources import to_async
 from tidegate.sessions.run import event_of
 from tidegate.stream.detach import EXTENSION
-from tidegate.stream.responses import error_response, retry_after
+from tidegate.stream.responses import error_response
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -203,15 +204,11 @@ def handle_unavailable(
     async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Response:
         try:
             return await respond(*args, **kwargs)
-        except RunRefused as error:
-            return error_response(503, "run_refused", str(error), retry_after())
+        except (BrokerUnavailable, RunRefused) as error:
+            return build_refusal(error)
         except RunFailed as failure:
             if failure.code != ALREADY_ANSWERED:
                 raise
             return error_response(409, failure.code, failure.error)
-        except BrokerUnavailable:
-            return error_response(
-                503, "broker_unavailable", "the broker is unavailable; retry later", retry_after()
-            )
 
     return wrapper

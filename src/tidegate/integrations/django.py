@@ -52,7 +52,8 @@ def check_can_defer(request: HttpRequest) -> None:
         raise ImproperlyConfigured(
             "This view needs StreamMiddleware and an ASGI server. In asgi.py, set application = "
             "StreamMiddleware(get_asgi_application(), gateway), or use get_asgi_application from "
-            "tidegate.django.asgi. Serve it with uvicorn instead of runserver or a WSGI server."
+            "tidegate.django.asgi. Serve it with uvicorn instead of runserver or a WSGI server. "
+            "For a run under WSGI, use get_gateway().runs.sync or an adapter's sync instead."
         )
 
 

@@ -16,7 +16,7 @@ from tidegate.integrations.common import (
     handle_unavailable,
     to_chunk,
 )
-from tidegate.runs import RunProtocol
+from tidegate.runs import RunProtocol, blocking
 from tidegate.runs.claims import StartRules
 from tidegate.stream.responses import error_response
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tidegate.integrations.common import AnyRequest, Chunk, Items, Save
     from tidegate.runs import Run, Runs, Source, User
 
-__all__ = ["PROTOCOL", "resume", "start", "stream"]
+__all__ = ["PROTOCOL", "resume", "start", "stream", "sync"]
 
 _TEXT_FIELDS: Final = frozenset({"content", "reasoning", "reasoning_content", "refusal"})
 # These strings are repeated in deltas. Any other string is a fragment.
@@ -130,6 +130,41 @@ async def resume(
     if (run := await runs.get(key, user=user)) is None:
         return error_response(404, "unknown_run", "the run has not started, or has expired")
     return run.stream(request, protocol=PROTOCOL, **options)
+
+
+class _Sync:
+    """The same functions for a synchronous view, with Flask's or Django's request and response."""
+
+    resume = staticmethod(blocking.make_responder(resume))
+
+    @staticmethod
+    def start(
+        runs: Runs,
+        source: Source,
+        *,
+        user: User,
+        model: str,
+        key: str | None = None,
+        on_end: blocking.SyncOnEnd | None = None,
+    ) -> Run:
+        return blocking.call(start, runs, source, user=user, model=model, key=key, on_end=on_end)
+
+    @staticmethod
+    def stream(
+        runs: Runs,
+        request: AnyRequest,
+        source: Source,
+        *,
+        user: User,
+        model: str,
+        on_end: blocking.SyncOnEnd | None = None,
+        **options: Any,
+    ) -> Any:
+        options |= {"user": user, "model": model, "on_end": on_end}
+        return blocking.respond(stream, runs, request, source, **options)
+
+
+sync: Final = _Sync()
 
 
 async def _convert(base: Chunk, source: AsyncIterator[Any]) -> Items:

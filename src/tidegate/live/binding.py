@@ -109,23 +109,30 @@ class Binding:
         """Stop that thread."""
         if self._runtime is not None:
             self._runtime.stop()
+        if self._service is not None:
+            self._service.gateway.views.close()
 
     def _get_lock(self) -> threading.RLock:
         return self._locks.setdefault(os.getpid(), threading.RLock())
 
     def _assemble(self) -> LiveService:
         from tidegate.live.service import LiveService  # noqa: PLC0415 - see the class
+        from tidegate.live.views import FlaskViews  # noqa: PLC0415
 
         service = LiveService(self._url, schema=self.outbox.schema, **self._options)
         service.check_database = self._check_database
         service.gateway.start_elsewhere = self._submit
+        service.gateway.views = FlaskViews(self._is_test)
         self._service = service
         return service
+
+    def _is_test(self) -> bool:
+        return describe_engine(self._engine).database == MEMORY
 
     def _submit(self, operation: Operation[Any]) -> Future[Any]:
         from tidegate.live import operations  # noqa: PLC0415 - imports the gateway
 
-        if describe_engine(self._engine).database == MEMORY:
+        if self._is_test():
             return operations.submit_in_test(self.service.gateway, operation)
         if _find_flask_environ() is None:
             operations.check_broker_is_shared(self.service.gateway)

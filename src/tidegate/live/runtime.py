@@ -8,6 +8,7 @@ import contextvars
 import logging
 import os
 import threading
+from concurrent.futures import wait
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
@@ -21,8 +22,12 @@ if TYPE_CHECKING:
     from collections.abc import Container, Coroutine
     from concurrent.futures import Future
 
+    from tidegate.gateway.hosted import HostedGateway, RunCloser
+
 
 class _Stoppable(Protocol):
+    gateway: HostedGateway
+
     async def stop(self) -> None: ...
 
 
@@ -31,6 +36,9 @@ _Service = TypeVar("_Service", bound=_Stoppable)
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _STOP_SECONDS: Final = 10.0
+_SAVE_SECONDS: Final = 30.0
+"""Longer than failed runs take to close their sources and to call ``on_end``."""
+
 _TICK_SECONDS: Final = 1.0
 _FROZEN_SECONDS: Final = 5.0
 
@@ -65,13 +73,32 @@ class Runtime(Generic[_Service]):
         return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self.loop)
 
     def stop(self) -> None:
-        """Stop the service and its thread, if it has one."""
+        """Finish the runs, and stop the service and its thread, if it has one."""
         if self._thread is not None and self.usable:
             _threaded.discard(self)
             self.breaker.close()
             with suppress(RuntimeError):  # another caller has stopped it meanwhile
+                self._finish_runs()
                 self.loop.call_soon_threadsafe(self._stopping.set)
             self._thread.join(_STOP_SECONDS)
+
+    def _finish_runs(self) -> None:
+        closers = list(self.service.gateway.run_closers or ())
+        if not closers:
+            return
+        closing = self.submit(self._close_runs(closers))
+        try:
+            wait([closing], max(closer.seconds for closer in closers))
+        finally:
+            # A server that will not wait any longer sends a signal, whose handler raises above.
+            # The partial answers can often be saved before the process is killed.
+            for closer in closers:
+                self.loop.call_soon_threadsafe(closer.expire)
+            wait([closing], _SAVE_SECONDS)
+
+    async def _close_runs(self, closers: list[RunCloser]) -> None:
+        await asyncio.gather(*(closer.wait() for closer in closers))
+        await self.service.gateway.close_runs()
 
     def _run(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:

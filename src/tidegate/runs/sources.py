@@ -10,14 +10,16 @@ import sys
 import threading
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Mapping
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from tidegate.errors import RunFailed
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+
+    from tidegate.gateway.views import ThreadScope
 
 
 Source = AsyncIterable[Any] | Iterable[Any]
@@ -30,6 +32,9 @@ _log = logging.getLogger("tidegate.runs")
 _MAX_THREADS: Final = 1000
 _thread_slots: Final = threading.BoundedSemaphore(_MAX_THREADS)
 _DONE: Final = object()
+
+run_threads: Final[contextvars.ContextVar[ExitStack]] = contextvars.ContextVar("tidegate threads")
+"""Ends the threads that a synchronous view has started. A run that starts takes it over."""
 
 
 class ClosableIterator(Protocol):
@@ -69,6 +74,43 @@ async def close_source(source: ClosableIterator) -> None:
             await source.aclose()
     except Exception:  # noqa: BLE001 - must not replace the outcome of a run or of its start
         _log.exception("cannot close the source of a run")
+
+
+def start_source(source: ClosableIterator, scope: ThreadScope, threads: ExitStack) -> None:
+    """Start a synchronous source's thread, without reading it. Closing `threads` ends the thread.
+
+    Raises:
+        RunFailed: the process has too many of these threads.
+        RuntimeError: the system refuses another thread.
+    """
+    if isinstance(source, _ThreadSource):
+        source.start(scope)
+        threads.callback(source.release)
+
+
+def start_callback(
+    function: Callable[..., object], scope: ThreadScope, threads: ExitStack
+) -> Callable[..., Awaitable[None]]:
+    """Return a function that calls `function` once, in a thread that is like a source's.
+
+    It cannot be the source's own thread, which may still be blocked when its run is stopped.
+    """
+    arguments: list[object] = []
+
+    def call_once() -> Iterator[object]:
+        yield function(*arguments)
+
+    thread = _ThreadSource(call_once())
+    start_source(thread, scope, threads)
+
+    async def call(*given: object) -> None:
+        arguments.extend(given)
+        result = await anext(thread)
+        await thread.aclose()  # Its database connections are then released.
+        if inspect.isawaitable(result):
+            await result
+
+    return call
 
 
 async def _call_close(source: object) -> None:
@@ -118,7 +160,7 @@ class _ThreadSource:
     async def __anext__(self) -> Any:
         loop = asyncio.get_running_loop()
         if self._closed is None:
-            self._closed = self._start_thread(loop.create_future())
+            self._closed = self._start_thread(loop.create_future(), nullcontext)
         if self._closed.done():
             raise StopAsyncIteration
         request = loop.create_future()
@@ -127,12 +169,19 @@ class _ThreadSource:
             raise StopAsyncIteration
         return item
 
-    def _start_thread(self, closed: asyncio.Future[Any]) -> asyncio.Future[Any]:
+    def start(self, scope: ThreadScope) -> None:
+        self._closed = self._start_thread(asyncio.get_running_loop().create_future(), scope)
+
+    def release(self) -> None:
+        """Close the source and end the thread, without waiting for that."""
+        self._requests.put(None)
+
+    def _start_thread(self, closed: asyncio.Future[Any], scope: ThreadScope) -> asyncio.Future[Any]:
         if not _thread_slots.acquire(blocking=False):
             raise RunFailed(
                 "refused", f"the server is running {_MAX_THREADS} synchronous sources; retry later"
             )
-        arguments = _serve_requests, self._source, self._requests, closed
+        arguments = _serve_requests, self._source, self._requests, closed, scope
         try:
             # A daemon, so that a blocked generator cannot prevent the process from exiting.
             threading.Thread(
@@ -150,7 +199,11 @@ class _ThreadSource:
     async def aclose(self) -> None:
         if self._closed is None:
             close = getattr(self._source, "close", lambda: None)
-            self._closed = asyncio.get_running_loop().run_in_executor(None, close)
+            try:
+                self._closed = asyncio.get_running_loop().run_in_executor(None, close)
+            except RuntimeError:  # No thread can start.
+                close()
+                return
         if not self._closed.done():
             self._requests.put(None)
             await self._closed
@@ -160,16 +213,19 @@ def _serve_requests(
     source: Iterable[Any],
     requests: SimpleQueue[asyncio.Future[Any] | None],
     closed: asyncio.Future[Any],
+    scope: ThreadScope,
 ) -> None:
     iterator = error = None
     try:
         with ExitStack() as stack:
             stack.callback(_thread_slots.release)
             stack.callback(_close_django_connections)
+            outer = stack.enter_context(ExitStack())  # The scope outlasts the source's close.
             stack.callback(getattr(source, "close", lambda: None))
             while (request := requests.get()) is not None:
                 try:
                     if iterator is None:
+                        outer.enter_context(scope())
                         iterator = iter(source)
                         if iterator is not source:
                             stack.callback(getattr(iterator, "close", lambda: None))

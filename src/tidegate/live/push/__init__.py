@@ -15,6 +15,7 @@ This implements the ``tidegate.detach`` extension for servers that know nothing 
 
 Opening a stream occupies a worker, so `reconnects` spreads the clients of a process that ends.
 Each stream also occupies the proxy, so `capacity` limits them.
+`answers` takes sockets in the same way for runs, and writes to them itself.
 
 Invariants:
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from tidegate.live.push.probe import PROBE, check_probe
 from tidegate.live.push.servers import CannotPush
@@ -13,12 +13,24 @@ from tidegate.stream.engine.framing import framed
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tidegate.live.push.opening import Opening
-
 _USES_CONTENT: Final = (
     "a middleware replaces response.content, or sets its length or ETag. Let it skip a response "
     "that is `streaming`"
 )
+
+
+class SocketReceiver(Protocol):
+    """A stream that waits for its client's socket. Its methods run in the request's thread."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it still wants the socket."""
+
+    def hand_over(self, fd: int, *, chunked: bool) -> None:
+        """Take the client's descriptor, after the head has been written."""
+
+    def abandon(self) -> None:
+        """Note that no socket will come, unless it has come already."""
 
 
 class PushBody:
@@ -35,7 +47,7 @@ class PushBody:
 
     def __init__(
         self,
-        opening: Opening,
+        opening: SocketReceiver,
         fd: int,
         file_id: FileId,
         *,

@@ -111,7 +111,9 @@ class Opening:
                 self._running.cancel()
 
     async def _respond(self, request: StreamRequest) -> None:
-        scope = _build_scope(request)
+        scope = build_scope(request.environ)
+        if request.authorized_at is not None:
+            scope[STARTED] = request.authorized_at
         scope["extensions"] = {
             EXTENSION: {"version": VERSION, "prepare": self._prepare, "take": self._take}
         }
@@ -210,25 +212,22 @@ class _Turn:
         sockets.forget(self._fd)
 
 
-def _build_scope(request: StreamRequest) -> Scope:
-    environ = request.environ
+def build_scope(environ: Mapping[str, Any]) -> Scope:
+    """Describe a WSGI request to an ASGI response."""
     headers = [
         (_encode(name.removeprefix("HTTP_").lower().replace("_", "-")), _encode(value))
         for name, value in environ.items()
         if name.startswith("HTTP_")
     ]
     address = environ.get("REMOTE_ADDR")  # a Unix socket has none
-    scope = {
+    return {
         "type": "http",
-        "method": "GET",
+        "method": environ.get("REQUEST_METHOD", "GET"),
         "path": environ.get("PATH_INFO", ""),
         "query_string": _encode(environ.get("QUERY_STRING", "")),
         "headers": headers,
         "client": (address, 0) if address else None,
     }
-    if request.authorized_at is not None:
-        scope[STARTED] = request.authorized_at
-    return scope
 
 
 def _encode(value: object) -> bytes:

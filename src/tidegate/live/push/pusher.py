@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import select
-import sys
 import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -14,7 +12,7 @@ from tidegate.live.logs import enable_loggers
 from tidegate.live.push.body import PushBody
 from tidegate.live.push.opening import Opening, StreamRequest
 from tidegate.live.push.reconnects import ReconnectSchedule
-from tidegate.live.push.servers import CannotPush, find_descriptor
+from tidegate.live.push.servers import CannotPush, check_platform, find_descriptor
 from tidegate.live.push.sockets import has_spare_descriptors, identify
 from tidegate.live.responder import NO_STORE, POLL_TIMEOUT
 
@@ -128,8 +126,7 @@ def _classify(environ: Mapping[str, Any]) -> int:
 
 
 def _check_request(environ: Mapping[str, Any]) -> None:
-    if sys.platform != "linux" or not hasattr(select, "epoll"):
-        raise CannotPush("push needs Linux")
+    check_platform()
     has_body = environ.get("CONTENT_LENGTH") not in (None, "", "0")
     if environ.get("REQUEST_METHOD") != "GET" or has_body or "HTTP_TRANSFER_ENCODING" in environ:
         raise CannotPush("only a GET without a body can stream")

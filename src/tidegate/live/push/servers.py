@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import socket
 import sys
 from typing import TYPE_CHECKING, Any
@@ -12,6 +13,12 @@ if TYPE_CHECKING:
 
 class CannotPush(Exception):
     """The request has to poll. The message is the cause, and has no text from the request."""
+
+
+def check_platform() -> None:
+    """Raise `CannotPush` unless this system can push."""
+    if sys.platform != "linux" or not hasattr(select, "epoll"):
+        raise CannotPush("push needs Linux")
 
 
 def find_descriptor(environ: Mapping[str, Any]) -> int:

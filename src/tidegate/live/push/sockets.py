@@ -48,11 +48,12 @@ def identify(fd: int) -> FileId | None:
     return FileId(status.st_dev, status.st_ino)
 
 
-def has_spare_descriptors() -> bool:
-    """Return whether a stream would leave half of the open-file limit to the application."""
-    left = descriptors_left()
+def has_spare_descriptors(share: float = 0.5) -> bool:
+    """Return whether a stream would leave this share of the open-file limit to the application."""
+    if (left := descriptors_left()) is None:
+        return True
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return left is None or left > max(limit // 2, RESERVE)
+    return left > max(share * limit, RESERVE)
 
 
 class Interception:

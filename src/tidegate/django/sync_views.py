@@ -1,0 +1,95 @@
+"""Runs in Django's synchronous views, under WSGI and under ASGI."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import TYPE_CHECKING, Any
+
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import connections
+from django.http import HttpResponse, StreamingHttpResponse
+
+from tidegate.gateway.side_effects import context_origin, thread_origin
+from tidegate.integrations.django import DeferredResponse, can_defer
+from tidegate.live.requests import TrackedRequest
+from tidegate.live.views import TestableViews, admit_request, open_response
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from starlette.responses import Response
+
+    from tidegate.gateway.hosted import HostedGateway
+    from tidegate.live.push.answers import AnswerBody
+
+
+class DjangoViews(TestableViews):
+    """Converts Django's requests, and those of Django REST framework.
+
+    Args:
+        is_test: see `TestableViews`.
+        use_loop: makes the service start in an ASGI server's loop, unless it has a runtime.
+    """
+
+    def __init__(
+        self, is_test: Callable[[], bool], use_loop: Callable[[asyncio.AbstractEventLoop], object]
+    ) -> None:
+        super().__init__(is_test)
+        self._use_loop = use_loop
+
+    def is_wsgi_request(self) -> bool:
+        """See `Views`, and `start_request` for where a request is noted."""
+        return isinstance(context_origin.get(), TrackedRequest)
+
+    def choose_gateway(self, gateway: HostedGateway) -> HostedGateway:
+        """See `Views`."""
+        chosen = super().choose_gateway(gateway)
+        if chosen is gateway and isinstance(thread_origin.origin, TrackedRequest):
+            # The ASGI server may have no lifespan. The service would then start in a thread, and
+            # the first stream would move it to the server's loop, which ends its runs.
+            self._use_loop(async_to_sync(get_loop)())
+        return chosen
+
+    def convert_request(self, request: Any) -> Any:
+        """See `Views`."""
+        return request if can_defer(request) else admit_request(request.META)
+
+    def read_json(self, request: Any) -> Any:
+        """See `Views`. Django REST framework has consumed the body."""
+        return request.data if hasattr(request, "data") else json.loads(request.body)
+
+    def convert_response(
+        self, response: Response, request: Any, loop: asyncio.AbstractEventLoop | None
+    ) -> Any:
+        """See `Views`."""
+        is_stream = not hasattr(response, "body")
+        if is_stream and can_defer(request) and loop is async_to_sync(get_loop)():
+            return DeferredResponse(response, request)
+        body, status, headers = open_response(response, request, loop)
+        if isinstance(body, bytes):
+            return HttpResponse(body, status=status, headers=headers)
+        if hasattr(request, "scope"):
+            return StreamingHttpResponse(_iterate_async(body), headers=headers)
+        body.try_to_push(request.META)
+        return StreamingHttpResponse(body, headers=headers)
+
+
+async def get_loop() -> asyncio.AbstractEventLoop:
+    """Through ``async_to_sync``, return the loop of the ASGI server that has called a view."""
+    return asyncio.get_running_loop()
+
+
+async def _iterate_async(body: AnswerBody) -> AsyncIterator[bytes]:
+    try:
+        await sync_to_async(release_connections)()  # Django would hold them until the end
+        while (piece := await asyncio.wrap_future(body.read_piece())) is not None:
+            yield piece
+    finally:
+        body.close()
+
+
+def release_connections() -> None:
+    """Close this thread's database connections, unless one is in a transaction."""
+    if not any(connection.in_atomic_block for connection in connections.all(initialized_only=True)):
+        connections.close_all()

@@ -1,0 +1,54 @@
+"""What the blocking calls of runs need from the web framework that hosts the gateway."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+    from collections.abc import Callable
+    from contextlib import AbstractContextManager
+
+    from starlette.responses import Response
+
+    ThreadScope = Callable[[], AbstractContextManager[object]]
+
+
+# ruff: noqa: ARG002 - the subclasses use the arguments
+
+
+class Views:
+    """Serves Starlette's views, which need no conversion. Flask and Django have subclasses.
+
+    All methods run in the view's thread.
+    """
+
+    def is_wsgi_request(self) -> bool:
+        """Return whether any event loop of the caller would end with its request."""
+        return False
+
+    def choose_gateway(self, gateway: Any) -> Any:
+        """Return the `HostedGateway` that stores the runs. A test gets a substitute."""
+        return gateway
+
+    def get_thread_scope(self) -> ThreadScope:
+        """Return what creates the context in which a source or an ``on_end`` works."""
+        return nullcontext
+
+    def convert_request(self, request: Any) -> Any:
+        """Return an object with ``scope`` and ``headers``. Raises `RunRefused` at a limit."""
+        return request
+
+    def read_json(self, request: Any) -> Any:
+        """Return the request's JSON, or ``None`` to leave it to the adapter. May raise."""
+        return None
+
+    def convert_response(
+        self, response: Response, request: Any, loop: AbstractEventLoop | None
+    ) -> Any:
+        """Return the framework's response. A stream runs in `loop`. Raises `BrokerUnavailable`."""
+        return response
+
+    def close(self) -> None:
+        """Stop a test's substitute for the gateway."""

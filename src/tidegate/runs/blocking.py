@@ -1,0 +1,139 @@
+"""Calls the functions of runs and adapters from a synchronous view, in the gateway's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import inspect
+import logging
+import threading
+from collections.abc import AsyncIterable, Callable
+from contextlib import ExitStack, suppress
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+
+from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused
+from tidegate.runs.sources import close_source, run_threads, start_callback, start_source, to_async
+from tidegate.stream.responses import error_response, retry_after
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from starlette.responses import Response
+
+    from tidegate.gateway.hosted import HostedGateway
+
+# ruff: noqa: SLF001 - this is the blocking half of Runs and Run
+
+SyncOnEnd = Callable[[str, Any], object]
+"""An ``on_end`` that may be a plain function. It then runs in a thread of its own."""
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+_log: Final = logging.getLogger("tidegate.runs")
+
+
+def call(function: Callable[..., Awaitable[_T]], /, *args: Any, **kwargs: Any) -> _T:
+    """Wait for a function whose first argument is a `Runs` or a `Run`."""
+    result: _T = _Call(function, args, kwargs).wait()
+    return result
+
+
+def respond(function: Callable[..., object], /, *args: Any, **kwargs: Any) -> Any:
+    """Like `call`, but convert the function's response, or return a 503."""
+    pending = _Call(function, args, kwargs)
+    views = pending.host.views
+    try:
+        return views.convert_response(pending.wait(), pending.request, pending.loop)
+    except (BrokerUnavailable, RunRefused) as error:
+        _log.warning("a request for a run gets a 503: %s", error)
+        return views.convert_response(build_refusal(error), pending.request, None)
+
+
+def make_responder(function: Callable[_P, Awaitable[Response]]) -> Callable[_P, Any]:
+    """Return the blocking form of an adapter's function that has no ``on_end``."""
+    return wraps(function)(partial(respond, function))
+
+
+def build_refusal(error: BrokerUnavailable | RunRefused) -> Response:
+    """Build a 503. The broker's error is left out, because it may name a server."""
+    if isinstance(error, RunRefused):
+        return error_response(503, "run_refused", str(error), retry_after())
+    problem = "the broker is unavailable; retry later"
+    return error_response(503, "broker_unavailable", problem, retry_after())
+
+
+class _Call:
+    """One call. It adapts the arguments ``request``, ``body``, ``source`` and ``on_end``."""
+
+    def __init__(self, function: Callable[..., Any], args: Any, kwargs: Any) -> None:
+        self._function = function
+        self._bound = inspect.signature(function).bind(*args, **kwargs)
+        self._bound.apply_defaults()
+        self._arguments = self._bound.arguments
+        self._owner_name, self._owner = next(iter(self._arguments.items()))
+        self._runs = getattr(self._owner, "_runs", self._owner)
+        if self._runs._host is None:
+            raise RuntimeError(
+                "sync needs a gateway that starts by itself. Use live.runs, or in Django "
+                "get_gateway().runs."
+            )
+        self.host: HostedGateway = self._runs._host
+        self.request = self._arguments.get("request")
+        self.loop: asyncio.AbstractEventLoop | None = None  # set once the call runs there
+        self._scope = self.host.views.get_thread_scope()
+        # The caller may time out just as the loop begins. Whoever gets this closes the source.
+        self._ownership = threading.Lock()
+
+    def wait(self) -> Any:
+        views = self.host.views
+        try:
+            if self.request is not None:
+                self._arguments["request"] = views.convert_request(self.request)
+                if "body" in self._arguments and self._arguments["body"] is None:
+                    with suppress(Exception):  # The view may use another format.
+                        self._arguments["body"] = views.read_json(self.request)
+            return views.choose_gateway(self.host).run_blocking(self._run)
+        except Exception as error:
+            if not self._ownership.acquire(blocking=False):
+                raise
+            source: Any = self._arguments.get("source", ())
+            if hasattr(source, "close") and not isinstance(source, AsyncIterable):
+                source.close()
+            if isinstance(error, BrokerUnavailable | RunRefused) or self.host._is_home():
+                raise
+            raise BrokerUnavailable(f"live updates are not running: {error}") from error
+
+    async def _run(self, gateway: HostedGateway) -> Any:
+        if not self._ownership.acquire(blocking=False):
+            return None
+        self.loop = asyncio.get_running_loop()
+        self._arguments[self._owner_name] = self._move_owner(gateway)
+        with ExitStack() as threads:
+            run_threads.set(threads)
+            if "source" in self._arguments:
+                await self._start_threads(threads)
+            result = self._function(*self._bound.args, **self._bound.kwargs)
+            return await result if inspect.isawaitable(result) else result
+
+    def _move_owner(self, gateway: HostedGateway) -> Any:
+        """Return the `Runs` or `Run` on the running gateway, which a fork or a test replaces."""
+        runs = self._runs if gateway is self.host else self._runs._copy_to(gateway)
+        if self._owner is self._runs:
+            return runs
+        run = copy.copy(self._owner)
+        run._runs = runs
+        return run
+
+    async def _start_threads(self, threads: ExitStack) -> None:
+        """Start them now, so that a failure is a 503. An exiting Python 3.12 may start none."""
+        source = self._arguments["source"] = to_async(self._arguments["source"])
+        on_end = self._arguments["on_end"]
+        try:
+            start_source(source, self._scope, threads)
+            if on_end is not None and not inspect.iscoroutinefunction(on_end):
+                self._arguments["on_end"] = start_callback(on_end, self._scope, threads)
+        except (RunFailed, RuntimeError) as error:
+            await close_source(source)
+            raise RunRefused("the server cannot start another thread; retry later") from error
