@@ -1,6 +1,6 @@
 // The hidden tabs of wsgi_push.py, with the real client. Prints the number of their requests.
 import { setTimeout as sleep } from "node:timers/promises";
-import { follow } from "../src/tidegate/web/client/index.js";
+import { follow } from "../js/test/client.js";
 
 const [url, cookie, count, seconds] = process.argv.slice(2);
 /** The first pause of a hidden tab lasts up to 12 s. */
