@@ -5,7 +5,7 @@ import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
 import { minify } from "terser";
 
-const MAX_CLIENT_BYTES = 8500;
+const MAX_CLIENT_BYTES = 8800;
 const MAX_BLOCKS_BYTES = 27000;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;

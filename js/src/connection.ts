@@ -4,6 +4,7 @@ import { TidegateError, wrapError } from "./errors.js";
 import { FULL_CLIENT } from "./features.js";
 import { describeLogin } from "./login.js";
 import type { ResultText } from "./results.js";
+import type { EarlyRetry } from "./retries.js";
 import { choosePollDelay, claimSlot, isSlotFree } from "./slots.js";
 import type { QuerySync } from "./sync.js";
 import type { Address, Options, Outcome, Status, StreamEvent } from "./types.js";
@@ -21,6 +22,8 @@ export interface ConnectionOptions extends Options {
   results?: ResultText;
   /** Lets `sync()` replace the current request. */
   sync?: QuerySync;
+  /** Lets a follower end a backoff, and reopen after a refusal. */
+  earlyRetry?: EarlyRetry;
   /** Replaces `fetch`. */
   send?: (url: URL, init: RequestInit) => Promise<Response>;
 }
@@ -68,6 +71,8 @@ export class Connection {
   #cached = false;
   /** Set while consecutive requests are unauthorized: their number, duration and latest time. */
   #rejected: { count: number; ms: number; at: number } | undefined;
+  /** The call of `renewToken` for the current series of refusals. An open stream clears it. */
+  #renewal: Promise<unknown> | undefined;
   /** The login of the current request, if it is known. */
   #login: string | undefined;
   /** The login and channels of the latest request that opened. A refusal clears it. */
@@ -97,7 +102,7 @@ export class Connection {
   /** Aborted on close, to remove the page's listeners. */
   #closing = new AbortController();
   #started = false;
-  /** Set from a failed request until the next one. A `sync()` does not shorten that delay. */
+  /** Set from a failed request until the next one. Only `earlyRetry` shortens that delay. */
   #hasFailed = false;
   #attempt = 0;
   #retryMs = 3000;
@@ -134,6 +139,7 @@ export class Connection {
   close(): void {
     this.#closing.abort();
     this.#interrupt.abort();
+    if (FULL_CLIENT) this.#options.earlyRetry?.endWait();
     this.#setStatus("closed");
   }
 
@@ -165,6 +171,17 @@ export class Connection {
         const error = wrapError(cause, "network");
         this.#hasFailed = true;
         if (FULL_CLIENT) this.#options.sync?.finish(false);
+        if (FULL_CLIENT && error.fatal && this.#options.earlyRetry && isRefusal(error)) {
+          await this.#options.earlyRetry.awaitReopening(() => {
+            this.#setStatus("closed");
+            this.#options.onError?.(error);
+          });
+          if (this.#closing.signal.aborted) return;
+          this.#discardToken();
+          this.status = "reconnecting"; // #setStatus never leaves "closed"
+          this.#options.onStatus?.(this.status);
+          continue;
+        }
         if (error.fatal) {
           this.#closing.abort();
           throw error;
@@ -176,8 +193,14 @@ export class Connection {
       if (signal.aborted || this.#resting) continue;
       this.#setStatus("reconnecting");
       const delay = Math.min(this.#retryOnceMs ?? this.#retryMs, MAX_RETRY_MS);
+      if (FULL_CLIENT && this.#hasFailed) {
+        // Between rejected tokens, #retryOnceMs is the client's own pace, and not a Retry-After.
+        const minMs = this.#retryOnceMs && !this.#rejected ? delay : 0;
+        this.#options.earlyRetry?.startWait(() => this.#interrupt.abort(), minMs);
+      }
       this.#retryOnceMs = undefined;
       await sleep(delay + backoff(this.#attempt++), signal);
+      if (FULL_CLIENT) this.#options.earlyRetry?.endWait();
     }
   }
 
@@ -328,6 +351,7 @@ export class Connection {
 
   async #request(signal: AbortSignal): Promise<Response> {
     const { getToken, cacheToken, credentials, send = fetch } = this.#options;
+    if (FULL_CLIENT && this.#renewal) await this.#renewal;
     this.#cached = this.#token != null;
     const token = `${this.#token ?? (await getToken?.()) ?? ""}`.trim();
     signal.throwIfAborted();
@@ -393,6 +417,12 @@ export class Connection {
     ) {
       return this.#request(signal);
     }
+    const mayRenew = FULL_CLIENT && this.#options.renewToken && !this.#renewal;
+    if (mayRenew && isRefusal({ status, code: body?.code })) {
+      this.#renewal = callRenewToken(this.#options, this.#closing.signal);
+      this.#discardToken();
+      return this.#request(signal);
+    }
     const unauthorized = status === 401 || (status === 403 && !token);
     if (unauthorized) retry = this.#awaitRenewal();
     const message = body?.error ?? `${this.#url.pathname} returned HTTP ${status}.`;
@@ -441,6 +471,7 @@ export class Connection {
     this.proxyRetries = MAX_PROXY_RETRIES;
     this.#attempt = 0;
     this.#rejected = undefined;
+    if (FULL_CLIENT) this.#renewal = undefined;
     this.#setStatus("open");
   }
 
@@ -473,6 +504,20 @@ function buildUrl(base: Address, { channels, tail, from, tags = {} }: Options): 
   // With the epoch in a session's ids, the server detects a cursor from before its restart.
   if (!channels && !query.has("channel")) query.set("ids", "epoch");
   return url;
+}
+
+/** Returns whether another token could help. A revocation is final. */
+function isRefusal({ status, code }: Pick<TidegateError, "status" | "code">): boolean {
+  return (status === 401 || status === 403) && code !== "revoked";
+}
+
+/** Never rejects, because the application may get a token in another way. */
+async function callRenewToken(options: Options, signal: AbortSignal): Promise<void> {
+  try {
+    await withTimeout(options.renewToken?.(), signal, options.stallTimeoutMs);
+  } catch (cause) {
+    if (!signal.aborted) queueMicrotask(() => options.onError?.(wrapError(cause, "token_failed")));
+  }
 }
 
 function createTokenError(fatal: boolean): TidegateError {

@@ -3,6 +3,7 @@ import { TidegateError } from "./errors.js";
 import { createLoader, type Loader, type LoadOptions, MIN_INTERVAL_MS } from "./loader.js";
 import { createLoopBrake } from "./loops.js";
 import { ResultText } from "./results.js";
+import { EarlyRetry } from "./retries.js";
 import { connect, type Stream } from "./stream.js";
 import { QuerySync } from "./sync.js";
 import type { Address, Options, Status, StreamEvent } from "./types.js";
@@ -29,7 +30,10 @@ const DEFAULTS: ConnectionOptions = {
 export interface FollowOptions<T> extends Omit<Options, "load">, Partial<LoadOptions<T>> {}
 
 export interface Follower extends Pick<Stream, "status" | "setChannels"> {
-  /** Loads again without waiting for `minInterval`, but after the load in progress. */
+  /**
+   * Loads again without waiting for `minInterval`, but after the load in progress. Like `sync`, it
+   * reopens a stream that a 401 or 403 has closed.
+   */
   refresh(): void;
   /**
    * Resolves to true once `onData` has data that was read after this call, and to false after a
@@ -50,15 +54,17 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     else if (error.fatal || /_failed$/.test(error.code)) console.error(error);
   }
 
-  /** The calls of `sync` in progress. Undefined once no more data can arrive. */
-  let syncCalls: Set<AbortController> | undefined = new Set();
+  /** The calls of `sync` in progress. */
+  const syncCalls = new Set<AbortController>();
+  /** Set by `close`. After a refusal, only the stream is closed, and it can reopen. */
+  let isClosed = false;
 
   function endSyncCalls(): void {
-    for (const call of syncCalls ?? []) call.abort();
-    syncCalls = undefined;
+    for (const call of syncCalls) call.abort();
   }
 
   function close(): void {
+    isClosed = true;
     signal?.removeEventListener("abort", close);
     endSyncCalls();
     loader.close();
@@ -97,21 +103,24 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   }
 
   async function sync(): Promise<boolean> {
-    if (!syncCalls) return false;
+    if (isClosed) return false;
+    const retries = earlyRetry.request();
+    if (!load && !retries && stream.status === "closed") return false;
     const call = new AbortController();
     syncCalls.add(call);
     // A long pause between loads is no stall.
     const timeoutMs = (options.stallTimeoutMs ?? STALL_MS) + 2 * minInterval;
     const succeeded = await withTimeout(readAgain(), call.signal, timeoutMs).catch(() => false);
-    syncCalls?.delete(call);
+    syncCalls.delete(call);
     return succeeded;
   }
 
   const querySync = new QuerySync();
+  const earlyRetry = new EarlyRetry();
   const { minInterval = load ? MIN_INTERVAL_MS : 0, onEvent = () => {} } = options;
   const read = load ?? (() => latest?.result as T);
   const loader = createLoader({ ...options, load: read, minInterval }, report);
-  const common = { ...streamOptions, onError: report };
+  const common = { ...streamOptions, onError: report, earlyRetry };
   const forQuery: ConnectionOptions = {
     onControl: receiveResult,
     onStatus: noteQueryStatus,
@@ -130,6 +139,7 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     },
     setChannels: stream.setChannels,
     refresh() {
+      if (!isClosed && stream.status === "closed") earlyRetry.request();
       if (load || latest) loader.refresh();
     },
     sync,

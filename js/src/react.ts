@@ -9,7 +9,7 @@ export interface Followed<T> {
   data: T | undefined;
   /**
    * The latest error. A successful load clears it, and reconnecting clears one of the connection.
-   * An error that has closed the stream stays.
+   * An error that has closed the stream stays until `sync` or `refresh` has reopened it.
    */
   error: TidegateError | undefined;
   status: Status;
@@ -77,6 +77,7 @@ export function useFollow<T>(
     const opened = follow<T>(url, {
       ...options,
       getToken: options.getToken && (() => current().getToken?.() ?? ""),
+      renewToken: options.renewToken && (() => current().renewToken?.()),
       load: options.load && ((context) => current().load?.(context) as T | Promise<T>),
       onEvent: (event) => current().onEvent?.(event),
       onControl: (frame) => current().onControl?.(frame),
@@ -89,8 +90,7 @@ export function useFollow<T>(
       },
       onStatus(status) {
         setState((old) => {
-          const isRepaired = status === "open" && !old.error?.fatal;
-          return { ...old, status, error: isRepaired ? old.dataError : old.error };
+          return { ...old, status, error: status === "open" ? old.dataError : old.error };
         });
         current().onStatus?.(status);
       },
@@ -147,6 +147,7 @@ export function useRun(url: string | URL | null, options: Options = {}): RunStat
     const stream = connect(url, {
       ...options,
       getToken: options.getToken && (() => current().getToken?.() ?? ""),
+      renewToken: options.renewToken && (() => current().renewToken?.()),
       onEvent(event) {
         if (event.type === "message") text += event.data;
         setState((old) => ({ ...old, text, outcome: stream.outcome }));

@@ -9,7 +9,10 @@ import type { Options, Status, StreamEvent } from "./types.js";
 import { withTimeout } from "./waits.js";
 
 export interface SharedOptions
-  extends Omit<Options, "lastEventId" | "tail" | "from" | "tags" | "load" | "signal" | "reviver"> {
+  extends Omit<
+    Options,
+    "lastEventId" | "tail" | "from" | "tags" | "load" | "signal" | "reviver" | "renewToken"
+  > {
   /** The user's id. Tabs with the same URL, name and JWT subject share a connection. */
   name: string;
   channels: string | readonly string[];
@@ -36,7 +39,7 @@ const readSubject = (token: string | null) => readClaims(token)?.sub ?? undefine
 /** Like `connect`, which it falls back to where Web Locks are unavailable. */
 export function connectShared(url: string | URL, options: SharedOptions): SharedStream {
   const locks = globalThis.navigator?.locks;
-  if (!locks || !globalThis.document) return connect(url, options);
+  if (!locks || !globalThis.document) return connect(url, { ...options, renewToken: undefined });
 
   let channels = checkChannels(options.channels);
   const address = new URL(url, location.href);
@@ -156,6 +159,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
         ...options,
         keepOpen: true, // Other tabs may be visible.
         getToken: options.getToken && fetchToken,
+        renewToken: undefined,
         lastEventId: cursor,
         onStatus(next) {
           if (next === "open") rejections = 0;

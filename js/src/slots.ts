@@ -21,9 +21,19 @@ export async function claimSlot(
     }
     return false;
   } catch {
-    // Web Locks need HTTPS or localhost. Without them, assume that few tabs are visible.
-    return !hidden;
+    // Web Locks need HTTPS or localhost. Without them, assume that only this tab is visible.
+    return !hidden && claimPageSlot(origin, signal);
   }
+}
+
+/** Counts only this page's streams. The count is global, because each route serves this module. */
+function claimPageSlot(origin: string, signal: AbortSignal): boolean {
+  const page = globalThis as unknown as Record<symbol, AbortSignal[] | undefined>;
+  const key = Symbol.for(`tidegate ${origin}`);
+  const holders = page[key]?.filter((holder) => !holder.aborted) ?? [];
+  if (holders.length >= VISIBLE_SLOTS) return false;
+  page[key] = [...holders, signal];
+  return true;
 }
 
 /** Returns whether `claimSlot` would succeed now. */

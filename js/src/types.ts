@@ -41,6 +41,11 @@ export interface Options {
   token?: string;
   /** Called when there is no token, and when it is expired, rejected or denied a channel. */
   getToken?: () => string | null | undefined | Promise<string | null | undefined>;
+  /**
+   * Renews the token that `getToken` returns, or the cookie. Called and awaited after a 401 or 403,
+   * and not again until the stream has opened.
+   */
+  renewToken?: () => unknown;
   /** False also calls `getToken` for each reconnect. Default: true, but false in `follow`. */
   cacheToken?: boolean;
   lastEventId?: string;

@@ -266,7 +266,7 @@ class Live:
         *more: str,
         every: float | None = None,
         response_model: Any = None,
-        response_model_by_alias: bool = True,
+        response_model_by_alias: bool | None = None,
     ) -> Callable[[Callable[_P, _R]], Query[_P, _R]]:
         """Decorate a function whose result all viewers with equal arguments share.
 
@@ -280,8 +280,8 @@ class Live:
             every: also evaluate it at least once in this many seconds. It then needs no channel.
             response_model: a type with which pydantic validates and serializes the result, as for
                 a FastAPI route. Without it, the return annotation chooses the fields that are sent.
-            response_model_by_alias: send that model's aliases as keys, as FastAPI does. Pass
-                ``False`` for its field names.
+            response_model_by_alias: send that model's aliases as keys, as FastAPI does, which is
+                the default. Pass ``False`` for its field names.
 
         Raises:
             ConfigError: a template is malformed or names no parameter of the function, ``every``

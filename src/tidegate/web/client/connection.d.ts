@@ -1,5 +1,6 @@
 // Tidegate client, Apache-2.0. Generated from js/src by `make js`.
 import type { ResultText } from "./results.js";
+import type { EarlyRetry } from "./retries.js";
 import type { QuerySync } from "./sync.js";
 import type { Address, Options, Outcome, Status, StreamEvent } from "./types.js";
 /** Not public. */
@@ -14,6 +15,8 @@ export interface ConnectionOptions extends Options {
     results?: ResultText;
     /** Lets `sync()` replace the current request. */
     sync?: QuerySync;
+    /** Lets a follower end a backoff, and reopen after a refusal. */
+    earlyRetry?: EarlyRetry;
     /** Replaces `fetch`. */
     send?: (url: URL, init: RequestInit) => Promise<Response>;
 }

@@ -7,7 +7,10 @@ import type { Address, Options } from "./types.js";
 export interface FollowOptions<T> extends Omit<Options, "load">, Partial<LoadOptions<T>> {
 }
 export interface Follower extends Pick<Stream, "status" | "setChannels"> {
-    /** Loads again without waiting for `minInterval`, but after the load in progress. */
+    /**
+     * Loads again without waiting for `minInterval`, but after the load in progress. Like `sync`, it
+     * reopens a stream that a 401 or 403 has closed.
+     */
     refresh(): void;
     /**
      * Resolves to true once `onData` has data that was read after this call, and to false after a

@@ -1,7 +1,7 @@
 // Tidegate client, Apache-2.0. Generated from js/src by `make js`.
 import { type Stream } from "./stream.js";
 import type { Options, StreamEvent } from "./types.js";
-export interface SharedOptions extends Omit<Options, "lastEventId" | "tail" | "from" | "tags" | "load" | "signal" | "reviver"> {
+export interface SharedOptions extends Omit<Options, "lastEventId" | "tail" | "from" | "tags" | "load" | "signal" | "reviver" | "renewToken"> {
     /** The user's id. Tabs with the same URL, name and JWT subject share a connection. */
     name: string;
     channels: string | readonly string[];

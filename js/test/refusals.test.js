@@ -1,0 +1,194 @@
+// `renewToken`, and how `sync()` and `refresh()` end a follower's waits, on a simulated clock.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { connect, follow } from "./client.js";
+import { listGaps, simulate } from "./simulation.js";
+
+const ADDRESS = "http://127.0.0.1/live";
+
+/** Opens a stream. `refuse` then ends it, and answers the next requests with a status. */
+async function start(t, options = {}, open = follow) {
+  const { server, wait } = simulate(t);
+  const page = { token: "old", errors: [], statuses: [] };
+  const follower = open(ADDRESS, {
+    getToken: () => page.token,
+    load() {},
+    onEvent() {},
+    onError: (error) => page.errors.push(error.code),
+    onStatus: (status) => page.statuses.push(status),
+    ...options,
+  });
+  t.after(follower.close);
+  await wait(100);
+  function refuse(status) {
+    server.status = status;
+    server.end();
+  }
+  const readRequest = () => fetch.mock.calls.at(-1).arguments;
+  return { server, wait, page, follower, refuse, readRequest };
+}
+
+for (const status of [401, 403]) {
+  for (const open of [follow, connect]) {
+    const name = open === follow ? "follow" : "connect";
+
+    test(`${name} renews the token once for each series of ${status}`, async (t) => {
+      const renewToken = t.mock.fn(async () => {
+        await new Promise((resolve) => setTimeout(resolve, 500));
+        page.token += "er";
+        server.status = 0;
+      });
+      const { server, wait, page, follower, refuse, readRequest } = await start(
+        t,
+        { renewToken },
+        open,
+      );
+      for (const token of ["older", "olderer"]) {
+        refuse(status);
+        await wait(6000);
+        assert.equal(follower.status, "open");
+        assert.equal(readRequest()[1].headers.get("Authorization"), `Bearer ${token}`);
+      }
+      assert.deepEqual(page.errors, []);
+      assert.deepEqual(
+        renewToken.mock.calls.map((call) => call.arguments),
+        [[], []],
+      );
+    });
+  }
+
+  test(`a lasting ${status} causes one renewal, also with outages and reopenings`, async (t) => {
+    const renewToken = t.mock.fn();
+    const { server, wait, follower, refuse } = await start(t, { renewToken });
+    refuse(status);
+    await wait(70_000);
+    for (server.status of [503, status]) {
+      follower.refresh();
+      await wait(100_000);
+    }
+    assert.deepEqual([follower.status, renewToken.mock.callCount()], ["closed", 1]);
+  });
+
+  for (const method of ["sync", "refresh"]) {
+    test(`${method}() reopens after a ${status}, with the token, channels and cursor`, async (t) => {
+      const options = { channels: "a", cacheToken: true };
+      const { server, wait, page, follower, refuse, readRequest } = await start(t, options);
+      refuse(status);
+      await wait(70_000);
+      follower.setChannels(["a", "b"]);
+      server.status = 0;
+      page.token = "new";
+      await wait(10_000);
+      assert.equal(follower.status, "closed");
+      follower[method]();
+      await wait(100);
+      const [url, { headers }] = readRequest();
+      assert.deepEqual(page.statuses.slice(-3), ["closed", "reconnecting", "open"]);
+      assert.deepEqual(url.searchParams.getAll("channel"), ["a", "b"]);
+      assert.equal(headers.get("Authorization"), "Bearer new");
+      assert.equal(headers.get("Last-Event-ID"), "c0");
+    });
+
+    test(`${method}() in onError causes no loop after a ${status}`, async (t) => {
+      const onError = () => follower[method]();
+      const options = { load: undefined, onData() {}, onError: (e) => e.fatal && onError() };
+      const { server, wait, follower, refuse } = await start(t, options);
+      refuse(status);
+      await wait(80_000);
+      const count = server.requests.length;
+      await wait(60_000);
+      assert.deepEqual([follower.status, server.requests.length], ["closed", count]);
+    });
+  }
+}
+
+for (const [name, renewToken] of [
+  ["throws", () => assert.fail("no refresh token")],
+  ["hangs", () => new Promise(() => {})],
+]) {
+  test(`a renewal that ${name} is reported, and a later token is still used`, async (t) => {
+    const options = { renewToken, stallTimeoutMs: 8000 };
+    const { server, wait, page, follower, refuse } = await start(t, options);
+    refuse(401);
+    await wait(20_000);
+    assert.ok(page.errors.includes(name === "throws" ? "token_failed" : "stalled"));
+    server.status = 0;
+    await wait(5000);
+    assert.equal(follower.status, "open");
+  });
+}
+
+test("a follower reopens at most once in 5 s, and an early call is not lost", async (t) => {
+  const { server, wait, follower, refuse } = await start(t);
+  refuse(403);
+  await wait(5000);
+  server.requests.length = 0;
+  for (let n = 0; n < 120; n++) {
+    follower.refresh();
+    await wait(100);
+  }
+  server.status = 0;
+  await wait(5000);
+  assert.deepEqual(listGaps(server.requests.map(({ at }) => at)), [5000, 5000, 5000]);
+  assert.equal(follower.status, "open");
+});
+
+test("close() is final, also while a reopening is due", async (t) => {
+  const { server, wait, follower, refuse } = await start(t);
+  refuse(403);
+  await wait(5000);
+  server.status = 0;
+  server.requests.length = 0;
+  follower.refresh();
+  follower.close();
+  follower.refresh();
+  assert.equal(await follower.sync(), false);
+  await wait(10_000);
+  assert.deepEqual([follower.status, server.requests.length], ["closed", 0]);
+});
+
+for (const [status, code] of [
+  [403, "revoked"],
+  [400, "bad_request"],
+]) {
+  test(`${code} is final, and causes no renewal`, async (t) => {
+    const renewToken = t.mock.fn();
+    const options = { renewToken, load: undefined, onData() {} };
+    const { server, wait, follower } = await start(t, options);
+    fetch.mock.mockImplementationOnce(async () => Response.json({ code }, { status }));
+    server.end();
+    await wait(5000);
+    follower.refresh();
+    assert.equal(await follower.sync(), false);
+    await wait(10_000);
+    assert.deepEqual([follower.status, renewToken.mock.callCount()], ["closed", 0]);
+  });
+}
+
+test("sync() ends a backoff, at most once in 5 s", async (t) => {
+  const { server, wait, follower, refuse } = await start(t, { load: undefined, onData() {} });
+  refuse(503);
+  await wait(120_000);
+  const count = server.requests.length;
+  for (let n = 0; n < 25; n++) {
+    follower.sync();
+    await wait(100);
+  }
+  assert.equal(server.requests.length, count + 1);
+  server.status = 0;
+  await wait(2600);
+  assert.equal(follower.status, "open");
+});
+
+test("sync() does not end the server's Retry-After", async (t) => {
+  const { server, wait, follower } = await start(t);
+  const headers = { "Retry-After": "20" };
+  fetch.mock.mockImplementationOnce(async () => new Response(null, { status: 429, headers }));
+  server.end();
+  await wait(5000);
+  follower.sync();
+  await wait(15_000);
+  assert.equal(follower.status, "reconnecting");
+  await wait(5000);
+  assert.equal(follower.status, "open");
+});
