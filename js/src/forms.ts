@@ -42,7 +42,7 @@ export class Drafts {
   /** The blocks in which changes wait. */
   readonly staleBlocks = new Set<Block>();
   /** The forms that are held. */
-  #drafts = new Set<FormDraft>();
+  #drafts = new Map<Element, FormDraft>();
   /** The editors that are held. */
   #editors: (Draft & Editor)[] = [];
   /** The forms and editors for which changes wait. Each function tells whether they could be shown. */
@@ -66,7 +66,7 @@ export class Drafts {
       form.removeAttribute(STALE);
       if (this.#isEdited(form)) {
         const pinned = new Set([form, ...listControls(form)].flatMap(listAncestors));
-        this.#drafts.add({ form, pinned });
+        this.#drafts.set(form, { form, pinned });
       } else {
         this.#release(form);
         if (hasSelection(form)) this.#selecting.push(form);
@@ -80,14 +80,15 @@ export class Drafts {
   }
 
   isPinned(node: Node | undefined): boolean {
-    return [...this.#drafts, ...this.#editors].some(({ pinned }) => pinned.has(node));
+    return [...this.#drafts.values(), ...this.#editors].some(({ pinned }) => pinned.has(node));
   }
 
   /** Holds an editor if the user still has access to it. Returns `hasAccess`. */
   keepEditor(editor: Editor, hasAccess: boolean): boolean {
     const form = editor.old.live as Element;
     // The forms in an editor stay or go with it.
-    for (const draft of this.#drafts) if (contains(form, draft.form)) this.#drafts.delete(draft);
+    for (const draft of this.#drafts.values())
+      if (contains(form, draft.form)) this.#release(draft.form);
     if (hasAccess) this.#editors.push({ ...editor, form, pinned: new Set(listAncestors(form)) });
     return hasAccess;
   }
@@ -111,7 +112,7 @@ export class Drafts {
       const { form, pinned } = editor;
       if (!pairAround(form, olds, news, ({ live }) => pinned.has(live))) omitted.add(editor);
     }
-    for (const draft of this.#drafts) {
+    for (const draft of this.#drafts.values()) {
       const { form, pinned } = draft;
       const next = pairAround(form, olds, news, ({ live }) => pinned.has(live));
       if (!next && shown.has(form)) omitted.add(draft);
@@ -126,10 +127,7 @@ export class Drafts {
       if (isStored || isConfirmed(draft)) postedForms.delete(form);
       // After a login as another user, the block must not keep the previous user's rows.
       const isForbidden = omitted.has(draft) && block.channel !== source.channel;
-      if (isForbidden || this.#canRelease(draft)) {
-        this.#drafts.delete(draft);
-        this.#release(form);
-      }
+      if (isForbidden || this.#canRelease(draft)) this.#release(form);
     }
 
     const holdBack = (draft: Draft, held: Tree[], isReady: () => boolean) => {
@@ -143,7 +141,7 @@ export class Drafts {
       const isClosed = () => !hasNewFields(editor.form, editor.versions);
       holdBack(editor, holdForm(editor, olds, news, false, true), isClosed);
     }
-    for (const draft of this.#drafts) {
+    for (const draft of this.#drafts.values()) {
       const isReady = () => isConfirmed(draft) || this.#canRelease(draft);
       holdBack(draft, holdDraft(draft, block, olds, news), isReady);
     }
@@ -157,7 +155,7 @@ export class Drafts {
     for (const radio of document.querySelectorAll<Control>("[type=radio][checked]")) {
       if (radio.form && updated.has(radio) && !this.isPinned(radio.form)) radio.checked = true;
     }
-    for (const { form, newest } of this.#drafts) {
+    for (const { form, newest } of this.#drafts.values()) {
       for (const control of listControls(form)) {
         if (!TOKEN_FIELD.test(control.name) || !updated.has(control)) continue;
         const tokens = [...(newest ?? this.#page).querySelectorAll<Control>("[type=hidden]")];
@@ -167,6 +165,7 @@ export class Drafts {
   }
 
   #release(form: HTMLFormElement): void {
+    this.#drafts.delete(form);
     forgetEdits(form);
     renderings.delete(form);
   }

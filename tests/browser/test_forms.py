@@ -414,3 +414,21 @@ async def test_drawn_icon_goes_when_the_server_changes_it(page):
     read = "all => all.map(icon => `${icon.localName}.${icon.classList}`)"
     assert await page.locator("p > *").evaluate_all(read) == ["svg.gear", "i.tick"]
     assert await page.evaluate("gear.isConnected")
+
+
+async def test_editor_in_a_form_around_the_list(page):
+    other = '<li id="row-8"><b>{Fir|Yew}</b></li>'
+    html = f"<form><ul>{ROW}{other}</ul></form>"
+    await show(page, html)
+    await swap_row(page, EDITOR)
+    await page.fill("input", "x")
+    await update(page, html)
+    assert await page.text_content("body") == "SaveYew"
+    assert (await read_data(page), await page.get_attribute("button", "value")) == (
+        ["title=x"],
+        "save",
+    )
+    await swap_row(page, choose(ROW, 2))
+    await update(page, html)
+    assert await page.text_content("body") == "ElmGoYew"
+    assert await page.locator("[data-tidegate-stale]").count() == 0

@@ -190,6 +190,7 @@ TABLE_ROW = '<tr id="task-ID" class="task"><td>%s</td></tr>'
 PLAIN_ROW = '<tr class="task"><td>%s</td></tr>'
 CARD = '<div class="task">%s</div>'
 FORM = '<form class="task">%s</form>'
+SIGNED_FORM = '<form id="task-ID" class="task"><input type="hidden" name="key" value="ID">%s</form>'
 TABLE = '<table><tbody id="list">[[rows]]</tbody></table>'
 SINGLE = "{% with task=tasks.1 %}[[row]]{% endwith %}"
 EDITORS = {
@@ -198,6 +199,7 @@ EDITORS = {
     "form in an item": build_editor(ITEM, "<form>%s</form>", swap="innerHTML"),
     "fields in an item": build_editor(ITEM, "%s", swap="innerHTML"),
     "row": build_editor(TABLE_ROW, TABLE_ROW, content=TABLE),
+    "form for a form": build_editor(SIGNED_FORM, SIGNED_FORM),
     "row that loses its id": build_editor(TABLE_ROW, PLAIN_ROW, content=TABLE),
     "rows without ids": build_editor(PLAIN_ROW, PLAIN_ROW, content=TABLE),
 }
@@ -206,13 +208,13 @@ EDITORS = {
 async def open_editor(desk, variant):
     await desk.open(**EDITORS[variant])
     await desk.click("[hx-get$='editor&id=2']")
-    await desk.page.fill("input", "oak")
+    await desk.page.fill("[name=title]", "oak")
 
 
 @each("variant", EDITORS, quick=["click to edit", "row"])
 async def test_an_editor_is_left_alone(desk, page, variant):
     await open_editor(desk, variant)
-    editor = page.locator(".task:has(input)")
+    editor = page.locator(".task:has([name=title])")
     html = await editor.inner_html()
     for state in "parked", "late":
         await desk.let_colleague_write(state=state)
@@ -552,6 +554,26 @@ async def test_inline_validation_keeps_the_draft(desk, page, title, markup):
     await desk.swap(page.keyboard.press("Tab"))
     await desk.click("#task-2 button")
     await desk.stays_fresh()
+
+
+async def test_an_unrelated_change_of_the_document_reads_no_form(desk, page):
+    """Reading a field's default value clones the field."""
+    await desk.open(row=TASK_FORM)
+    await page.fill("#task-2 [name=title]", "bad oak")
+    await desk.click("#task-2 button")
+    count_clones = """async () => {
+        const { cloneNode } = Node.prototype;
+        let count = 0;
+        Node.prototype.cloneNode = function (deep) {
+          count++;
+          return cloneNode.call(this, deep);
+        };
+        document.querySelector("b").append(document.createElement("mark"), "!");
+        await Promise.resolve(); // lets the observers run, but no timer
+        Node.prototype.cloneNode = cloneNode;
+        return count;
+    }"""
+    assert await page.evaluate(count_clones) == 0
 
 
 @pytest.mark.long
