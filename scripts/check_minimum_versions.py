@@ -15,8 +15,16 @@ from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parents[1]
 VENV = ROOT / ".venv" / "minimum"
-# Test tools, installed at the versions in requirements/dev.txt.
-TOOLS = {"blockbuster", "cloudevents", "hypothesis", "pytest", "pytest-randomly", "pytest-timeout"}
+# Test tools, installed at the versions in requirements/dev.txt. anyio's plugin runs the async tests.
+TOOLS = {
+    "anyio",
+    "blockbuster",
+    "cloudevents",
+    "hypothesis",
+    "pytest",
+    "pytest-randomly",
+    "pytest-timeout",
+}
 # Libraries that the tests integrate with. pip picks versions that accept the minimums.
 INTEGRATIONS = [
     "alembic==1.12.0",  # the oldest that the manual promises; it has no plugins

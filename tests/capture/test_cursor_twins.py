@@ -109,10 +109,13 @@ CALLS = [
 # SQLAlchemy's adapters lack these, return coroutines from them, or fail to await.
 SYNCHRONOUS_CALLS = [
     scroll,
-    lambda cursor, rng: cursor.set_result(rng.randint(-3, 3)),
-    lambda cursor, rng: [(result.rowcount, result.description) for result in cursor.results()],
     *[lambda cursor, rng: cursor.nextset()] * 3,
 ]
+if hasattr(psycopg.Cursor, "set_result"):  # since psycopg 3.3
+    SYNCHRONOUS_CALLS[1:1] = [
+        lambda cursor, rng: cursor.set_result(rng.randint(-3, 3)),
+        lambda cursor, rng: [(result.rowcount, result.description) for result in cursor.results()],
+    ]
 
 
 def choose_write(items, rng, dialect):
