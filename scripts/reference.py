@@ -169,48 +169,22 @@ def format_parameter_name(parameter: Any) -> str:
     return f"{names} {parameter.metavar or format_choices(parameter)}"
 
 
-def format_parameter_default(parameter: Any) -> str:
-    if parameter.required:
-        return "required"
-    sources = [f"`${parameter.envvar}`"] if parameter.envvar else []
-    if isinstance(parameter.show_default, str):
-        sources.append(parameter.show_default)
-    elif parameter.default is True:
-        sources.append("on")
-    elif parameter.default is not None and parameter.default is not False:
-        sources.append(str(parameter.default).removesuffix(".0"))
-    return ", else ".join(sources)
-
-
-def describe_parameter(parameter: Any) -> tuple[str, str, str]:
-    name = f"`{format_parameter_name(parameter)}`"
-    return name, format_parameter_default(parameter), format_help(parameter.help)
+def list_parameters(command: Any) -> str:
+    """Name a command's arguments and options. Their meanings and defaults stay in `--help`."""
+    return ", ".join(f"`{format_parameter_name(parameter)}`" for parameter in command.params)
 
 
 def describe_command(command: Any) -> str:
-    paragraphs = [format_help(paragraph) for paragraph in command.help.split("\n\n")]
-    rows = [describe_parameter(parameter) for parameter in command.params]
-    return "\n\n".join([*paragraphs, format_table(("Argument", "Default", "Meaning"), rows)])
+    summary = format_help(command.help.partition("\n\n")[0])
+    return f"{summary}\n\nArguments: {list_parameters(command)}."
 
 
 def describe_group(group: Any) -> str:
-    """Describe a command's subcommands. An option that several of them take is listed once."""
-    subcommands = []
-    users_by_parameter: dict[tuple[str, str, str], list[str]] = {}
-    for name, command in group.commands.items():
-        subcommands.append((f"`tidegate {group.name} {name}`", format_help(command.help)))
-        for parameter in command.params:
-            users_by_parameter.setdefault(describe_parameter(parameter), []).append(f"`{name}`")
     rows = [
-        (name, ", ".join(users), default, meaning)
-        for (name, default, meaning), users in users_by_parameter.items()
+        (f"`{group.name} {name}`", format_help(command.help), list_parameters(command))
+        for name, command in group.commands.items()
     ]
-    return "\n\n".join(
-        [
-            format_table(("Command", "Purpose"), subcommands),
-            format_table(("Argument", "Of", "Default", "Meaning"), rows),
-        ]
-    )
+    return format_table(("Command", "Purpose", "Arguments"), rows)
 
 
 def describe_commands() -> str:
