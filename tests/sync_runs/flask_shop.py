@@ -1,8 +1,9 @@
 """The module ``shop`` of the guide's Flask example. Run it to create its tables."""
 
+import time
 from types import SimpleNamespace
 
-from flask import Flask, Response, jsonify, request
+from flask import Flask, Response, jsonify, request, stream_with_context
 from flask_login import LoginManager, current_user
 from flask_sqlalchemy import SQLAlchemy
 
@@ -10,6 +11,7 @@ from tests.sync_runs import common
 from tests.sync_runs.common import SETUP, ask_model
 from tests.wsgi_push.site_common import add_middleware
 from tidegate import Live
+from tidegate.integrations import ai_sdk
 
 __all__ = ["app", "ask_model", "live", "save_message"]
 
@@ -54,6 +56,25 @@ def load(chat):
 def do(action, key):
     result = common.serve_other_api(live.runs, request, action, key, save_message)
     return result if isinstance(result, Response) else jsonify(result)
+
+
+@app.post("/contextual/<action>")
+def answer_with_context(action):
+    """Hold the write lock, and remain in the view while the generator could start."""
+
+    def generate():
+        yield request.path
+        time.sleep(0.6)
+
+    db.session.add(Message(user=0, key=action))
+    db.session.flush()
+    answer = stream_with_context(generate())
+    if action == "start":
+        response = ai_sdk.sync.start(live.runs, action, answer, user=7).id
+    else:
+        response = ai_sdk.sync.stream(live.runs, request, action, answer, user=7)
+    time.sleep(0.3)
+    return response
 
 
 @app.get("/await")

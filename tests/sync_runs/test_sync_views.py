@@ -2,6 +2,7 @@
 
 import inspect
 import json
+import math
 from contextlib import ExitStack, closing
 
 import pytest
@@ -203,10 +204,18 @@ def test_the_worker_streams_if_a_middleware_interferes(tmp_path):
     assert site.server.output.count(HELD) == 1
 
 
-def test_the_first_answer_of_an_atomic_request(tmp_path):
-    with run_site(tmp_path, "django", ATOMIC_REQUESTS=True) as site:
+def test_the_first_answer_does_not_wait_for_its_own_write_lock(tmp_path, redis_url):
+    with run_site(tmp_path, "django", broker=redis_url, ATOMIC_REQUESTS=True) as site:
         assert "".join(site.ask("atomic")) == write_words("atomic", 3) + "finish"
         assert site.load_answers("atomic") == [write_words("atomic", 3)]
+
+
+def test_stream_with_context(tmp_path):
+    with run_site(tmp_path, "flask", runs={"shutdown_timeout": math.inf}) as site:
+        response = site.http.post("/contextual/stream")
+        assert list(read_deltas(response.iter_lines())) == ["/contextual/stream", "finish"]
+        site.http.post("/contextual/start").raise_for_status()
+        assert "/contextual/start" in site.http.get("/do/stream/start").text
 
 
 FLASK_TEST = """

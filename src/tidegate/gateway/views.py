@@ -32,7 +32,7 @@ class Views:
         """Return the `HostedGateway` that stores the runs. A test gets a substitute."""
         return gateway
 
-    def get_thread_scope(self) -> ThreadScope:
+    def get_thread_scope(self, source: object) -> ThreadScope:
         """Return what creates the context in which a source or an ``on_end`` works."""
         return nullcontext
 

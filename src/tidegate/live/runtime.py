@@ -88,7 +88,8 @@ class Runtime(Generic[_Service]):
             return
         closing = self.submit(self._close_runs(closers))
         try:
-            wait([closing], max(closer.seconds for closer in closers))
+            seconds = max(closer.seconds for closer in closers)
+            wait([closing], min(seconds, threading.TIMEOUT_MAX))
         finally:
             # A server that will not wait any longer sends a signal, whose handler raises above.
             # The partial answers can often be saved before the process is killed.

@@ -367,20 +367,28 @@ class LiveService:
 
     async def _run(self) -> None:
         bus = self.bus
-        async with self.gateway, bus:
-            self._problem = ""
-            await self._check()
-            self._launched.set_result(None)
-            await self._outbox.catch_up()
+        async with self.gateway:
+            # A synchronous view can use runs from now on; see `runs/blocking.py`.
             self.gateway.run_closers = set()
-            self.results.start()
-            self._started.set_result(None)
             try:
-                await self._stopping.wait()
+                async with bus:
+                    await self._serve()
             finally:
-                # While the relay still runs, because saving an answer may publish events.
-                await self.gateway.close_runs()
-                await self.results.stop()
+                await self.gateway.close_runs()  # if the start has failed
+
+    async def _serve(self) -> None:
+        self._problem = ""
+        await self._check()
+        self._launched.set_result(None)
+        await self._outbox.catch_up()
+        self.results.start()
+        self._started.set_result(None)
+        try:
+            await self._stopping.wait()
+        finally:
+            # While the relay still runs, because saving an answer may publish events.
+            await self.gateway.close_runs()
+            await self.results.stop()
 
     async def _check(self) -> None:
         if self.check_database is not None:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.views import ThreadScope
 
 _START_SECONDS: Final = 10.0
+_VIEW_SECONDS: Final = 10.0
 
 
 class ViewRequest(NamedTuple):
@@ -89,10 +90,15 @@ class FlaskViews(TestableViews):
         flask = sys.modules.get("flask")
         return flask is not None and bool(flask.has_request_context())
 
-    def get_thread_scope(self) -> ThreadScope:
+    def get_thread_scope(self, source: object) -> ThreadScope:
         """Provide what a command has: ``current_app``, ``db.session`` and an empty ``g``."""
         app = _find_app()
-        return nullcontext if app is None else app.app_context
+        if app is None:
+            return nullcontext
+        if getattr(source, "__qualname__", "").startswith("stream_with_context."):
+            return _build_scope_after_view()
+        scope: ThreadScope = app.app_context
+        return scope
 
     def convert_request(self, request: Any) -> Any:
         """See `Views`."""
@@ -112,6 +118,25 @@ class FlaskViews(TestableViews):
         if isinstance(body, AnswerBody):
             body.try_to_push(request.environ)
         return app.response_class(body, status=status, headers=headers)
+
+
+def _build_scope_after_view() -> ThreadScope:
+    """Delay a generator that enters the request's context, which is not thread-safe."""
+    app = _find_app()
+    has_ended = threading.Event()
+
+    def watch(response: Any) -> Any:
+        response.call_on_close(has_ended.set)
+        if isinstance(response.response, AnswerBody):
+            response.response.on_iteration = has_ended.set
+        return response
+
+    def create_scope() -> Any:
+        has_ended.wait(_VIEW_SECONDS)  # a middleware may drop the response
+        return app.app_context()
+
+    sys.modules["flask"].after_this_request(watch)
+    return create_scope
 
 
 def _find_app() -> Any:

@@ -32,6 +32,7 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
 _log: Final = logging.getLogger("tidegate.runs")
+_RELAY_SECONDS: Final = 1.0
 
 
 def call(function: Callable[..., Awaitable[_T]], /, *args: Any, **kwargs: Any) -> _T:
@@ -82,7 +83,7 @@ class _Call:
         self.host: HostedGateway = self._runs._host
         self.request = self._arguments.get("request")
         self.loop: asyncio.AbstractEventLoop | None = None  # set once the call runs there
-        self._scope = self.host.views.get_thread_scope()
+        self._scope = self.host.views.get_thread_scope(self._arguments.get("source"))
         # The caller may time out just as the loop begins. Whoever gets this closes the source.
         self._ownership = threading.Lock()
 
@@ -106,6 +107,11 @@ class _Call:
             raise BrokerUnavailable(f"live updates are not running: {error}") from error
 
     async def _run(self, gateway: HostedGateway) -> Any:
+        if not gateway.run_closers:
+            # The relay may still be starting. Its failure should show, but it may also wait for a
+            # SQLite lock that the view's transaction holds. Runs need only the gateway, so go on.
+            with suppress(TimeoutError):
+                await asyncio.wait_for(gateway.start_host(), _RELAY_SECONDS)
         if not self._ownership.acquire(blocking=False):
             return None
         self.loop = asyncio.get_running_loop()
@@ -120,6 +126,8 @@ class _Call:
     def _move_owner(self, gateway: HostedGateway) -> Any:
         """Return the `Runs` or `Run` on the running gateway, which a fork or a test replaces."""
         runs = self._runs if gateway is self.host else self._runs._copy_to(gateway)
+        if gateway.run_closers is not None:
+            runs._join_host(gateway)
         if self._owner is self._runs:
             return runs
         run = copy.copy(self._owner)
