@@ -15,7 +15,7 @@ from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parents[1]
 VENV = ROOT / ".venv" / "minimum"
-# Test tools, installed at the versions in requirements/dev.txt. anyio's plugin runs the async tests.
+# Test tools, at the versions in requirements/dev.txt. anyio's plugin runs the async tests.
 TOOLS = {
     "anyio",
     "blockbuster",

@@ -15,9 +15,9 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def listen(request):
-    def listen(listener):
-        sa.event.listen(sa.Engine, "connect", listener)
-        request.addfinalizer(lambda: sa.event.remove(sa.Engine, "connect", listener))
+    def listen(listener, event="connect"):
+        sa.event.listen(sa.Engine, event, listener)
+        request.addfinalizer(lambda: sa.event.remove(sa.Engine, event, listener))
 
     return listen
 
@@ -86,6 +86,19 @@ async def test_a_database_error_is_never_skipped(database_url, live, engine, lis
 
 
 @on_sqlite
-async def test_a_listener_that_writes_does_not_fail_a_read(database_url, live, engine, listen):
-    listen(lambda connection, _record: connection.cursor().execute("PRAGMA user_version = 7"))
+@pytest.mark.parametrize("event", ["first_connect", "connect", "checkout", "checkin", "close"])
+@pytest.mark.parametrize("journal", ["DELETE", "WAL"])
+async def test_a_listener_that_writes_does_not_fail_a_read(
+    database_url, live, engine, listen, event, journal, caplog
+):
+    def write(connection, *_):
+        cursor = connection.cursor()
+        cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        cursor.fetchall()
+        connection.cursor().execute("PRAGMA user_version = 7")
+
+    with engine.connect() as connection:
+        connection.exec_driver_sql(f"PRAGMA journal_mode = {journal}")
+    listen(write, event)
     await deliver_event(database_url, live, engine)
+    assert [record for record in caplog.records if record.levelname != "INFO"] == []

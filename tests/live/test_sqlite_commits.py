@@ -222,3 +222,15 @@ def test_an_in_memory_database_may_use_any_driver(run):
 def test_django_reports_an_unusable_driver(run, driver, errors):
     finished = run(DJANGO.format(driver))
     assert (finished.returncode, finished.stdout.strip()) == (0, errors), finished.stderr
+
+
+def test_an_error_is_reported_if_pysqlite3_replaces_the_module(run):
+    source = """
+import pysqlite3
+sys.modules["sqlite3"] = pysqlite3
+from tidegate.backends.sql.sqlite_watcher import read_row
+
+pysqlite3.connect("notes.db").execute("CREATE TABLE notes (body)")
+read_row(os.path.abspath("notes.db"), "SELECT * FROM missing", {})
+"""
+    assert "OperationalError: no such table" in run(source).stderr.splitlines()[-1]

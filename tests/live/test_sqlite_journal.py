@@ -13,10 +13,12 @@ import pytest
 
 from tests.live.helpers import on_sqlite
 from tests.support.servers import eventually
+from tidegate import EventBus
 from tidegate.backends.sql import sqlite_wal
 from tidegate.backends.sql.sqlite_process import fetch_row
 from tidegate.errors import TidegateError
 from tidegate.events.outbox.relay import log_reader
+from tidegate.events.transports import OutboxTransport
 from tidegate.live.service import LiveService
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -108,6 +110,14 @@ async def test_after_a_crash_the_application_recovers_the_file(
         await deliver_event(service, live, engine)
     (warning,) = list_warnings()
     assert "next query recovers the file" in warning
+
+
+@on_sqlite
+async def test_a_bus_that_writes_recovers_the_file_itself(database_url, live, engine):
+    with run_until_pause(IMPORT, engine.url.database):
+        pass
+    async with EventBus(transports=[OutboxTransport(database_url, relay=False)]):
+        assert not os.access(f"{engine.url.database}-journal", os.F_OK)
 
 
 @pytest.mark.parametrize("options", ["mode=ro", "mode=rw"])

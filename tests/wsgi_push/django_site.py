@@ -1,6 +1,7 @@
 """A Django site with ``WSGI_PUSH``. Run it as a module to create its tables."""
 
 import json
+import pickle
 import zlib
 
 from django.conf import settings
@@ -52,6 +53,14 @@ def read_content(get_response):
             response["ETag"] = f'"{zlib.crc32(response.content)}"'
         elif use == "mask":
             response.content = response.content.replace(b"secret", b"masked")
+        elif use == "search" and b"absent" in response.content:
+            response.status_code = 403
+        elif use == "cache":
+            assert pickle.loads(pickle.dumps(response.content)).__class__ is bytes
+        elif use == "wrap":
+            response["ETag"] = '"any"' if len(response.content) else '"none"'
+            pieces = response.streaming_content
+            response.streaming_content = (piece.replace(b"secret", b"masked") for piece in pieces)
         elif use == "copy":
             return HttpResponse(response.content, headers=dict(response.items()))
         return response

@@ -40,13 +40,13 @@ def test_middleware_that_measures_the_body_keeps_the_stream(site):
     assert received.count(b'"missed"') == 1
 
 
-@pytest.mark.parametrize("use", ["length", "etag", "mask", "copy"])
+@pytest.mark.parametrize("use", ["length", "etag", "mask", "search", "cache", "wrap", "copy"])
 def test_middleware_that_relies_on_the_body_gets_a_correct_poll(site, use):
     # Only requests with the same encodings poll from now on.
     headers = {"Last-Event-ID": miss_event(site, "secret"), "Accept-Encoding": use}
     response = site.http.get(f"/live?use={use}", headers=headers).raise_for_status()
     assert '"poll":true' in response.text
-    assert response.text.count('"masked"' if use == "mask" else '"secret"') == 1
+    assert response.text.count('"masked"' if use in ("mask", "wrap") else '"secret"') == 1
     if use == "etag":
         assert response.headers["etag"] == f'"{zlib.crc32(response.content)}"'
     # The next request does not subscribe in vain, even without the middleware.

@@ -9,6 +9,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connections
 from django.http import HttpResponse, StreamingHttpResponse
 
+from tidegate.django.push_response import PushResponse
 from tidegate.django.runtime import get_runtime
 from tidegate.django.sync_views import get_loop, release_connections
 from tidegate.gateway.reauthorization import STARTED
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     from starlette.types import Scope
 
     from tidegate.gateway import Grant
-    from tidegate.live.push.body import PushBody
     from tidegate.live.runtime import Runtime
 
 
@@ -77,44 +77,9 @@ def serve_poll(
         authorized_at=authorized_at,
     )
     if not isinstance(body, bytes):
-        return _PushResponse(body, headers | own)
+        return PushResponse(body, headers | own)
     # Without a length, uWSGI's clients could not tell a killed worker from the end.
     return HttpResponse(body, status=status, headers=headers | own | {"content-length": len(body)})
-
-
-class _PushResponse(StreamingHttpResponse):  # type: ignore[misc]
-    """A stream whose ``content`` is that of a poll, as middleware expects without ``WSGI_PUSH``.
-
-    Middleware that only measures a body reads ``content`` too, so reading keeps the stream. The
-    response becomes that poll if middleware assigns ``content``, or describes it in a header.
-    """
-
-    def __init__(self, body: PushBody, headers: dict[str, str]) -> None:
-        super().__init__(body, headers=headers)
-        self._body = body
-        self._was_read = False
-        self._content: bytes | None = None  # set once this is no stream
-
-    @property
-    def content(self) -> bytes:
-        if self._content is not None:
-            return self._content
-        self._was_read = True
-        return self._body.read_poll()
-
-    @content.setter
-    def content(self, value: object) -> None:
-        self._body.close()
-        self._content = HttpResponse(value, charset=self.charset).content
-        self.streaming_content = [self._content]
-        self["Content-Length"] = len(self._content)
-
-    def __iter__(self) -> Iterator[bytes]:
-        is_described = self.has_header("Content-Length") or self.has_header("ETag")
-        if self._content is None and self._was_read and is_described:
-            self._body.close()
-            self.streaming_content = [self._body.read_poll()]
-        return iter(self.streaming_content)
 
 
 def _iterate(runtime: Runtime[Any], pipe: Pipe) -> Iterator[bytes]:

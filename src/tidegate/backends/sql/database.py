@@ -30,7 +30,6 @@ except ImportError:
     require_modules("sql", "sqlalchemy", "greenlet")
     raise
 
-from tidegate.backends.sql.connect_listeners import guard_connect_listeners
 from tidegate.backends.sql.drivers import (
     CONNECT_TIMEOUT,
     MySqlConnector,
@@ -39,6 +38,7 @@ from tidegate.backends.sql.drivers import (
     read_query,
 )
 from tidegate.backends.sql.pool import is_read_only, watch_connection, watch_engine
+from tidegate.backends.sql.pool_listeners import guard_listeners
 from tidegate.backends.sql.sqlite_application import search_application
 from tidegate.backends.sql.sqlite_file import follow_file, open_with_library
 from tidegate.backends.sql.sqlite_gate import GatedWriter
@@ -159,7 +159,7 @@ class Database:
         """The connection pool. Raises `MissingExtra` if the driver is not installed."""
         if self._engine is None:
             engine = self._create_engine()
-            guard_connect_listeners(engine.sync_engine)
+            guard_listeners(engine.sync_engine)
             self._engine = engine
         return self._engine
 

@@ -17,6 +17,7 @@ from types import MethodDescriptorType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
+from tidegate.backends.sql.sqlite_process import is_journal_pending
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ def is_second_copy_loaded() -> bool:
 
 def translate_error(error: Exception) -> Exception:
     """Return the `sqlite3` exception for that of another copy, and any other error itself."""
-    if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY_ROLLBACK:
+    if is_journal_pending(error):
         error.args = (_JOURNAL_PENDING,)  # SQLite says "attempt to write a readonly database"
     if isinstance(error, sqlite3.Error) or not hasattr(error, "sqlite_errorcode"):
         return error

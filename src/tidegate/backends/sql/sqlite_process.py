@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 _ATTEMPTS: Final = 50
 _RETRY_SECONDS: Final = 0.001
 _TIMEOUT: Final = 30.0
+_READONLY_ROLLBACK: Final = 776  # pysqlite3, which can stand in for `sqlite3`, lacks the constant
 _SEND_FLAGS: Final = getattr(socket, "MSG_NOSIGNAL", 0)
 """If the child has died, SIGPIPE would end an application that does not ignore it."""
 
@@ -161,7 +162,7 @@ def is_busy(error: BaseException | None) -> bool:
 
 def is_journal_pending(error: BaseException | None) -> bool:
     """Return whether a read-only connection has found a journal that no process has locked."""
-    return getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY_ROLLBACK
+    return getattr(error, "sqlite_errorcode", 0) == _READONLY_ROLLBACK
 
 
 def serve(path: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
@@ -42,7 +43,7 @@ _Type = Annotated[str | None, typer.Option("--type", metavar="TYPE", help="Only 
 @outbox.command()
 def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOption = False) -> None:
     """Show the backlog, its age, the running relays and the durable handlers."""
-    found = _run(config, url, lambda admin: admin.status())
+    found = _run(config, url, lambda admin: admin.status(), only_reads=True)
     if as_json:
         print_json(found)
         return
@@ -95,6 +96,7 @@ def list_rows(
         lambda admin: admin.records(
             status, event_type=event_type, after=after, limit=limit, newest_first=newest
         ),
+        only_reads=True,
     )
     if as_json:
         print_json(rows)
@@ -224,13 +226,19 @@ def _describe_state(handler: HandlerInfo) -> str:
 
 
 def _run(
-    config: Path | None, url: str | None, operation: Callable[[OutboxAdmin], Awaitable[_T]]
+    config: Path | None,
+    url: str | None,
+    operation: Callable[[OutboxAdmin], Awaitable[_T]],
+    *,
+    only_reads: bool = False,
 ) -> _T:
+    from tidegate.backends.sql.sqlite_file import request_read_only  # noqa: PLC0415 - slow to import
     from tidegate.events.transports import OutboxTransport  # noqa: PLC0415 - needs an extra
 
     async def run() -> _T:
         transport = OutboxTransport.from_config(load_database_config(config, url).events)
-        await transport.start()
+        with request_read_only() if only_reads else nullcontext():
+            await transport.start()
         try:
             return await operation(transport.admin)
         finally:

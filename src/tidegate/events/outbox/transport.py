@@ -159,9 +159,9 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     async def start(self) -> None:
         """Check that the database is reachable and has the tables."""
-        # A relay without a log writes anyway. It may also be a SQLite file's only user, so that no
-        # other connection would recover the file after a crash.
-        is_writer = self.runs_relay and self._context is not None and self._log is None
+        # With a log, this process only reads the application's file. Any other bus writes. It may
+        # be the file's only user, so that no other connection would recover the file after a crash.
+        is_writer = self._log is None
         try:
             self._database.share()
             with nullcontext() if is_writer else request_read_only():

@@ -14,8 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _USES_CONTENT: Final = (
-    "a middleware replaces response.content, or sets its length or ETag. Let it skip a response "
-    "that is `streaming`"
+    "a middleware uses response.content. Let it skip a response that is `streaming`"
 )
 
 
@@ -62,6 +61,7 @@ class PushBody:
         self._on_failure = on_failure
         self._sends_probe = sends_probe
         self._polled: bytes | None = None  # set by `read_poll`
+        self._must_poll = False  # set by `require_poll`
         self._interception: Interception | None = None  # from the first piece until `close`
         self._is_probing = False  # the interception has neither been taken nor restored
         self._is_finished = False  # nothing more is yielded
@@ -73,13 +73,15 @@ class PushBody:
     def __next__(self) -> bytes:
         if self._is_finished:
             raise StopIteration
+        if self._must_poll:
+            return self._poll_instead(CannotPush(_USES_CONTENT))
         try:
             if self._interception is None:
                 self._intercept()
                 return PROBE
             self._hand_over(self._interception)
         except CannotPush as cause:
-            return self.poll_instead(cause)
+            return self._poll_instead(cause)
         raise StopIteration
 
     def read_poll(self) -> bytes:
@@ -88,12 +90,9 @@ class PushBody:
             self._polled = self._poll()
         return self._polled
 
-    def poll_instead(self, cause: CannotPush) -> bytes:
-        """Give the stream up, and return the rest of the response."""
-        self._is_finished = True
-        self.close()
-        self._on_failure(cause)
-        return self.read_poll()
+    def require_poll(self) -> None:
+        """Before the iteration: yield only the result of `read_poll`."""
+        self._must_poll = True
 
     def close(self) -> None:
         """Release whatever the engine has not taken. The server calls this after its last write."""
@@ -116,6 +115,13 @@ class PushBody:
             assert self._interception is not None  # noqa: S101 - set before `_is_probing`
             self._interception.disown()
         self.close()
+
+    def _poll_instead(self, cause: CannotPush) -> bytes:
+        """Give the stream up, and return the rest of the response."""
+        self._is_finished = True
+        self.close()
+        self._on_failure(cause)
+        return self.read_poll()
 
     def _intercept(self) -> None:
         if not self._opening.is_waiting or identify(self._fd) != self._file_id:
