@@ -119,6 +119,11 @@ function measureShare(block: Block, target: Element): number {
   return measureText([target]) / measureText(listContent(block));
 }
 
+/** Returns an element that is still in the page, or else the one that now has its id. */
+function findAgain(element: Element): Element | null {
+  return element.isConnected ? element : document.getElementById(element.id);
+}
+
 /** Whether `sender` is in a row, at any depth of `siblings`. `blocks` are those that it fills. */
 function isInRow(sender: Element, siblings: Tree[], blocks: Block[]): boolean {
   const tree = siblings.find(({ source }) => contains(source, sender));
@@ -148,7 +153,7 @@ function readSwap(detail: SwapDetail): Swap | undefined {
   const filled = blocks.filter((block) => measureShare(block, target) >= MIN_LIST_SHARE);
   // The results of a search are the list, even if they are few.
   const list = isSearching() ? search?.list : undefined;
-  const hasResults = !!list && contains(target, document.getElementById(list.id) ?? list);
+  const hasResults = !!list && contains(target, findAgain(list));
   const replacesSender = contains(target, sender);
   // A small element that replaces itself is a "Load more" button, or a panel that loads lazily.
   if (!hasResults && !(replacesSender ? filled : blocks).length) return;
@@ -164,7 +169,8 @@ function readSwap(detail: SwapDetail): Swap | undefined {
     url: isGet ? url.split("#")[0] : undefined,
     address: getAddress(),
     target,
-    findContent: () => siblings[position],
+    // The position is the last resort, because a swap can add siblings.
+    findContent: () => findAgain(target) ?? siblings[position],
     children: [...target.children],
     hasList: hasResults || (sender !== target && filled.some(isFromPage)),
     baseline,
