@@ -54,7 +54,6 @@ SUBPAGES = {
         runs event-bus gateway access deployment brokers channel sessions client detach
         glossary ../benchmarks ../upgrading /CHANGELOG ../architecture
     """,
-    "docs/upgrading": "releases/faults-of-0.1.0 releases/0.1.0",
     "docs/benchmarks": "/bench/streams/README",
     "docs/architecture": '/CONTRIBUTING /SECURITY "README </README>"',
 }
