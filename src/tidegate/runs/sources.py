@@ -216,11 +216,18 @@ def _serve_requests(
     scope: ThreadScope,
 ) -> None:
     iterator = error = None
+    failure: BaseException | None = None  # What the source has raised, if anything.
+    outer = ExitStack()  # Holds the scope, which outlasts the source's close.
+
+    def leave_scope() -> None:
+        # A teardown function may commit unless it receives an exception.
+        outer.__exit__(None if failure is None else type(failure), failure, None)
+
     try:
         with ExitStack() as stack:
             stack.callback(_thread_slots.release)
             stack.callback(_close_django_connections)
-            outer = stack.enter_context(ExitStack())  # The scope outlasts the source's close.
+            stack.callback(leave_scope)
             stack.callback(getattr(source, "close", lambda: None))
             while (request := requests.get()) is not None:
                 try:
@@ -231,6 +238,7 @@ def _serve_requests(
                             stack.callback(getattr(iterator, "close", lambda: None))
                     _resolve(request, next(iterator, _DONE), None)
                 except BaseException as raised:  # noqa: BLE001 - raised by the reader
+                    failure = raised
                     _resolve(request, None, raised)
     except BaseException as raised:  # noqa: BLE001 - raised by aclose
         error = raised

@@ -26,15 +26,19 @@ async def has_disconnected(request: Request) -> bool:
         request.scope[_SCOPE_KEY] = _Watch(request.receive)
         await asyncio.sleep(0)  # Lets the task take a message that is already waiting.
     watch: _Watch = request.scope[_SCOPE_KEY]
-    return watch.task.done() and not watch.task.cancelled() and watch.task.result()
+    return watch.has_left
 
 
 async def wait_for_disconnect(scope: Scope, receive: Receive) -> None:
     """Wait until the client has left, ignoring other messages."""
     watch: _Watch | None = scope.get(_SCOPE_KEY)
-    if watch is not None and not watch.task.cancelled():
-        has_left = await watch.task
-        if has_left:
+    if watch is not None:
+        # If the route has used a task of its own, the watch may be cancelled just now.
+        try:
+            await asyncio.wait([watch.task])
+        finally:
+            watch.task.cancel()
+        if watch.has_left:
             return
     while (await receive())["type"] != "http.disconnect":
         pass
@@ -65,6 +69,10 @@ class _Watch:
         owner.add_done_callback(cancel)
         # Some servers use one task for all requests of a connection.
         task.add_done_callback(lambda _: owner.remove_done_callback(cancel))
+
+    @property
+    def has_left(self) -> bool:
+        return self.task.done() and not self.task.cancelled() and self.task.result()
 
 
 async def _receive_disconnect(receive: Receive) -> bool:
