@@ -267,8 +267,8 @@ export class Connection {
     signal.addEventListener("abort", release);
     // Only these waits are timed, so a slow consumer is not mistaken for a stall.
     const watch = <T>(work: Promise<T>) => withTimeout(work, signal, this.#options.stallTimeoutMs);
-    const { tail, from } = Object.fromEntries(this.#url.searchParams);
-    const replays = this.cursor || tail || from;
+    const query = this.#url.searchParams;
+    const replays = this.cursor || (FULL_CLIENT && (query.get("tail") || query.get("from")));
     /** How many channels have yet to send replay_complete. Unknown before stream_open. */
     let replaying = Number.NaN;
     this.#polled = false;
@@ -278,7 +278,7 @@ export class Connection {
       this.cursor ||= response.headers.get("Last-Event-ID") ?? "";
       if (!this.#options.avoidsBuffering) timer = setTimeout(finishCatchUp, CATCH_UP_MS);
       // Sessions send this header instead of a stream_open frame.
-      if (response.headers.has("Tidegate-Epoch")) this.#opened();
+      if (FULL_CLIENT && response.headers.has("Tidegate-Epoch")) this.#opened();
       const reader = response.body.getReader();
       const decoder = new Decoder(this.cursor);
       const audiences = new Map<string, number>();
@@ -341,7 +341,8 @@ export class Connection {
           if (starts) replaying = replays ? Object.keys(starts).length : 0;
           if (isControl && type === "replay_complete") replaying--;
           if (replaying === 0) finishCatchUp();
-          if (this.outcome || (type === "session_closed" && !frame.channel)) return this.close();
+          const isSessionOver = type === "session_closed" && !frame.channel;
+          if (FULL_CLIENT && (this.outcome || isSessionOver)) return this.close();
         }
       }
     } finally {
