@@ -17,7 +17,9 @@ function emitDeclarations() {
     { ...options, noEmit: false, declaration: true, emitDeclarationOnly: true },
   );
   const declarations = new Map();
-  program.emit(undefined, (path, text) => declarations.set(basename(path, ".d.ts"), text));
+  // The package keeps them in one folder, so the imports lose the source's folders.
+  const flatten = (text) => text.replace(/"\.{1,2}\/(?:\w+\/)?(\w+\.js)"/g, '"./$1"');
+  program.emit(undefined, (path, text) => declarations.set(basename(path, ".d.ts"), flatten(text)));
   return declarations;
 }
 

@@ -161,7 +161,7 @@ def has_words(message):
 
 
 def read_client():
-    paths = sorted((ROOT / "js/src").glob("*.ts"))
+    paths = sorted((ROOT / "js/src").rglob("*.ts"))
     return "\n".join(path.read_text(encoding="utf-8") for path in paths)
 
 

@@ -1,20 +1,20 @@
 // The script that the {% live %} tag includes. It fetches the page and updates its blocks.
-import { isFromPage, loadBaselines } from "./baseline.js";
-import { type Block, findBlocks, findWholeBlocks } from "./blocks.js";
-import { watchEditors } from "./edits.js";
-import { type FetchOptions, requestPage } from "./fetching.js";
-import { RELEASE_CHECK_MS } from "./forms.js";
-import { Refresher } from "./refresher.js";
-import { watchRejections } from "./rejections.js";
-import { watchReleases } from "./releases.js";
-import { classifyResponse, type Fetched, isWholePage } from "./responses.js";
-import { requestTimes } from "./saves.js";
-import { abandonSearch, getRefreshUrl, isSearching, watchSearches } from "./searches.js";
-import { watchSwaps } from "./swaps.js";
-import { readTrees, walk } from "./tree.js";
-import { listLiveBlocks, updateBlocks } from "./update.js";
-import { readVisit } from "./visit.js";
-import { warnOnce } from "./warnings.js";
+import { isFromPage, loadBaselines } from "./blocks/baseline.js";
+import { type FetchOptions, requestPage } from "./blocks/fetching.js";
+import { Refresher } from "./blocks/refresher.js";
+import { watchRejections } from "./blocks/rejections.js";
+import { watchReleases } from "./blocks/releases.js";
+import { classifyResponse, type Fetched, isWholePage } from "./blocks/responses.js";
+import { abandonSearch, getRefreshUrl, isSearching, watchSearches } from "./blocks/searches.js";
+import { watchSwaps } from "./blocks/swaps.js";
+import { listLiveBlocks, updateBlocks } from "./blocks/update.js";
+import { readVisit } from "./blocks/visit.js";
+import { warnOnce } from "./blocks/warnings.js";
+import { type Block, findBlocks, findWholeBlocks } from "./merge/blocks.js";
+import { watchEditors } from "./merge/edits.js";
+import { RELEASE_CHECK_MS } from "./merge/forms.js";
+import { requestTimes } from "./merge/saves.js";
+import { readTrees, walk } from "./merge/tree.js";
 
 declare const window: {
   tidegateStarted?: boolean;

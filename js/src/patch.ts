@@ -1,9 +1,9 @@
 // The merge of {% live %} blocks, for HTML from anywhere else, such as a live query.
-import type { Block } from "./blocks.js";
-import { watchEditors } from "./edits.js";
-import { Drafts, RELEASE_CHECK_MS } from "./forms.js";
-import { type Changes, morph } from "./morph.js";
-import { contains, readLiveTrees, readTrees, type Tree } from "./tree.js";
+import type { Block } from "./merge/blocks.js";
+import { watchEditors } from "./merge/edits.js";
+import { Drafts, RELEASE_CHECK_MS } from "./merge/forms.js";
+import { type Changes, morph } from "./merge/morph.js";
+import { contains, readLiveTrees, readTrees, type Tree } from "./merge/tree.js";
 
 interface Patched {
   /** What the element shows of the HTML that it was given. */

@@ -1,8 +1,8 @@
 import { useCallback, useEffect, useRef, useState } from "react";
-import type { TidegateError } from "./errors.js";
-import { type Follower, type FollowOptions, follow } from "./follow.js";
-import { connect } from "./stream.js";
-import type { Options, Outcome, Status } from "./types.js";
+import type { TidegateError } from "./client/errors.js";
+import { type Follower, type FollowOptions, follow } from "./client/follow.js";
+import { connect } from "./client/stream.js";
+import type { Options, Outcome, Status } from "./client/types.js";
 
 export interface Followed<T> {
   /** The result of the latest load or query; undefined until the first one finishes. */

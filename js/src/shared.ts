@@ -1,12 +1,12 @@
 // One connection for all tabs. The tab that holds a Web Lock reads the union of all tabs' channels
 // and broadcasts each frame. Every tab tracks the cursor, so any of them can take over.
-import { Chain } from "./chain.js";
-import { Connection, checkChannels, MAX_PROXY_RETRIES } from "./connection.js";
-import { type TidegateError, wrapError } from "./errors.js";
-import { readClaims } from "./login.js";
-import { connect, type Stream } from "./stream.js";
-import type { Options, Status, StreamEvent } from "./types.js";
-import { withTimeout } from "./waits.js";
+import { Chain } from "./client/chain.js";
+import { Connection, checkChannels, MAX_PROXY_RETRIES } from "./client/connection.js";
+import { type TidegateError, wrapError } from "./client/errors.js";
+import { readClaims } from "./client/login.js";
+import { connect, type Stream } from "./client/stream.js";
+import type { Options, Status, StreamEvent } from "./client/types.js";
+import { withTimeout } from "./client/waits.js";
 
 export interface SharedOptions
   extends Omit<

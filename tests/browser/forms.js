@@ -1,7 +1,7 @@
 // Refreshes whole pages without a server. test_forms.py bundles it.
-import { loadBaselines } from "../../js/src/baseline.ts";
-import { watchEditors } from "../../js/src/edits.ts";
-import { updateBlocks } from "../../js/src/update.ts";
+import { loadBaselines } from "../../js/src/blocks/baseline.ts";
+import { watchEditors } from "../../js/src/merge/edits.ts";
+import { updateBlocks } from "../../js/src/blocks/update.ts";
 
 /** [[ and ]] stand for the markers of a block. Without them, all of the HTML is one. */
 function addMarkers(html) {

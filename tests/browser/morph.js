@@ -1,6 +1,6 @@
 // Drives the merge without a server. test_morph.py bundles it.
-import { attach, morph } from "../../js/src/morph.ts";
-import { parseTrees, readTrees } from "../../js/src/tree.ts";
+import { attach, morph } from "../../js/src/merge/morph.ts";
+import { parseTrees, readTrees } from "../../js/src/merge/tree.ts";
 
 /** Shows `html`, runs `script` before the baseline is read, and returns a function that updates. */
 function show(html, script = () => {}) {

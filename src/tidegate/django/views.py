@@ -128,7 +128,7 @@ def respond(
 
 
 def _build_headers() -> dict[str, str]:
-    """Tell js/src/refresher.ts when the page needs a refresh that no event announces."""
+    """Tell js/src/blocks/refresher.ts when the page needs a refresh that no event announces."""
     lag = read_settings().replica_lag
     if lag is None:
         # Django does not mark replicas, and any view can choose another database.

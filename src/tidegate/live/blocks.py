@@ -1,4 +1,4 @@
-"""The HTML of a ``{% live %}`` block, in Django and in Jinja. js/src/blocks.ts reads it."""
+"""The HTML of a ``{% live %}`` block, in Django and in Jinja. js/src/merge/blocks.ts reads it."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def _render_marker(request: PageRequest, data: str) -> str:
 
 
 def _pack_baseline(request: PageRequest, content: str, hashes: str) -> str:
-    """Return a marker with a compressed copy of `content`, which js/src/baseline.ts reads.
+    """Return a marker with a compressed copy of `content`, which js/src/blocks/baseline.ts reads.
 
     Scripts can change the block before ours runs, and a second render can differ from this one.
     After the copy and its padding come the request's start in milliseconds, `hashes`, the server's

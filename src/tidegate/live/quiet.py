@@ -2,7 +2,7 @@
 
 Events are stored after their commit. So a view has seen the data of every event that was stored
 before its request started, and the stream delivers every event after its own start. The page is
-current if none was stored in between. js/src/visit.ts makes that comparison.
+current if none was stored in between. js/src/blocks/visit.ts makes that comparison.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tells a page what its POST submitted, so that it recognizes a form that may have been rejected.
 
-js/src/rejections.ts compares the checksums with the forms' controls. A value is included only if
+js/src/blocks/rejections.ts compares the checksums with the forms' controls. A value is included only if
 the block already shows it, so they reveal nothing new.
 """
 

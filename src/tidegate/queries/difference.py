@@ -1,7 +1,7 @@
 """Computes the edit that turns one result's JSON into the next. No I/O.
 
 An edit is a list of steps. ``(start, length)`` copies bytes of the old UTF-8 text, and a string is
-new text. js/src/results.ts applies it, and needs to know nothing of how the steps were found.
+new text. js/src/client/results.ts applies it, and needs to know nothing of how the steps were found.
 """
 
 from __future__ import annotations

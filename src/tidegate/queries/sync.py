@@ -1,4 +1,4 @@
-"""The server's half of ``follower.sync()``, whose other half is js/src/sync.ts. No I/O.
+"""The server's half of ``follower.sync()``, whose other half is js/src/client/sync.ts. No I/O.
 
 The client replaces its stream or poll with a request that asks for a new evaluation. So the route
 authorizes it, any process can serve it, and no second connection can bring an older result.

@@ -1,10 +1,10 @@
 // Handles what the application loads into a block itself. A row that the server sends too must show
 // once. Other rows and lazily loaded panels never update, so they cause warnings.
-import { type Block, findBlocks, isInBlock } from "./blocks.js";
-import { getKey } from "./identity.js";
-import { move } from "./morph.js";
-import { getKind, isItem } from "./pairing.js";
-import { IGNORED, isIgnored, isTag, readTrees, type Tree, walk } from "./tree.js";
+import { type Block, findBlocks, isInBlock } from "../merge/blocks.js";
+import { getKey } from "../merge/identity.js";
+import { move } from "../merge/morph.js";
+import { getKind, isItem } from "../merge/pairing.js";
+import { IGNORED, isIgnored, isTag, readTrees, type Tree, walk } from "../merge/tree.js";
 import { warnOnce } from "./warnings.js";
 
 /** Equal for the rows of one loop, but not for a footer or a placeholder that a script adds. */

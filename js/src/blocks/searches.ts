@@ -4,15 +4,16 @@
 // A filter such as "?done=1" and an action such as "?buy=1" look alike, and a refresh must never
 // repeat an action. So only a typed search is followed. `classify` has the rules, which are final:
 // answer any further case with a warning or a documented attribute.
+
+import { type Block, findBlocks, isInBlock, listContent } from "../merge/blocks.js";
+import { hasNewFields } from "../merge/editors.js";
+import { type Control, listControls } from "../merge/edits.js";
+import { describeControls, getKey } from "../merge/identity.js";
+import { isItem } from "../merge/pairing.js";
+import { dropDigits } from "../merge/successors.js";
+import { contains, IGNORED, readText, readTrees, type Tree, walk } from "../merge/tree.js";
 import { findLastTrees, isFromPage } from "./baseline.js";
-import { type Block, findBlocks, isInBlock, listContent } from "./blocks.js";
-import { hasNewFields } from "./editors.js";
-import { type Control, listControls } from "./edits.js";
-import { describeControls, getKey } from "./identity.js";
-import { isItem } from "./pairing.js";
-import { dropDigits } from "./successors.js";
 import { getAddress, stripQuery } from "./swaps.js";
-import { contains, IGNORED, readText, readTrees, type Tree, walk } from "./tree.js";
 import { warnOnce } from "./warnings.js";
 
 /** The detail of a swap's events. htmx 4 has only `ctx`, and htmx 2 only the rest. */

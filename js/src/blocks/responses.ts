@@ -1,5 +1,5 @@
 // Tells what a response to a refresh means for the page.
-import { type Block, findBlocks } from "./blocks.js";
+import { type Block, findBlocks } from "../merge/blocks.js";
 import type { PageResponse } from "./fetching.js";
 
 export interface Fetched {

@@ -1,7 +1,8 @@
 // The requests of the blocks' script.
+
+import { findBlocks, isLive } from "../merge/blocks.js";
+import { MASK_ATTRIBUTE, trustHtml } from "../merge/tree.js";
 import { lacksEcho, readServerMs } from "./baseline.js";
-import { findBlocks, isLive } from "./blocks.js";
-import { MASK_ATTRIBUTE, trustHtml } from "./tree.js";
 
 const REFRESH_HEADERS = {
   Accept: "text/html",

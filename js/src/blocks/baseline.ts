@@ -2,11 +2,12 @@
 // compressed copy: <!--tidegate-html ORIGIN PACKED PADDING STAMP SOURCE DURATION SUBMITTED ECHO-->.
 // Unlike our own state, the comment is there before any script runs, and survives the snapshots
 // that Turbo and htmx restore. live/blocks.py describes its fields.
-import { type Block, findBlocks, findWholeBlocks, getSpan, listContent } from "./blocks.js";
-import { crc32 } from "./checksum.js";
-import { attach } from "./morph.js";
+
+import { crc32 } from "../client/checksum.js";
+import { type Block, findBlocks, findWholeBlocks, getSpan, listContent } from "../merge/blocks.js";
+import { attach } from "../merge/morph.js";
+import { isElement, parseTrees, readLiveTrees, type Tree } from "../merge/tree.js";
 import { protectRejectedForms } from "./rejections.js";
-import { isElement, parseTrees, readLiveTrees, type Tree } from "./tree.js";
 
 const PREFIX = "tidegate-html ";
 const HEX_DIGITS = "()*+,/:;=[]^_`|~";

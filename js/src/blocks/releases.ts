@@ -1,12 +1,13 @@
 // Notices that a response comes from another release of the application, whose HTML may not suit
 // this page's styles and scripts. The page then reloads, if that loses nothing. Otherwise it goes
 // on updating the blocks whose own source is unchanged.
+
+import { type Block, findBlocks, isLive } from "../merge/blocks.js";
+import { isEdited } from "../merge/edits.js";
+import { groupBy } from "../merge/tree.js";
 import { AssetWatcher, type Release } from "./assets.js";
 import { isFromPage, readHashes, readSource, writeHashes } from "./baseline.js";
-import { type Block, findBlocks, isLive } from "./blocks.js";
-import { isEdited } from "./edits.js";
 import { getAddress } from "./swaps.js";
-import { groupBy } from "./tree.js";
 
 const OUTDATED = "data-tidegate-outdated";
 /** In sessionStorage: when this tab last reloaded itself. */

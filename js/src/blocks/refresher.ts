@@ -1,8 +1,9 @@
 // Decides when a page is refreshed, and reports whether it is live.
+
+import { createLoader, type Loader } from "../client/loader.js";
+import { type Block, findBlocks, isLive } from "../merge/blocks.js";
 import { isCovered } from "./baseline.js";
-import { type Block, findBlocks, isLive } from "./blocks.js";
 import type { FetchOptions } from "./fetching.js";
-import { createLoader, type Loader } from "./loader.js";
 import { Rechecks } from "./rechecks.js";
 import { SAME_RELEASE, type Verdict } from "./releases.js";
 import type { Fetched } from "./responses.js";

@@ -1,4 +1,4 @@
-import { backoff } from "./waits.js";
+import { backoff } from "../client/waits.js";
 
 /** With the backoff, these take about four minutes. */
 const MAX_RECHECKS = 20;

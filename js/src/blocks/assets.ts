@@ -4,7 +4,7 @@
 // itself, such as a theme. A query string is ignored once it has changed in two consecutive
 // responses, or has returned to an earlier value. So a ?v= that each worker chooses at its start
 // can cause a reload, but not an endless series.
-import { findBlocks, isInBlock } from "./blocks.js";
+import { findBlocks, isInBlock } from "../merge/blocks.js";
 import { stripQuery } from "./swaps.js";
 
 /** In sessionStorage: the URLs that this tab had before it last reloaded itself. */

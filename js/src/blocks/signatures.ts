@@ -1,6 +1,6 @@
 // The channels that a page may follow. Only a refresh renews their signatures, because the view
 // authorizes them.
-import type { Block } from "./blocks.js";
+import type { Block } from "../merge/blocks.js";
 import { getRefreshUrl } from "./searches.js";
 
 /** Maps channels to their signatures. */

@@ -1,11 +1,12 @@
 // Notices when the application or its libraries change the document's blocks: in a Turbo visit,
 // an htmx swap, or any other way.
+
+import { type Block, findBlocks, findWholeBlocks } from "../merge/blocks.js";
+import { getKind, pairElements } from "../merge/pairing.js";
+import { isElement, isTag, readText, readTrees, type Tree } from "../merge/tree.js";
 import { findComment, findLastTrees } from "./baseline.js";
-import { type Block, findBlocks, findWholeBlocks } from "./blocks.js";
-import { getKind, pairElements } from "./pairing.js";
 import { protectSwappedForms } from "./rejections.js";
 import { removeCopies } from "./rows.js";
-import { isElement, isTag, readText, readTrees, type Tree } from "./tree.js";
 
 /** `history.pushState` fires no event, and need not come with a change of the document. */
 const ADDRESS_CHECK_MS = 500;

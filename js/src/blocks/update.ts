@@ -1,5 +1,5 @@
 // Updates the document's blocks from a new response.
-import { findLastTrees, getBaseline, isFromPage, readSource, setBaseline } from "./baseline.js";
+
 import {
   type Block,
   findBlocks,
@@ -7,14 +7,11 @@ import {
   getSpan,
   isInBlock,
   listContent,
-} from "./blocks.js";
-import { Drafts } from "./forms.js";
-import { compareClues, getClues, getKey } from "./identity.js";
-import { type Changes, type Guard, morph } from "./morph.js";
-import { pairElements } from "./pairing.js";
-import { gatherRows, removeCopies, warnAboutForeignRows, warnAboutLazyPanels } from "./rows.js";
-import { removeUnsentRows } from "./searches.js";
-import { getAddress } from "./swaps.js";
+} from "../merge/blocks.js";
+import { Drafts } from "../merge/forms.js";
+import { compareClues, getClues, getKey } from "../merge/identity.js";
+import { type Changes, type Guard, morph } from "../merge/morph.js";
+import { pairElements } from "../merge/pairing.js";
 import {
   contains,
   groupBy,
@@ -24,7 +21,11 @@ import {
   serialize,
   type Tree,
   walk,
-} from "./tree.js";
+} from "../merge/tree.js";
+import { findLastTrees, getBaseline, isFromPage, readSource, setBaseline } from "./baseline.js";
+import { gatherRows, removeCopies, warnAboutForeignRows, warnAboutLazyPanels } from "./rows.js";
+import { removeUnsentRows } from "./searches.js";
+import { getAddress } from "./swaps.js";
 import { warnOnce } from "./warnings.js";
 
 /**

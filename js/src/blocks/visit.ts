@@ -1,7 +1,8 @@
 // Decides whether a page that has just loaded is still current, so that it needs no first refresh.
 // live/quiet.py describes the server's part. Any doubt causes the refresh.
+
+import { findBlocks, isLive } from "../merge/blocks.js";
 import { isFromPage, readServerMs, readStamp } from "./baseline.js";
-import { findBlocks, isLive } from "./blocks.js";
 import { getAddress } from "./swaps.js";
 
 /** Covers rounding, and small differences between the clocks of servers. */

@@ -1,11 +1,12 @@
 // The streams of a page. Its signed channels share one, and each route has one.
+
+import { watchChanges } from "../client/follow.js";
+import type { Loader } from "../client/loader.js";
+import { backoff } from "../client/waits.js";
 import { isRedirected } from "./fetching.js";
-import { watchChanges } from "./follow.js";
-import type { Loader } from "./loader.js";
 import { abandonSearch, isSearching } from "./searches.js";
 import type { Signatures } from "./signatures.js";
 import { isQuiet, type Visit } from "./visit.js";
-import { backoff } from "./waits.js";
 
 /** Most replicas have caught up by then. */
 const USUAL_LAG_MS = 1500;

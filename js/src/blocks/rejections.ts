@@ -5,9 +5,10 @@
 // A form from a POST, or from a partial with the tag, is held if it has error markup or shows what
 // was submitted; live/submissions.py lists that. Of several such forms, the closest match is held.
 // A form that a partial without the tag has changed is held if it shows other values than before.
-import { type Block, getSpan, isInBlock } from "./blocks.js";
-import { crc32 } from "./checksum.js";
-import { hasNewFields } from "./editors.js";
+
+import { crc32 } from "../client/checksum.js";
+import { type Block, getSpan, isInBlock } from "../merge/blocks.js";
+import { hasNewFields } from "../merge/editors.js";
 import {
   type Control,
   ERRORS,
@@ -15,10 +16,10 @@ import {
   listFields,
   mayBeRejected,
   postedForms,
-} from "./edits.js";
-import { attach } from "./morph.js";
-import { listChanged, noteSwappedForm, renderings, watchSubmissions } from "./saves.js";
-import { contains, TOKEN_FIELD, type Tree, walk } from "./tree.js";
+} from "../merge/edits.js";
+import { attach } from "../merge/morph.js";
+import { listChanged, noteSwappedForm, renderings, watchSubmissions } from "../merge/saves.js";
+import { contains, TOKEN_FIELD, type Tree, walk } from "../merge/tree.js";
 
 const CHOICE = /checkbox|radio|select/;
 const NOT_SHOWN = /hidden|submit|button|reset|fieldset|output|password|file|image/;
