@@ -14,9 +14,9 @@ from pydantic import BaseModel
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, registry
 
 from bench.harness import Benchmark, Goal, Options, Report, Table
-from tidegate.queries.filtering import encode_annotated
 from tidegate.queries.response_models import build_response_model
-from tidegate.queries.validation import encode_response
+from tidegate.queries.serialization.annotation_filter.filtering import encode_annotated
+from tidegate.queries.serialization.validation import encode_response
 
 if TYPE_CHECKING:
     from collections.abc import Callable

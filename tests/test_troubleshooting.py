@@ -39,9 +39,9 @@ OUT_OF_SCOPE = (
 
 # Functions that log the text that their callers in the same module pass.
 LOG_HELPERS = {
-    "live/refresh_warnings.py": "_log_once",
-    "live/session_changes.py": "_log_once",
-    "queries/filtering.py": "_warn",
+    "live/pages/refresh_warnings.py": "_log_once",
+    "live/pages/session_changes.py": "_log_once",
+    "queries/serialization/annotation_filter/filtering.py": "_warn",
 }
 
 # Modules that log a text which other code has built, with a fragment of each such text.

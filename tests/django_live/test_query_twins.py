@@ -166,7 +166,7 @@ print("checked")
 
 DIFFERENCES = """
 from django.db.models.fields.files import FieldFile, FileField
-from tidegate.queries import results
+from tidegate.queries.evaluation import results
 
 results._LOG_SECONDS = 0  # all of these queries have one name
 log = []

@@ -237,7 +237,7 @@ def test_a_slow_failure_is_not_called_a_timeout(build_site, database_url, caplog
 @on_sqlite
 @pytest.mark.slow
 def test_one_stuck_history_does_not_refuse_others_for_ever(build_site, database_url, monkeypatch):
-    monkeypatch.setattr("tidegate.live.polling._EXACT_CHECKS", 1)
+    monkeypatch.setattr("tidegate.live.wsgi.polling._EXACT_CHECKS", 1)
     broker, client, behind = start_behind(build_site, database_url)
     broker.stuck = "history"
     assert client.get("/ada/live", headers=behind).status_code == 503

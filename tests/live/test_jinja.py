@@ -16,7 +16,7 @@ from starlette.testclient import TestClient
 
 from tidegate import Live
 from tidegate.errors import ConfigError
-from tidegate.live.blocks import PageRequest, render_block
+from tidegate.live.pages.blocks import PageRequest, render_block
 
 BLOCK = "{% live %}<b>{{ text }}</b>{% endlive %}"
 

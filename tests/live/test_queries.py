@@ -17,7 +17,7 @@ from tests.live.query_clients import TIMEOUT, caller, on_each_writer, poll, rece
 from tests.support.servers import open_stream, read_until, wait_until
 from tidegate import Live, Namespace
 from tidegate.errors import ConfigError
-from tidegate.live.grants import select_channels, to_grant
+from tidegate.live.streams.grants import select_channels, to_grant
 
 
 @on_sqlite

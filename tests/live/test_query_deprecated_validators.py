@@ -6,7 +6,7 @@ import warnings
 import pydantic
 import pytest
 
-from tidegate.queries.filtering import encode_annotated
+from tidegate.queries.serialization.annotation_filter.filtering import encode_annotated
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", pydantic.PydanticDeprecatedSince20)

@@ -16,9 +16,9 @@ from pydantic._internal import _decorators
 from sqlalchemy import orm
 from typing_extensions import ReadOnly
 
-from tidegate.queries import pydantic_check
 from tidegate.queries.errors import ResultError
-from tidegate.queries.filtering import encode_annotated
+from tidegate.queries.serialization.annotation_filter import pydantic_check
+from tidegate.queries.serialization.annotation_filter.filtering import encode_annotated
 
 ROW = {"name": "Ann", "secret": "private"}
 

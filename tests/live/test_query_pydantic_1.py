@@ -8,7 +8,7 @@ from typing import Annotated
 import pydantic.v1
 import pytest
 
-from tidegate.queries.filtering import encode_annotated
+from tidegate.queries.serialization.annotation_filter.filtering import encode_annotated
 
 ROW = {"name": "Ann", "secret": "private"}
 

@@ -20,7 +20,7 @@ from tests.live.query_clients import TIMEOUT, poll, receive, serve
 from tests.support.servers import serve_app, wait_until
 from tidegate import Live, bind
 from tidegate.errors import ConfigError
-from tidegate.queries import scheduler
+from tidegate.queries.evaluation import scheduler
 
 pytestmark = on_sqlite
 

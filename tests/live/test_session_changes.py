@@ -8,7 +8,7 @@ from copy import deepcopy
 
 import pytest
 
-from tidegate.live.session_changes import RequestKind, should_store
+from tidegate.live.pages.session_changes import RequestKind, should_store
 
 TIME_FORMATS = {
     "seconds": lambda moment: moment.timestamp(),
@@ -77,7 +77,7 @@ def test_only_a_refresh_stores_a_number_or_a_day(before, after):
 
 
 def test_each_key_is_logged_once_and_the_log_is_bounded(caplog, monkeypatch):
-    monkeypatch.setattr("tidegate.live.session_changes._logged", set())
+    monkeypatch.setattr("tidegate.live.pages.session_changes._logged", set())
     for _ in range(3):
         should_store(RequestKind.STREAM, {}, {"seen\n%s": time.time()})
         should_store(RequestKind.STREAM, {}, {"token": "secret"})

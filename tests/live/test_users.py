@@ -19,8 +19,8 @@ from tidegate import Live, Namespace
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway import Grant
 from tidegate.gateway.limits import StreamLimits
-from tidegate.live.grants import to_grant
-from tidegate.live.shares import StreamShares
+from tidegate.live.streams.grants import to_grant
+from tidegate.live.streams.shares import StreamShares
 from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.descriptors import RESERVE
 from tidegate.stream.opening import OpeningRefused

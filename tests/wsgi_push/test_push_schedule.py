@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from tidegate.live.push.reconnects import ReconnectSchedule
+from tidegate.live.wsgi.push.reconnects import ReconnectSchedule
 
 
 def find_longest_wait(arrivals):

@@ -1,7 +1,7 @@
 // A block's baseline is its HTML as the server last sent it. A comment before the block holds a
 // compressed copy: <!--tidegate-html ORIGIN PACKED PADDING STAMP SOURCE DURATION SUBMITTED ECHO-->.
 // Unlike our own state, the comment is there before any script runs, and survives the snapshots
-// that Turbo and htmx restore. live/blocks.py describes its fields.
+// that Turbo and htmx restore. live/pages/blocks.py describes its fields.
 
 import { crc32 } from "../client/checksum.js";
 import { type Block, findBlocks, findWholeBlocks, getSpan, listContent } from "../merge/blocks.js";

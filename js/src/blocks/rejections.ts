@@ -3,7 +3,7 @@
 // until a refresh shows the same form, or until saves.ts finds that a swapped form was saved.
 //
 // A form from a POST, or from a partial with the tag, is held if it has error markup or shows what
-// was submitted; live/submissions.py lists that. Of several such forms, the closest match is held.
+// was submitted; live/pages/submissions.py lists that. Of several such forms, the closest match is held.
 // A form that a partial without the tag has changed is held if it shows other values than before.
 
 import { crc32 } from "../client/checksum.js";

@@ -1,5 +1,5 @@
 // Decides whether a page that has just loaded is still current, so that it needs no first refresh.
-// live/quiet.py describes the server's part. Any doubt causes the refresh.
+// live/streams/quiet.py describes the server's part. Any doubt causes the refresh.
 
 import { findBlocks, isLive } from "../merge/blocks.js";
 import { isFromPage, readServerMs, readStamp } from "./baseline.js";

@@ -5,7 +5,7 @@ import type { Options, StreamEvent } from "./types.js";
 type Step = string | [start: number, length: number];
 
 const RESULT_KEY = '"result":';
-/** The id of a poll's last frame has two more parts; see queries/polling.py. */
+/** The id of a poll's last frame has two more parts; see queries/delivery/polling.py. */
 const PLAIN_CURSOR = /^[^.]+\.[^.]+$/;
 
 /** Keeps the JSON of a query's result, to apply the differences that the server sends. */

@@ -1,5 +1,5 @@
 // `sync()` for a query: replaces the stream or poll with a request that asks for a new evaluation.
-// queries/sync.py describes the protocol.
+// queries/delivery/sync.py describes the protocol.
 import { type Batch, createBatch } from "./batch.js";
 import type { StreamEvent } from "./types.js";
 

@@ -42,7 +42,7 @@ def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
     from tidegate.django.internals import unwrap_request  # noqa: PLC0415
     from tidegate.django.sessions import leave_session_alone  # noqa: PLC0415
     from tidegate.django.views import refuse, respond  # noqa: PLC0415
-    from tidegate.live.grants import to_grant  # noqa: PLC0415
+    from tidegate.live.streams.grants import to_grant  # noqa: PLC0415
 
     plain = unwrap_request(request)
     note_stream(plain)

@@ -21,7 +21,7 @@ from django.middleware.cache import FetchFromCacheMiddleware
 from django.middleware.csrf import get_token
 
 from tidegate._internal.private_names import warn_about_private_name
-from tidegate.live.submissions import LOST_FORM
+from tidegate.live.pages.submissions import LOST_FORM
 
 
 @cache

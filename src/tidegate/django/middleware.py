@@ -14,7 +14,7 @@ from tidegate.django.sessions import (
     leave_session_alone,
     watch_session,
 )
-from tidegate.live.session_changes import RequestKind
+from tidegate.live.pages.session_changes import RequestKind
 
 __all__ = ["SessionGuardMiddleware"]
 

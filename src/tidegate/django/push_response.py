@@ -15,7 +15,7 @@ from django.http import HttpResponse, StreamingHttpResponse
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from tidegate.live.push.body import PushBody
+    from tidegate.live.wsgi.push.body import PushBody
 
 
 class PushResponse(StreamingHttpResponse):  # type: ignore[misc]

@@ -11,7 +11,7 @@ from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
 from tidegate.django.databases import list_connections
-from tidegate.queries.evaluation import Scopes
+from tidegate.queries.evaluation.calls import Scopes
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

@@ -9,7 +9,7 @@ from django.apps import apps
 from django.db.models.signals import post_init
 
 from tidegate.gateway.side_effects import context_origin, find_origin, thread_origin
-from tidegate.live.requests import (
+from tidegate.live.pages.requests import (
     TrackedRequest,
     find_tracked,
     track_asgi_request,

@@ -1,4 +1,4 @@
-"""Applies `tidegate.live.session_changes` to Django's sessions.
+"""Applies `tidegate.live.pages.session_changes` to Django's sessions.
 
 ``SessionMiddleware`` has no way to skip a save. Where the response exists, its ``set_cookie`` and
 the session's ``save`` are replaced. A block renders before that, so without
@@ -21,8 +21,8 @@ from django.http import HttpResponse
 from tidegate.django.conf import read_settings
 from tidegate.django.internals import check_internals
 from tidegate.django.requests import get_tracked
-from tidegate.live.blocks import REFRESH_HEADER
-from tidegate.live.session_changes import RequestKind, should_store
+from tidegate.live.pages.blocks import REFRESH_HEADER
+from tidegate.live.pages.session_changes import RequestKind, should_store
 
 _NOT_DATA: Final = (SessionStorage.session_key, "_session_expiry")
 """Nobody sees the messages of a refresh, and ``set_expiry`` only renews the session."""

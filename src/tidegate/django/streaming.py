@@ -15,7 +15,7 @@ from tidegate.django.sync_views import get_loop, release_connections
 from tidegate.gateway.reauthorization import STARTED
 from tidegate.integrations.django import DeferredResponse, can_defer
 from tidegate.live.pipe import TIMEOUT, Pipe
-from tidegate.live.polling import respond_to_poll
+from tidegate.live.wsgi.polling import respond_to_poll
 
 # isort: split
 # After the modules that name the extra to install if Starlette is missing.

@@ -12,8 +12,8 @@ from django.http import HttpResponse, StreamingHttpResponse
 
 from tidegate.gateway.side_effects import context_origin, thread_origin
 from tidegate.integrations.django import DeferredResponse, can_defer
-from tidegate.live.requests import TrackedRequest
-from tidegate.live.views import TestableViews, admit_request, open_response
+from tidegate.live.pages.requests import TrackedRequest
+from tidegate.live.wsgi.views import TestableViews, admit_request, open_response
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from tidegate.gateway.hosted import HostedGateway
-    from tidegate.live.push.answers import AnswerBody
+    from tidegate.live.wsgi.push.answers import AnswerBody
 
 
 class DjangoViews(TestableViews):

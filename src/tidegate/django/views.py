@@ -20,7 +20,7 @@ from tidegate.django.requests import note_stream
 from tidegate.django.sessions import guard_response, leave_session_alone
 from tidegate.django.signing import read_lifetime, verify_channels
 from tidegate.django.users import identify_user
-from tidegate.live.session_changes import RequestKind
+from tidegate.live.pages.session_changes import RequestKind
 
 if TYPE_CHECKING:
     from tidegate.gateway import Grant

@@ -5,7 +5,7 @@ the streams when such an event reaches it, not when a client reads it. So a slow
 time, and a replay ends nothing, which rules out a reconnect loop.
 
 That leaves the events that are stored after a request was authorized and before it has subscribed.
-`tidegate.live.streams` looks for those.
+`tidegate.live.streams.source` looks for those.
 """
 
 from __future__ import annotations

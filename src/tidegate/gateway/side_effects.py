@@ -8,8 +8,8 @@ A refresh that only such events caused  `SECOND_ORDER`  load after a pause
 A poll, or the opening of a stream      `SECOND_ORDER`  load after a pause
 ======================================  ==============  ======================
 
-The pause grows while such events continue; see js/src/client/loops.ts. With a single mark, it would also
-delay a read receipt that a refresh writes. The mark travels like that of `reauthorization`. It
+The pause grows while such events continue; see js/src/client/loops.ts. With a single mark, it would
+also delay a read receipt that a refresh writes. The mark travels like that of `reauthorization`. It
 never keeps an event from a handler or a stream.
 """
 

@@ -15,7 +15,7 @@ from tidegate.backends.sql.sqlite_library import forget_library
 from tidegate.capture.sqlalchemy.graph import check_declaration
 from tidegate.capture.sqlalchemy.warnings import warn_about_cascades
 from tidegate.config.live import OUTBOX_SETTINGS, read_outbox_config
-from tidegate.live.default_broker import choose_log
+from tidegate.live.brokers.default import choose_log
 from tidegate.live.engines import build_engine_url, describe_engine
 from tidegate.live.options import WSGI_SETTINGS
 from tidegate.live.outbox import Outbox
@@ -117,7 +117,7 @@ class Binding:
 
     def _assemble(self) -> LiveService:
         from tidegate.live.service import LiveService  # noqa: PLC0415 - see the class
-        from tidegate.live.views import FlaskViews  # noqa: PLC0415
+        from tidegate.live.wsgi.views import FlaskViews  # noqa: PLC0415
 
         service = LiveService(self._url, schema=self.outbox.schema, **self._options)
         service.check_database = self._check_database

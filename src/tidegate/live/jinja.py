@@ -20,9 +20,15 @@ from markupsafe import Markup
 from starlette.requests import Request
 
 from tidegate.errors import ConfigError
-from tidegate.live import routes
-from tidegate.live.blocks import ROUTES, format_every, hash_source, render_block, render_script
-from tidegate.live.refresh_warnings import note_plain_block
+from tidegate.live.asgi import routes
+from tidegate.live.pages.blocks import (
+    ROUTES,
+    format_every,
+    hash_source,
+    render_block,
+    render_script,
+)
+from tidegate.live.pages.refresh_warnings import note_plain_block
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -41,7 +47,8 @@ def add_tag(environment: jinja2.Environment, *, renew_sessions: bool) -> None:
     environment.add_extension(_LiveExtension)
     environment.filters[_FILTER] = _render
     if "flask" in sys.modules:
-        from tidegate.live import flask, flask_requests  # noqa: PLC0415 - Flask is optional
+        from tidegate.live.flask import requests as flask_requests  # noqa: PLC0415 - Flask is optional
+        from tidegate.live.flask import routes as flask  # noqa: PLC0415 - Flask is optional
 
         flask.keep_flashed_messages(environment.globals)
         # Its blocks may follow the route of another application.
@@ -142,11 +149,11 @@ def _find_request(context: Context) -> tuple[Any, Any] | None:
     if isinstance(request := context.get("request"), Request):
         return routes, request
     if (package := sys.modules.get("litestar")) and isinstance(request, package.Request):
-        from tidegate.live import litestar  # noqa: PLC0415 - not a dependency of Tidegate
+        from tidegate.live.asgi import litestar  # noqa: PLC0415 - not a dependency of Tidegate
 
         return litestar, request
     if (package := sys.modules.get("flask")) and package.has_request_context():
-        from tidegate.live import flask  # noqa: PLC0415 - not a dependency of Tidegate
+        from tidegate.live.flask import routes as flask  # noqa: PLC0415 - not a dependency of Tidegate
 
         return flask, package.request
     return None

@@ -37,7 +37,7 @@ from tidegate.live.options import (
 from tidegate.live.schema import add_tables, create_with_any_metadata
 from tidegate.live.sqlite import listen_to_sqlite
 from tidegate.queries.declaration import Query, query
-from tidegate.queries.logins import listen_to_logins
+from tidegate.queries.delivery.logins import listen_to_logins
 from tidegate.queries.sqlalchemy import listen_to_connections
 
 if TYPE_CHECKING:
@@ -159,7 +159,7 @@ class Live:
             self._find_binding = lambda: binding
             self._get_outbox = lambda: binding.outbox
         elif _is_instance(given, "flask_sqlalchemy", "SQLAlchemy"):
-            from tidegate.live.flask import AppBindings  # noqa: PLC0415 - needs Flask
+            from tidegate.live.flask.routes import AppBindings  # noqa: PLC0415 - needs Flask
 
             metadata = given.metadata if metadata is None else metadata
             schema = metadata.schema if schema is None else schema
@@ -357,18 +357,18 @@ class Live:
         # This process will serve. Load the gateway now, so that no request waits for the import.
         import_module("tidegate.live.service")
         if _is_instance(app, "flask", "Flask", "Blueprint"):
-            from tidegate.live import flask  # noqa: PLC0415 - not a dependency of Tidegate
+            from tidegate.live.flask import routes as flask  # noqa: PLC0415 - not a dependency of Tidegate
 
             flask.check_path(path)
             add = partial(flask.add_routes, cast("Flask", app), get_binding=self._get_binding)
         elif _is_instance(app, "litestar", "Router"):
-            from tidegate.live import litestar  # noqa: PLC0415 - not a dependency of Tidegate
+            from tidegate.live.asgi import litestar  # noqa: PLC0415 - not a dependency of Tidegate
 
             litestar.check_path(path)
             router = cast("LitestarRouter", app)
             add = partial(litestar.add_routes, router, get_service=self._get_service)
         else:
-            from tidegate.live import routes  # noqa: PLC0415 - only servers need the gateway
+            from tidegate.live.asgi import routes  # noqa: PLC0415 - only servers need the gateway
 
             add = partial(
                 routes.add_routes, routes.find_router(app, path), get_service=self._get_service

@@ -8,8 +8,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tidegate.errors import ConfigError, TidegateError
-from tidegate.live.mysql_history import MySqlHistoryFile
-from tidegate.live.polling import find_thread_problem
+from tidegate.live.brokers.mysql_history import MySqlHistoryFile
+from tidegate.live.wsgi.polling import find_thread_problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable

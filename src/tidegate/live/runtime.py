@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.private_names import warn_about_private_name
-from tidegate.live.breaker import PollBreaker
+from tidegate.live.wsgi.breaker import PollBreaker
 
 if TYPE_CHECKING:
     from collections.abc import Container, Coroutine

@@ -32,8 +32,7 @@ from tidegate.events.transports.live import LiveTransport
 from tidegate.gateway import Gateway, Grant
 from tidegate.gateway.hosted import HostedGateway
 from tidegate.gateway.limits import StreamLimits
-from tidegate.live.default_broker import choose_log, create_default_gateway
-from tidegate.live.grants import IDLE_CHANNEL, IDLE_NAMESPACE
+from tidegate.live.brokers.default import choose_log, create_default_gateway
 from tidegate.live.logs import enable_loggers
 from tidegate.live.options import (
     MAX_AGE,
@@ -45,13 +44,14 @@ from tidegate.live.options import (
     check_wsgi_push,
 )
 from tidegate.live.outbox import MIGRATION_ADVICE
-from tidegate.live.poll_meter import PollMeter
-from tidegate.live.push.capacity import StreamCapacity
-from tidegate.live.push.pusher import Pusher
-from tidegate.live.responder import Responder
-from tidegate.live.shares import StreamShares
-from tidegate.queries.evaluation import Scopes
-from tidegate.queries.results import QueryLimits, Results
+from tidegate.live.streams.grants import IDLE_CHANNEL, IDLE_NAMESPACE
+from tidegate.live.streams.poll_meter import PollMeter
+from tidegate.live.streams.responder import Responder
+from tidegate.live.streams.shares import StreamShares
+from tidegate.live.wsgi.push.capacity import StreamCapacity
+from tidegate.live.wsgi.push.pusher import Pusher
+from tidegate.queries.evaluation.calls import Scopes
+from tidegate.queries.evaluation.results import QueryLimits, Results
 from tidegate.queries.sqlalchemy import close_async_sessions, close_sessions
 from tidegate.web import build_client_routes
 

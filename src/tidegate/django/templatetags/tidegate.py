@@ -19,7 +19,7 @@ from tidegate.django.sessions import guard_block
 from tidegate.django.signing import sign_channel
 from tidegate.django.unwatched import note_channel
 from tidegate.gateway.names import is_channel_name
-from tidegate.live.blocks import (
+from tidegate.live.pages.blocks import (
     REFRESH_HEADER,
     PageRequest,
     format_every,
@@ -27,8 +27,8 @@ from tidegate.live.blocks import (
     render_block,
     render_script,
 )
-from tidegate.live.refresh_warnings import note_discarded_message, note_plain_block
-from tidegate.live.submissions import list_fields
+from tidegate.live.pages.refresh_warnings import note_discarded_message, note_plain_block
+from tidegate.live.pages.submissions import list_fields
 
 register: Final = template.Library()
 

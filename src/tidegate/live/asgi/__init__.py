@@ -1,0 +1,5 @@
+"""`Live` under FastAPI, Starlette and Litestar.
+
+`routes` adds the stream and the lifespan, and `litestar` shares its admission. `requests` and
+`litestar_sessions` keep a refresh from renewing a login.
+"""

@@ -1,0 +1,161 @@
+"""The default broker of an application on MySQL: a history file that one host's processes share.
+
+The database has no folder here, so the file is in the user's private part of the temporary folder.
+It may outlive the database. Both therefore store a random id, which is compared at each start.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import re
+import secrets
+import stat
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+
+from tidegate.backends.sql.database import Database
+from tidegate.backends.sql.drivers import parse_url
+from tidegate.errors import BrokerUnavailable, ConfigError, SchemaMismatch
+from tidegate.gateway.brokers.sqlite.schema import FileLock
+from tidegate.gateway.brokers.sqlite.shared_files import lock_for_setup
+from tidegate.gateway.brokers.sqlite.shared_workers import SharedWriter
+from tidegate.live.brokers.history_file import (
+    SELECT_OUTBOX_ROW,
+    STORE_ID,
+    HistoryFile,
+    clear_for_new_database,
+    has_lost_rows,
+    report_lifted_revocations,
+)
+
+if TYPE_CHECKING:
+    from tidegate.gateway.brokers.sqlite.shared_store import SharedStore
+    from tidegate.gateway.brokers.sqlite.store import SqliteStore
+
+
+_LOG: Final = logging.getLogger("tidegate.live")
+_ID_SOURCE: Final = "@history"
+"""Names the id's checkpoint in the file, and its row in ``tidegate_outbox_target``."""
+
+_INSERT_ID: Final = sa.text("""
+INSERT INTO tidegate_outbox_target (name, source, destination, batch, partitions)
+VALUES (:name, :name, :id, 0, '') ON DUPLICATE KEY UPDATE name = name""")
+_SELECT_ID: Final = sa.text("SELECT destination FROM tidegate_outbox_target WHERE name = :name")
+_ADDRESS_OPTIONS: Final = ("host", "port", "unix_socket", "read_default_file", "read_default_group")
+
+
+class _PrivateWriter(SharedWriter):
+    def _open_store(self) -> SqliteStore:
+        # Each time, because the system may have emptied its temporary folder.
+        _create_private_folder(self._path.parent.parent)
+        _create_private_folder(self._path.parent)
+        return super()._open_store()
+
+
+class MySqlHistoryFile(HistoryFile):
+    """The history of the database at ``url``. Creating it writes nothing.
+
+    Raises:
+        ConfigError: the system has no temporary folder, or that of this user is not private.
+    """
+
+    _writer_type = _PrivateWriter
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        super().__init__(_choose_path(url))
+
+    def is_in_use(self) -> bool:
+        """Return whether a running process has the file open."""
+        if not self.path.exists():
+            return False
+        with lock_for_setup(self.path, None):  # or a starting server could meet our exclusive lock
+            try:
+                FileLock(self.path).release()
+            except BrokerUnavailable:
+                return True
+        return False
+
+    async def _compare_with_database(self, checkpoints: dict[str, str]) -> None:
+        database = Database(self._url)
+        try:
+            async with database.begin() as connection:
+                await connection.execute(
+                    _INSERT_ID, {"name": _ID_SOURCE, "id": secrets.token_hex(8)}
+                )
+                database_id = await connection.scalar(_SELECT_ID, {"name": _ID_SOURCE})
+            async with database.connect() as connection:
+                # One snapshot, because another process's relay may be recording a batch.
+                await connection.execution_options(isolation_level="REPEATABLE READ")
+                was_restored = await connection.run_sync(_was_restored, checkpoints)
+        except SchemaMismatch:
+            return  # the outbox reports missing tables, and works with those of any release
+        finally:
+            await database.close()
+
+        def adopt(store: SharedStore, now: float) -> int:
+            """Return the number of revocations that are lifted."""
+            stored = store.read_checkpoint(_ID_SOURCE)
+            lifted = 0
+            if stored.value not in ("", database_id):
+                lifted = clear_for_new_database(store, now)
+                _LOG.info("The database %s is new, so its history starts again.", database)
+            elif was_restored and stored.store == checkpoints[STORE_ID]:  # nobody was faster
+                store.clear(revocations=False)
+                _LOG.warning("The database %s was restored, so its history starts again.", database)
+            store.write_checkpoint(_ID_SOURCE, database_id)
+            return lifted
+
+        report_lifted_revocations(database, await self._write_shared(adopt))
+
+
+def _was_restored(connection: sa.Connection, checkpoints: dict[str, str]) -> bool:
+    """Return whether the history has events that the database no longer knows."""
+
+    def find_rows(short_id: int) -> Any:
+        return connection.execute(sa.text(SELECT_OUTBOX_ROW), {"short_id": short_id}).all()
+
+    batches = connection.exec_driver_sql("SELECT source, batch FROM tidegate_outbox_target").all()
+    last_batches = {source: batch for source, batch in batches if source != _ID_SOURCE}
+    return any(
+        has_lost_rows(find_rows, last_batches[source], checkpoints[source])
+        for source in last_batches.keys() & checkpoints.keys()
+    )
+
+
+def _choose_path(url: str) -> Path:
+    parsed = parse_url(url)
+    # With the user, because a proxy may lead each user to another server.
+    address: list[object] = [parsed.username, parsed.host, parsed.port or 3306, parsed.database]
+    address += [parsed.query.get(name) for name in _ADDRESS_OPTIONS]
+    digest = hashlib.sha256(repr(address).encode()).hexdigest()[:16]
+    name = re.sub(r"[^A-Za-z0-9_]", "_", parsed.database or "mysql")[:64]
+    try:
+        own = Path(tempfile.gettempdir()).resolve() / f"tidegate-{os.geteuid()}"
+    except FileNotFoundError:
+        raise ConfigError("there is no writable temporary folder; set TMPDIR") from None
+    if os.path.lexists(own):
+        _check_private(own)  # now, because the broker resolves symbolic links
+    return own / f"{name}-{parsed.port or 3306}-{digest}" / "history"
+
+
+def _create_private_folder(folder: Path) -> None:
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        _check_private(folder)
+    except OSError as error:
+        raise ConfigError(f"the folder {folder} cannot be created: {error.strerror}") from error
+
+
+def _check_private(folder: Path) -> None:
+    found = folder.lstat()
+    is_own = stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid()
+    if not is_own or found.st_mode & 0o077:
+        raise ConfigError(
+            f"{folder} is not a folder that only this user can access; delete it, or set TMPDIR"
+        )

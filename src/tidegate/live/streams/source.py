@@ -1,0 +1,145 @@
+"""Subscribes a request that the application has authorized."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, cast
+
+from tidegate._internal.clock import monotonic
+from tidegate.errors import BrokerUnavailable, StreamDenied
+from tidegate.gateway.brokers.base import Head
+from tidegate.gateway.gaps import GAP
+from tidegate.gateway.reauthorization import read_meta, reauthorizes
+from tidegate.gateway.streams import StreamSubscription, build_start_headers, denial
+from tidegate.live.streams.quiet import build_quiet_header
+from tidegate.queries.delivery.feed import QueryFeed
+from tidegate.queries.delivery.polling import split_cursor
+from tidegate.stream.opening import OpeningRefused
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from tidegate.gateway import Gateway
+    from tidegate.gateway.subscription.follower import FollowerSource
+    from tidegate.gateway.subscription.subscription import StreamRequest, Subscription
+    from tidegate.queries.declaration import BoundQuery
+    from tidegate.queries.evaluation.results import Results
+    from tidegate.stream.opening import Opened
+
+_OPEN_SECONDS: Final = 8.0
+_MAX_CHECKED_EVENTS: Final = 256
+_MAX_CLOCK_SKEW_MS: Final = 1000
+"""An event further in the future is ignored, because it would end every attempt until then."""
+
+
+class AuthorizedSource(StreamSubscription):
+    """A stream of channels, and optionally of a query's results.
+
+    Args:
+        gateway: a running gateway.
+        request: the channels whose events the client receives.
+        query: the query to follow in ``results``.
+        results: the process's query results.
+        authorized_at: see `reauthorization.STARTED`. ``None`` if no event can change the
+            authorization's outcome.
+        reports_quiet: add the header of `build_quiet_header`.
+        takes_differences: the client can apply edits to the query's result.
+        syncs: the client asks for a new evaluation of the query.
+    """
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        request: StreamRequest,
+        *,
+        query: BoundQuery | None,
+        results: Results,
+        authorized_at: float | None,
+        reports_quiet: bool = False,
+        takes_differences: bool = False,
+        syncs: bool = False,
+    ) -> None:
+        super().__init__(gateway.node, request, drain=gateway.drain)
+        self._query = query
+        self._results = results
+        self._authorized_at = authorized_at
+        self._reports_quiet = reports_quiet
+        self._takes_differences = takes_differences
+        self._syncs = syncs
+
+    async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
+        """Subscribe, and end the stream at once if its authorization is already outdated."""
+        given = cursor
+        cursor, held = split_cursor(given)
+        opened = await super().open_wire(cursor, max_queued=max_queued)
+        stream = cast("Subscription", opened.feed)
+        try:
+            async with asyncio.timeout(_OPEN_SECONDS):
+                await stream.joined()
+                channels = stream.channels
+                if self._query is not None:
+                    shared = self._results.find(self._query)
+                    feed = QueryFeed(
+                        stream,
+                        shared,
+                        takes_differences=self._takes_differences,
+                        sync_ms=self._node.now_ms() if self._syncs else None,
+                    )
+                    opened.feed = feed
+                    channels += await feed.join(has_result=bool(held and held.digest))
+                is_outdated = await self._is_outdated(channels, cursor or "")
+                # Again, because more may be known after these waits.
+                opened.headers = build_start_headers(stream, self._build_request(cursor, None))
+                if given is not None and opened.headers.get("last-event-id") == cursor:
+                    opened.headers = {"last-event-id": given}  # Another would report a loss.
+                if is_outdated:
+                    stream.end()
+                elif self._reports_quiet and not cursor:
+                    heads = {
+                        channel.name: Head(channel.chain.epoch, channel.chain.head)
+                        for channel in channels
+                    }
+                    quiet = await build_quiet_header(self._node, heads)
+                    opened.headers = {**opened.headers, **quiet}
+        except BaseException as error:
+            opened.abort()
+            if isinstance(error, StreamDenied):
+                raise denial(error) from None
+            if isinstance(error, TimeoutError | BrokerUnavailable):
+                raise OpeningRefused("broker_unavailable", "the broker is unavailable") from error
+            raise
+        return opened
+
+    async def _is_outdated(self, channels: Iterable[FollowerSource], cursor: str) -> bool:
+        if (authorized_at := self._authorized_at) is None:
+            return False
+        since_ms = self._node.now_ms() - 1000 * (monotonic() - authorized_at)
+        for channel in channels:
+            if channel.reauthorized_at > authorized_at:
+                return True
+            if channel.ready_at < authorized_at or not channel.chain.head:
+                continue
+            # A client that knows the head has sent its request after that event.
+            knows_head = channel.head_location().text.decode() in cursor
+            if not knows_head and await self._has_mark(channel.name, since_ms):
+                return True
+        return False
+
+    async def _has_mark(self, channel: str, since_ms: float) -> bool:
+        """Return whether a reauthorizing event or a gap may have been stored since a Unix time."""
+        has_recent_event = False
+        for limit in 1, _MAX_CHECKED_EVENTS:  # the newest event is usually old enough
+            page = await self._node.broker.history(channel, limit=limit, newest_first=True)
+            latest_ms = self._node.now_ms() + _MAX_CLOCK_SKEW_MS
+            for event in page.publications:
+                stored_ms = read_meta(event).get("serverTimestamp")
+                if not isinstance(stored_ms, int) or stored_ms < since_ms:
+                    return False
+                if stored_ms > latest_ms:
+                    continue
+                if event.type == GAP or reauthorizes(event):
+                    return True
+                has_recent_event = True
+            if page.complete:
+                return False
+        return has_recent_event  # too many to check, and doubt costs only a reconnect

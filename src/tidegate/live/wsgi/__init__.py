@@ -1,0 +1,5 @@
+"""Live updates and runs under a WSGI server, where an open response would hold a worker.
+
+`polling` answers at once, and `breaker` keeps an outage from delaying every poll. `push` takes the
+socket from the server instead. `views` serves runs from synchronous views.
+"""

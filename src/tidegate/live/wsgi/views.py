@@ -1,0 +1,160 @@
+"""Runs in synchronous views: what Flask and Django share, and Flask's part."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from contextlib import AsyncExitStack, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from starlette.datastructures import Headers
+
+from tidegate.gateway.hosted import HostedGateway
+from tidegate.gateway.views import Views
+from tidegate.live.runtime import Runtime
+from tidegate.live.wsgi.push.answers import AnswerBody, check_capacity
+from tidegate.live.wsgi.push.opening import build_scope
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from starlette.responses import Response
+    from starlette.types import Scope
+
+    from tidegate.gateway.views import ThreadScope
+
+_START_SECONDS: Final = 10.0
+_VIEW_SECONDS: Final = 10.0
+
+
+class ViewRequest(NamedTuple):
+    """What runs and adapters read of a request."""
+
+    scope: Scope
+    headers: Headers
+
+
+def admit_request(environ: Mapping[str, Any]) -> ViewRequest:
+    """Describe a request that will stream a run, or raise `RunRefused`."""
+    check_capacity()
+    scope = build_scope(environ)
+    return ViewRequest(scope, Headers(scope=scope))
+
+
+def open_response(
+    response: Response, request: Any, loop: asyncio.AbstractEventLoop | None
+) -> tuple[bytes | AnswerBody, int, dict[str, str]]:
+    """Return the body, status and headers. Both frameworks' requests have their CGI variables."""
+    if loop is None or hasattr(response, "body"):
+        return bytes(response.body), response.status_code, dict(response.headers)
+    scope = build_scope(request.META if hasattr(request, "META") else request.environ)
+    body = AnswerBody(response, scope, loop)
+    status, headers = body.open()
+    if status != 200 or scope["method"] == "HEAD":
+        return b"".join(body), status, headers
+    headers["content-encoding"] = "identity"  # compression would hold events back
+    return body, status, headers
+
+
+class TestableViews(Views):
+    """Keeps runs in memory while `is_test` returns true, because no relay may connect then."""
+
+    def __init__(self, is_test: Callable[[], bool]) -> None:
+        self._is_test = is_test
+        self._test_runtime: Runtime[_TestService] | None = None
+        self._lock = threading.Lock()  # guards it
+
+    def choose_gateway(self, gateway: HostedGateway) -> HostedGateway:
+        """See `Views`."""
+        if gateway.has_lifespan or not self._is_test():
+            return gateway
+        with self._lock:
+            if self._test_runtime is None or not self._test_runtime.usable:
+                runtime = self._test_runtime = Runtime(_TestService())
+                runtime.submit(runtime.service.start()).result(_START_SECONDS)
+            return self._test_runtime.service.gateway
+
+    def close(self) -> None:
+        """See `Views`."""
+        if self._test_runtime is not None:
+            self._test_runtime.stop()
+
+
+class FlaskViews(TestableViews):
+    """The views of an application that has `Live`. Outside of Flask, they are Starlette's."""
+
+    def is_wsgi_request(self) -> bool:
+        """See `Views`."""
+        flask = sys.modules.get("flask")
+        return flask is not None and bool(flask.has_request_context())
+
+    def get_thread_scope(self, source: object) -> ThreadScope:
+        """Provide what a command has: ``current_app``, ``db.session`` and an empty ``g``."""
+        app = _find_app()
+        if app is None:
+            return nullcontext
+        if getattr(source, "__qualname__", "").startswith("stream_with_context."):
+            return _build_scope_after_view()
+        scope: ThreadScope = app.app_context
+        return scope
+
+    def convert_request(self, request: Any) -> Any:
+        """See `Views`."""
+        return request if _find_app() is None else admit_request(request.environ)
+
+    def read_json(self, request: Any) -> Any:
+        """See `Views`."""
+        return None if _find_app() is None else request.get_json(force=True, silent=True)
+
+    def convert_response(
+        self, response: Response, request: Any, loop: asyncio.AbstractEventLoop | None
+    ) -> Any:
+        """See `Views`."""
+        if (app := _find_app()) is None:
+            return response
+        body, status, headers = open_response(response, request, loop)
+        if isinstance(body, AnswerBody):
+            body.try_to_push(request.environ)
+        return app.response_class(body, status=status, headers=headers)
+
+
+def _build_scope_after_view() -> ThreadScope:
+    """Delay a generator that enters the request's context, which is not thread-safe."""
+    app = _find_app()
+    has_ended = threading.Event()
+
+    def watch(response: Any) -> Any:
+        response.call_on_close(has_ended.set)
+        if isinstance(response.response, AnswerBody):
+            response.response.on_iteration = has_ended.set
+        return response
+
+    def create_scope() -> Any:
+        has_ended.wait(_VIEW_SECONDS)  # a middleware may drop the response
+        return app.app_context()
+
+    sys.modules["flask"].after_this_request(watch)
+    return create_scope
+
+
+def _find_app() -> Any:
+    flask = sys.modules.get("flask")
+    if flask is None or not flask.has_app_context():
+        return None
+    return flask.current_app._get_current_object()  # noqa: SLF001 - documented by Werkzeug
+
+
+class _TestService:
+    def __init__(self) -> None:
+        do_nothing = partial(asyncio.sleep, 0)
+        self.gateway = HostedGateway("memory:", start_host=do_nothing, host_readings=dict)
+        self.gateway.run_closers = set()
+        self._running = AsyncExitStack()
+
+    async def start(self) -> None:
+        await self._running.enter_async_context(self.gateway)
+
+    async def stop(self) -> None:
+        await self._running.aclose()

@@ -1,0 +1,139 @@
+"""Where a query differs from a Django Ninja route: its request, its instances and its keys."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from tidegate.queries.serialization.annotation_filter import hooks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from tidegate.queries.serialization.annotation_filter.shapes import Model
+
+
+# -- the request -----------------------------------------------------------------------------
+
+
+class Context(dict[str, object]):
+    """The context that resolvers receive. Asking it for the request raises `KeyError`.
+
+    A resolver that got ``None`` could skip the check that hides a value. So could one that catches
+    the error, which is why each error is also added to ``refused``.
+    """
+
+    def __init__(self, refused: list[KeyError]) -> None:
+        # A resolver may copy the context into a plain dict, so the key needs a value too.
+        super().__init__(request=_MissingRequest(self._refuse), response_status=200)
+        self._refused = refused
+
+    def __getitem__(self, key: str) -> object:
+        return self._refuse() if key == "request" else super().__getitem__(key)
+
+    def __contains__(self, key: object) -> bool:
+        return self._refuse() if key == "request" else super().__contains__(key)
+
+    def get(self, key: str, default: Any = None, /) -> Any:
+        """Like `dict.get`, except for the request."""
+        return self._refuse() if key == "request" else super().get(key, default)
+
+    def _refuse(self) -> NoReturn:
+        error = KeyError("request")
+        self._refused.append(error)
+        raise error
+
+
+class _MissingRequest:
+    def __init__(self, refuse: Callable[[], NoReturn]) -> None:
+        self._refuse = refuse
+
+    def __getattribute__(self, name: str) -> object:
+        return object.__getattribute__(self, "_refuse")()
+
+
+# -- instances -------------------------------------------------------------------------------
+
+
+@hooks.cache_by_class
+def is_resolved_as(cls: Any, schema: Any) -> bool:
+    """Return whether the instances of a class already have the values that a schema would give.
+
+    A subclass does not if it replaces a resolver or a field's type, which may have hidden a value.
+    """
+    if schema not in cls.__mro__:
+        return False
+    for name, field in schema.model_fields.items():
+        resolver = f"resolve_{name}"
+        if getattr(cls, resolver, None) != getattr(schema, resolver, None):
+            return False
+        if cls.model_fields[name].annotation != field.annotation:
+            return False
+    return True
+
+
+def build_validator(adapter: Any) -> Any:
+    """Return a validator like that of a ``TypeAdapter``, which leaves resolved instances alone.
+
+    Ninja would run the resolvers on their own output, so a price would be divided twice.
+    """
+    return sys.modules["pydantic_core"].SchemaValidator(_copy_schema(dict(adapter.core_schema)))
+
+
+def _copy_schema(part: Any) -> Any:
+    if type(part) in (list, tuple):
+        return type(part)(map(_copy_schema, part))
+    if type(part) is not dict:
+        return part
+    copied = {key: _copy_schema(value) for key, value in part.items()}
+    # Ninja runs the resolvers in a wrap validator. It is inherited first, so it is the innermost.
+    match part:
+        case {"type": "function-wrap", "function": {"function": resolve}, "schema": {"cls": cls}}:
+            if hooks.is_ninja_schema(cls):
+                copied["function"]["function"] = partial(_resolve_once, cls, resolve)
+    return copied
+
+
+def _resolve_once(schema: type, resolve: Callable[..., Any], value: object, *args: object) -> Any:
+    return value if is_resolved_as(type(value), schema) else resolve(value, *args)
+
+
+# -- keys ------------------------------------------------------------------------------------
+
+
+class KeyComparison:
+    """Compares a result's dump by alias with its dump by name, which Ninja sends by default.
+
+    Attributes:
+        differs: the dumps have different keys.
+        has_extra_field: the dump by name omits a field, as when a serializer removes it by name.
+    """
+
+    def __init__(self, models: Iterable[Model], by_alias: object, by_name: object) -> None:
+        self.differs = False
+        self.has_extra_field = False
+        self._names: dict[object, list[str]] = {}  # by alias; several models may use one
+        for model in models:
+            for alias, name in model.aliases.items():
+                self._names.setdefault(alias, []).append(name)
+        self._compare(by_alias, by_name)
+
+    def _compare(self, by_alias: object, by_name: object) -> None:
+        if isinstance(by_alias, dict) and isinstance(by_name, dict):
+            self._compare_fields(by_alias, by_name)
+        elif isinstance(by_alias, list | tuple) and isinstance(by_name, list | tuple):
+            for alias_item, name_item in zip(by_alias, by_name, strict=False):
+                self._compare(alias_item, name_item)
+
+    def _compare_fields(self, by_alias: dict[Any, Any], by_name: dict[Any, Any]) -> None:
+        if by_alias.keys() != by_name.keys():
+            self.differs = True
+        if len(by_alias) > len(by_name):
+            self.has_extra_field = True
+        for key, value in by_alias.items():
+            names = [name for name in [key, *self._names.get(key, ())] if name in by_name]
+            if names:
+                self._compare(value, by_name[names[0]])
+            elif key in self._names:  # any other key is a serializer's own spelling
+                self.has_extra_field = True

@@ -1,0 +1,215 @@
+"""Reads the instances of SQLAlchemy's and Django's models without loading anything."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+import sqlalchemy as sa
+from sqlalchemy.engine import FilterResult, Result
+from sqlalchemy.orm import Query
+from sqlalchemy.orm import attributes as orm_attributes
+from sqlalchemy.orm.exc import DetachedInstanceError
+
+from tidegate.queries.errors import ResultError
+from tidegate.queries.serialization.annotation_filter.hooks import cache_by_class, inherits
+from tidegate.queries.sqlalchemy import StatementForbidden, forbid_statements
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+UNLOADED: Final = object()
+"""Stands for an attribute that would need a query."""
+
+
+def is_row(value: object) -> bool:
+    """Return whether a value is an instance of an ORM's model."""
+    return _get_state(value) is not None or _is_django_row(value)
+
+
+def has_rows(value: object) -> bool:
+    """Return whether a value is a row or a collection of rows, as that of a relationship is."""
+    if isinstance(value, Mapping):
+        return any(map(is_row, value.values()))
+    if isinstance(value, list | set | tuple):
+        return any(map(is_row, value))
+    return is_row(value)
+
+
+@cache_by_class
+def is_queryset(cls: type) -> bool:
+    """Return whether a class is a Django queryset."""
+    return inherits(cls, "django.db.models", "QuerySet")
+
+
+@cache_by_class
+def is_manager(cls: type) -> bool:
+    """Return whether a class is a Django manager, such as that of a related set."""
+    return inherits(cls, "django.db.models.manager", "BaseManager")
+
+
+def is_unread_result(cls: type) -> bool:
+    """Return whether a class is a SQLAlchemy result or query, which ``.all()`` turns into rows."""
+    return issubclass(cls, Result | FilterResult | Query)
+
+
+def list_columns(queryset: Any) -> list[str]:
+    """Return the names of the items in a tuple of Django's ``values_list``."""
+    query = queryset.query
+    given = list(queryset._fields or ())
+    selected = [*query.extra_select, *query.values_select, *query.annotation_select]
+    return given + [name for name in selected if name not in given]
+
+
+@cache_by_class
+def is_lazy_text(cls: type) -> bool:
+    """Return whether a class is one of Django's lazy translations."""
+    return inherits(cls, "django.utils.functional", "Promise")
+
+
+def is_file(cls: type) -> bool:
+    """Return whether a class is one of Django's files, such as the value of a ``FileField``."""
+    return inherits(cls, "django.core.files", "File")
+
+
+def is_relationship(row: object, name: str) -> bool:
+    """Return whether an attribute is a SQLAlchemy relationship."""
+    state = _get_state(row)
+    return state is not None and name in state.mapper.relationships
+
+
+def is_unloaded(row: object, name: str) -> bool:
+    """Return whether a stored SQLAlchemy row's attribute is lazy, deferred or expired."""
+    state = _get_state(row)
+    if state is None or not state.has_identity or name in state.dict:
+        return False
+    return name in state.mapper.column_attrs or name in state.mapper.relationships
+
+
+def has_attribute(value: object, name: str) -> bool:
+    """Return whether an object has an attribute, loaded or not."""
+    cls = type(value)
+    if hasattr(cls, name) or name in getattr(value, "__dict__", ()):
+        return True
+    return hasattr(cls, "__getattr__") and bool(read_loaded(value, [name]))
+
+
+def is_expired(row: object) -> bool:
+    """Return whether a commit, a rollback or ``expire`` has emptied a SQLAlchemy row."""
+    state = _get_state(row)
+    return state is not None and bool(state.expired)
+
+
+def build_unloaded_error(row: object) -> ResultError:
+    """Return the failure for a row that would be sent without its columns."""
+    name = type(row).__name__
+    if is_expired(row):
+        return ResultError(
+            f"its {name} rows have expired, as they do at a commit or rollback. Return them from "
+            "a session that has not committed, or create it with expire_on_commit=False"
+        )
+    return ResultError(
+        f"none of the fields that it sends of {name} is loaded. Load them in the function"
+    )
+
+
+@contextmanager
+def forbid_all_statements() -> Iterator[list[StatementForbidden]]:
+    """Make the statements of both ORMs raise. The list has the errors, even those caught later."""
+    with ExitStack() as stack:
+        refused = stack.enter_context(forbid_statements())
+
+        def refuse(*_: object) -> NoReturn:
+            refused.append(StatementForbidden())
+            raise refused[-1]
+
+        if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
+            for connection in sys.modules["django.db"].connections.all():
+                stack.enter_context(connection.execute_wrapper(refuse))
+        yield refused
+
+
+def read_loaded(row: object, names: Iterable[str]) -> list[tuple[str, object]]:
+    """Return the attributes that an object has, each as its value, `UNLOADED` or its exception.
+
+    Statements are forbidden meanwhile, because a property can do anything.
+    """
+    attributes: list[tuple[str, object]] = []
+    with forbid_all_statements() if _is_django_row(row) else forbid_statements():
+        for name in names:
+            try:
+                attributes.append((name, _read_attribute(row, name)))
+            except AttributeError:
+                continue
+            except (StatementForbidden, DetachedInstanceError):
+                attributes.append((name, UNLOADED))
+            except Exception as error:  # noqa: BLE001 - from the application's property
+                attributes.append((name, error))
+    return attributes
+
+
+def _read_attribute(row: object, name: str) -> object:
+    if is_unloaded(row, name):
+        return UNLOADED
+    return _list_related(getattr(row, name))
+
+
+def _list_related(value: Any) -> object:
+    if is_manager(type(value)):
+        value = value.all()  # from the cache of `prefetch_related`, if it has one
+    return list(value) if is_queryset(type(value)) else value
+
+
+def adapt_django_values(value: Any) -> object:
+    """Make related managers and lazy translations readable for a model that is not Ninja's."""
+    value = _list_related(value)
+    if type(value) is list:
+        return [adapt_django_values(item) for item in value]
+    if type(value) is dict:
+        return {key: adapt_django_values(item) for key, item in value.items()}
+    if is_lazy_text(type(value)):
+        return str(value)
+    return _DjangoRow(value) if _is_django_row(value) else value
+
+
+class _DjangoRow:
+    """A row whose attributes pass through `adapt_django_values`."""
+
+    __slots__ = ("_row",)
+
+    def __init__(self, row: object) -> None:
+        self._row = row
+
+    def __getattribute__(self, name: str) -> object:
+        """Forward ``__class__`` too, so that a validator's ``isinstance`` recognizes the row."""
+        return adapt_django_values(getattr(object.__getattribute__(self, "_row"), name))
+
+    def __str__(self) -> str:
+        return str(object.__getattribute__(self, "_row"))
+
+
+def _get_state(value: object) -> Any:
+    """Return a SQLAlchemy row's ``InstanceState``, or ``None`` for any other value."""
+    if not hasattr(value, "__dict__") or not _can_ask_for_state(value.__class__):
+        return None
+    try:
+        return orm_attributes.instance_state(value)
+    except AttributeError:
+        return None
+
+
+@cache_by_class
+def _can_ask_for_state(cls: type) -> bool:
+    """SQLAlchemy reads an attribute, and an unmapped class's ``__getattr__`` can do anything."""
+    return not hasattr(cls, "__getattr__") or sa.inspect(cls, raiseerr=False) is not None
+
+
+def _is_django_row(value: object) -> bool:
+    return _is_django_model(type(value))
+
+
+@cache_by_class
+def _is_django_model(cls: type) -> bool:
+    return inherits(cls, "django.db.models", "Model")
