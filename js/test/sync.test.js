@@ -1,4 +1,4 @@
-// `sync()` on a simulated clock. tests/live/test_query_sync.py has a real server's queries.
+// `sync()` on a simulated clock. tests/queries/test_query_sync.py has a real server's queries.
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { follow } from "./client.js";

@@ -3,7 +3,7 @@
 import httpx
 
 from tests.live.helpers import on_sqlite, read_stream
-from tests.live.query_clients import TIMEOUT, receive, serve
+from tests.queries.query_clients import TIMEOUT, receive, serve
 from tidegate import Namespace
 
 

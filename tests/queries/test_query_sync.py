@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from fastapi import FastAPI
 
 from tests.live.helpers import on_sqlite, read_stream
-from tests.live.query_clients import CLIENT, TIMEOUT, on_each_writer, poll, receive, serve
+from tests.queries.query_clients import CLIENT, TIMEOUT, on_each_writer, poll, receive, serve
 from tests.support.servers import serve_app, wait_until
 from tidegate import Live
 

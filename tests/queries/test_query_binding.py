@@ -5,8 +5,8 @@ import functools
 import pytest
 import wrapt
 
-from tests.live import query_models
-from tests.live.query_models import ANN, ROW, drop, hide_secret
+from tests.queries import query_models
+from tests.queries.query_models import ANN, ROW, drop, hide_secret
 from tidegate import Live, bind
 from tidegate.errors import ConfigError
 

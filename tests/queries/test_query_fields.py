@@ -13,8 +13,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from tests.live import query_models
-from tests.live.query_models import ANN, ROW, Private, Public, PublicTeam, drop, hide_secret
+from tests.queries import query_models
+from tests.queries.query_models import ANN, ROW, Private, Public, PublicTeam, drop, hide_secret
 from tidegate import Live
 from tidegate.errors import ConfigError
 

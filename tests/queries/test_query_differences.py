@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.live.helpers import on_sqlite, read_stream
-from tests.live.query_clients import CLIENT, ROOT, TIMEOUT, on_each_writer, receive, serve
+from tests.queries.query_clients import CLIENT, ROOT, TIMEOUT, on_each_writer, receive, serve
 from tests.support.servers import open_stream, read_until, unchunked, wait_until
 from tidegate.queries.evaluation.difference import compute_edit
 from tidegate.stream import DetachProtocol

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 from tests.live.helpers import on_postgres, on_sqlite, read_stream
-from tests.live.query_clients import TIMEOUT, caller, on_each_writer, poll, receive, serve
+from tests.queries.query_clients import TIMEOUT, caller, on_each_writer, poll, receive, serve
 from tests.support.servers import open_stream, read_until, wait_until
 from tidegate import Live, Namespace
 from tidegate.errors import ConfigError

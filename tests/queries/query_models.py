@@ -13,7 +13,7 @@ from fastapi import FastAPI
 from sqlalchemy import orm
 
 from tests.live.helpers import read_stream
-from tests.live.query_clients import receive
+from tests.queries.query_clients import receive
 from tests.support.servers import serve_app
 from tidegate import Live
 

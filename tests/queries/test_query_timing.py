@@ -16,7 +16,7 @@ from litestar import Litestar, Request
 from starlette.applications import Starlette
 
 from tests.live.helpers import on_sqlite, read_stream
-from tests.live.query_clients import TIMEOUT, poll, receive, serve
+from tests.queries.query_clients import TIMEOUT, poll, receive, serve
 from tests.support.servers import serve_app, wait_until
 from tidegate import Live, bind
 from tidegate.errors import ConfigError

@@ -19,8 +19,8 @@ from pydantic import BaseModel, ConfigDict, Field, SecretStr
 from pydantic.alias_generators import to_camel
 from sqlalchemy import orm
 
-from tests.live import query_models
-from tests.live.query_models import ANN, ROW, Private, Public, PublicTeam
+from tests.queries import query_models
+from tests.queries.query_models import ANN, ROW, Private, Public, PublicTeam
 from tidegate import Live
 from tidegate.errors import ConfigError
 

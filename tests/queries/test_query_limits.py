@@ -1,7 +1,7 @@
 """What live queries release when their viewers leave."""
 
 from tests.live.helpers import on_sqlite, read_stream
-from tests.live.query_clients import TIMEOUT, receive, serve
+from tests.queries.query_clients import TIMEOUT, receive, serve
 from tests.support.servers import wait_until
 
 

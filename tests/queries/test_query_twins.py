@@ -43,7 +43,7 @@ from sqlalchemy import orm
 from typing_extensions import TypeAliasType, TypedDict
 
 from tests.live.helpers import read_stream
-from tests.live.query_clients import receive
+from tests.queries.query_clients import receive
 from tests.support.servers import serve_app
 from tidegate import Live
 
