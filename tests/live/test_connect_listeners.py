@@ -98,7 +98,7 @@ async def test_a_listener_that_writes_does_not_fail_a_read(
         connection.cursor().execute("PRAGMA user_version = 7")
 
     with engine.connect() as connection:
-        connection.exec_driver_sql(f"PRAGMA journal_mode = {journal}")
+        connection.exec_driver_sql(f"PRAGMA journal_mode = {journal}").all()
     listen(write, event)
     await deliver_event(database_url, live, engine)
     assert [record for record in caplog.records if record.levelname != "INFO"] == []
