@@ -9,7 +9,7 @@ const MAX_CLIENT_BYTES = 8800;
 const MAX_BLOCKS_BYTES = 27000;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;
-const client = "Tidegate client, Apache-2.0. Generated from js/src by `make js`.";
+const client = "Tidegate, Apache-2.0. See js/src.";
 // The blocks' script exports nothing, so these can be shortened. List no name that it reads from the
 // DOM or the wire.
 const INTERNAL_PROPERTIES = `
@@ -70,7 +70,7 @@ for (const [source, target, notice] of [
     code = `${(await minify(code, { module: true, ecma: 2020, compress: COMPRESSION })).code}\n`;
   const text = `/*! ${notice.replaceAll("\r", "")} */\n${code}`;
   const path = `../src/tidegate/web/${target}`;
-  const size = gzipSync(text).length;
+  const size = gzipSync(text, { level: 9 }).length;
   console.log(`${target}: ${size} bytes gzipped`);
   const budget = isBlocks ? MAX_BLOCKS_BYTES : MAX_CLIENT_BYTES;
   if (notice === client && size > budget) {

@@ -651,3 +651,64 @@ async def test_a_modal_with_an_address_does_not_stop_the_page(desk, page, addres
     assert await page.evaluate("seen.stop") == 0
     if address == "about":
         assert "lacks it" in desk.take_warning()
+
+
+async def test_a_click_is_not_repeated_if_another_swap_has_removed_its_row(desk):
+    await desk.open(row=ACTIONS["form"])
+    held = asyncio.Queue()
+    await desk.page.route(lambda url: "do=buy" in url and "id=2" in url, held.put, times=1)
+    await desk.page.click("#list li:nth-child(2) .go")
+    slow_request = await held.get()
+    await desk.click("#list li:nth-child(1) .go")
+    await desk.swap(slow_request.continue_())
+    await desk.let_colleague_write()
+    assert await desk.count("purchases") == 2
+    assert UNDONE in desk.take_warning()
+
+
+async def test_a_click_is_not_repeated_if_only_its_row_has_a_link(desk):
+    link = '{% if task.id == 2 %}<a href="#">sale</a>{% endif %}'
+    row = f'<div id="p-{{{{ task.title }}}}">[[text]]{link}<form {BUY}>{ORDER}</form></div>'
+    await desk.open(content='<div id="list">[[rows]]</div>', row=row)
+    await desk.click(".go >> nth=1")
+    await desk.let_colleague_write()
+    assert await desk.count("purchases") == 1
+    assert UNDONE in desk.take_warning()
+
+
+async def test_a_refused_draft_stays_if_the_click_was_inside_the_button(desk):
+    await desk.open(
+        row="""<li id="task-ID">[[text]]<form><input name="title" value="{{ task.title }}">[[error]]
+            <button hx-post="other?do=save&show=row&id=ID" hx-target="closest li"
+            hx-swap="outerHTML"><span>Save</span></button></form></li>"""
+    )
+    await desk.page.fill("#task-2 input", "bad oak")
+    await desk.page.keyboard.press("Tab")
+    await desk.let_colleague_write(title="fir")
+    await desk.click("#task-2 span")
+    await desk.let_colleague_write(price="2")
+    assert await desk.page.input_value("#task-2 input") == "bad oak"
+
+
+async def test_a_field_that_a_script_has_cloned_keeps_its_draft(desk):
+    await desk.open(
+        content="""<form><div><p id="line"><input name="item"></p></div><button type="button"
+            onclick="line.after(line.cloneNode(true))">Add another</button></form>"""
+    )
+    await desk.page.click("button")
+    await desk.page.fill("input >> nth=1", "draft")
+    await desk.page.click("h1")
+    await desk.let_colleague_write()
+    assert await desk.page.input_value("input >> nth=1") == "draft"
+
+
+async def test_a_lazy_panel_with_a_form_is_no_editor(desk):
+    await desk.open(
+        row="""<li id="task-ID">[[text]]<div hx-get="other?show=panel&id=ID"
+            hx-trigger="load, tidegate:refresh from:document">Loading</div></li>""",
+        panel='<form><input name="comment"></form>',
+    )
+    await desk.page.wait_for_selector("#task-2 input")
+    await desk.write(2, do="delete")
+    await desk.catch_up()
+    await expect(desk.page.locator("#task-2")).to_have_count(0)

@@ -52,6 +52,13 @@ export function gatherRows({ end }: Block, news: Tree[], blocks: Block[]): void 
   }
 }
 
+/**
+ * Copies that the user works with: the focused one, the positioned clone of a drag, and the fields
+ * that an "Add another" script has cloned inside a form.
+ */
+const IN_USE =
+  ":focus-within, [style*=position], form [name], form :has([name]:not([type=checkbox]))";
+
 /** An id that the server sends belongs to one element. Removes those of `elements` that repeat it. */
 export function removeCopies(trees: Tree[], elements: Element[]): void {
   const candidates = elements.filter(({ id }) => id);
@@ -64,8 +71,7 @@ export function removeCopies(trees: Tree[], elements: Element[]): void {
     if (owned.has(copy) || !original || original.parentNode !== copy.parentNode) continue;
     const separates = (block: Block) => isInBlock(block, copy) && !isInBlock(block, original);
     if (findBlocks(document).some(separates)) continue;
-    // The clone that follows the pointer during a drag has a position.
-    if (!copy.matches(`${IGNORED}, :focus-within, [style*=position]`)) copy.remove();
+    if (!copy.matches(`${IGNORED}, ${IN_USE}`)) copy.remove();
   }
 }
 
@@ -76,12 +82,14 @@ function isLazyPanel(tree: Tree, previous?: Tree): boolean {
   const trigger = read("hx-trigger");
   const swap = read("hx-swap");
   if (!read("hx-get") || !/(^|,)\s*(load|revealed|intersect)\b/.test(trigger)) return false;
+  if (attributes.has("name")) return false; // a search field can also send its first request
   // A progress bar polls by replacing itself after a delay.
   const isPolling = /tidegate:|every/.test(trigger) || /delay.*outer/.test(trigger + swap);
   const keepsContent = /before|after|none/.test(swap);
   const isInAddress = read("hx-push-url") || read("hx-replace-url");
   // Infinite scrolling replaces the end of a list with the next rows.
-  const isEndOfList = !/load/.test(trigger) && /outer/.test(swap) && previous && isRow(previous);
+  const followsRow = /closest/.test(read("hx-target")) || (previous && isRow(previous));
+  const isEndOfList = !/load/.test(trigger) && /outer/.test(swap) && followsRow;
   return !(isPolling || keepsContent || isInAddress || isEndOfList);
 }
 

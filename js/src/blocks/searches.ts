@@ -130,8 +130,9 @@ function isInRow(sender: Element, siblings: Tree[], blocks: Block[]): boolean {
   const tree = siblings.find(({ source }) => contains(source, sender));
   // A field's own id says nothing about a row.
   if (!tree?.children.length) return false;
-  // Classes are no help, because htmx adds one to the sender.
-  const describe = (row: Tree) => row.name + dropDigits(describeControls(row));
+  // Classes are no help, because htmx adds one to the sender. Only some rows may have a link.
+  const describe = (row: Tree) =>
+    row.name + dropDigits(describeControls(row)).replaceAll("a[,]", "");
   const hasTwin = siblings.some((other) => other !== tree && describe(other) === describe(tree));
   // A menu, a table's header and the frame around a block have items that are no records.
   const isLayout =
@@ -164,9 +165,12 @@ function readSwap(detail: SwapDetail): Swap | undefined {
   const baseline = replacesSender && outer ? findLastTrees(outer) : undefined;
   const siblings = (target.parentNode as ParentNode).children;
   const position = [...siblings].indexOf(target);
+  // If another swap has removed the sender during the request, it may have been in a row.
+  const isOutsideRows =
+    sender.isConnected && !isInRow(sender, readTrees(document.body.children), blocks);
   return {
     sender,
-    isTyped: hasTextInput(sender) && !isInRow(sender, readTrees(document.body.children), blocks),
+    isTyped: hasTextInput(sender) && isOutsideRows,
     url: isGet ? url.split("#")[0] : undefined,
     address: getAddress(),
     target,

@@ -354,7 +354,7 @@ export class Connection {
     const { getToken, cacheToken, credentials, send = fetch } = this.#options;
     if (FULL_CLIENT && this.#renewal) await this.#renewal;
     this.#cached = this.#token != null;
-    const token = `${this.#token ?? (await getToken?.()) ?? ""}`.trim();
+    const token = FULL_CLIENT ? `${this.#token ?? (await getToken?.()) ?? ""}`.trim() : "";
     signal.throwIfAborted();
     // It is still sent if possible, because an application's own tokens can have any form.
     const suspect = FULL_CLIENT && getToken && ERROR_PAGE.test(token);
@@ -541,7 +541,8 @@ function parseFrame(message: ServerSentEvent, { reviver }: Options): StreamEvent
   } catch {
     // Reported below.
   }
-  const text = `Event "${type}" is not a Tidegate envelope. Use Decoder for raw streams.`;
+  const advice = FULL_CLIENT ? " Use Decoder for raw streams." : "";
+  const text = `Event "${type}" is not a Tidegate envelope.${advice}`;
   throw new TidegateError("invalid_stream", text, true);
 }
 

@@ -35,7 +35,9 @@ export function hasNewFields(node: Node | undefined, versions: Tree[]): boolean 
 
 /** Whether it is a list that a swap has sent again. One of its rows may be the editor. */
 function isList(old: Tree): boolean {
-  const isShownRow = (row: Tree) => isItem(row) && getKey(row) && row.live?.isConnected;
+  // A field's id can have a number too, as in "id_address1".
+  const isShownRow = (row: Tree) =>
+    isItem(row) && getKey(row) && !row.attributes.has("name") && row.live?.isConnected;
   return !isItem(old) && walk(old.children).some(isShownRow);
 }
 
@@ -50,7 +52,11 @@ export function findEditors(olds: Tree[], news: Tree[], nodes: Node[], owned: Se
   return olds.flatMap((old) => {
     const next = successors.get(old);
     const node = old.live?.isConnected ? old.live : undefined;
-    if (old.swapped && !isList(old)) {
+    // A lazy panel can load a form, although the user has opened nothing.
+    const isLazy = /(^|,)\s*(load|revealed|intersect)\b/.test(
+      `${old.attributes.get("hx-trigger")}`,
+    );
+    if (old.swapped && !isLazy && !isList(old)) {
       const versions = [old, next ?? old, ...(node ? [] : added)];
       const candidates = node ? [node] : listGap(old, olds, nodes, owned);
       const editor = candidates.find((candidate) => hasNewFields(candidate, versions));

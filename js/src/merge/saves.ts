@@ -58,7 +58,8 @@ export function noteRendering(form: HTMLFormElement, page: Document, version?: N
 /** Each of these events can send a form. What the server has changed by then is not its work. */
 export function watchSubmissions(): void {
   const noteUse = ({ target }: Event) => {
-    const state = renderings.get((target as Control).form ?? (target as Element));
+    // The target of a click can be an element inside the button.
+    const state = renderings.get((target as Control).form ?? (target as Element).closest?.("form"));
     if (state?.newest && !state.swappedAt) state.before = state.newest;
   };
   for (const type of ["input", "change", "click", "submit"]) addEventListener(type, noteUse, true);
