@@ -96,7 +96,7 @@ export function useFollow<T>(
       },
       onError(error) {
         setState((old) => {
-          if (old.error?.fatal) return old;
+          if (old.error?.fatal && !error.fatal) return old;
           const dataError = DATA_ERRORS.includes(error.code) ? error : old.dataError;
           return { ...old, error, dataError };
         });

@@ -133,6 +133,31 @@ test("a follower reopens at most once in 5 s, and an early call is not lost", as
   assert.equal(follower.status, "open");
 });
 
+test("refresh() in onError causes no loop if each refusal is slow", async (t) => {
+  const onError = t.mock.fn(() => follower.refresh());
+  const { server, wait, follower } = await start(t, { onError });
+  fetch.mock.mockImplementation(async () => {
+    await new Promise((resolve) => setTimeout(resolve, 5500));
+    return new Response(null, { status: 403 });
+  });
+  server.end();
+  await wait(60_000);
+  assert.deepEqual([follower.status, onError.mock.callCount()], ["closed", 2]);
+});
+
+test("refresh() in onError reopens once in each series of refusals", async (t) => {
+  function onError() {
+    server.status = 0;
+    follower.refresh();
+  }
+  const { server, wait, follower, refuse } = await start(t, { onError });
+  for (let series = 0; series < 3; series++) {
+    refuse(403);
+    await wait(10_000);
+    assert.equal(follower.status, "open");
+  }
+});
+
 test("close() is final, also while a reopening is due", async (t) => {
   const { server, wait, follower, refuse } = await start(t);
   refuse(403);

@@ -26,25 +26,45 @@ function Numbers() {
 }
 createRoot(document.body).render(createElement(StrictMode, null, createElement(Numbers)));
 """
+ERROR_COMPONENT = """
+import { createElement } from "react";
+import { createRoot } from "react-dom/client";
+import { useFollow } from "./src/react.ts";
+
+function ErrorCode() {
+  const { error, refresh } = useFollow("/refused", { token: "token" });
+  window.refresh = refresh;
+  return createElement("output", null, error?.code);
+}
+createRoot(document.body).render(createElement(ErrorCode));
+"""
+
+
+def bundle(source):
+    command = [ROOT / "js/node_modules/.bin/esbuild", "--bundle"]
+    return subprocess.check_output(command, input=source, cwd=ROOT / "js", text=True, timeout=60)
+
+
+async def test_a_revocation_replaces_the_error_of_a_refusal(page, site):  # noqa: F811
+    body = {"code": "access_denied"}
+    await page.route(f"{site}/refused?*", lambda route: route.fulfill(status=403, json=body))
+    await page.goto(f"{site}/numbers")
+    await page.add_script_tag(content=bundle(ERROR_COMPONENT))
+    await expect(page.locator("output")).to_have_text("access_denied", timeout=60_000)
+    body["code"] = "revoked"
+    await page.evaluate("refresh()")
+    await expect(page.locator("output")).to_have_text("revoked", timeout=60_000)
 
 
 async def test_dependencies_and_refresh_skip_the_pause(page, site):  # noqa: F811
-    bundle = subprocess.run(  # noqa: ASYNC221
-        [ROOT / "js/node_modules/.bin/esbuild", "--bundle"],
-        input=COMPONENT,
-        cwd=ROOT / "js",
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    )
+    script = bundle(COMPONENT)
 
     async def shows(text):
         await expect(page.locator("output")).to_have_text(text, timeout=60_000)
 
     await page.goto(f"{site}/numbers")
     async with page.expect_response(f"{site}/live?*"):
-        await page.add_script_tag(content=bundle.stdout)
+        await page.add_script_tag(content=script)
     await shows("first [] after 0")
     await page.request.post(f"{site}/numbers")
     await shows("first [] after 1")

@@ -31,8 +31,6 @@ import { StrictMode } from "react";
 import { createRoot } from "react-dom/client";
 import { useFollow } from "tidegate/react";
 
-const API = import.meta.env.VITE_API_URL;
-
 async function load() {
   const headers = { Authorization: `Bearer ${getToken()}` };
   const response = await fetch(`${API}/api/count`, { headers });
@@ -153,6 +151,20 @@ async def test_three_hooks_share_a_renewal(page, page_origin, tmp_path):
         await counts.await_renewal()
         await counts.check_live()
         await counts.check_one_renewal_per_expiry(first)
+
+
+async def test_a_renewal_outlasts_a_deployment(page, page_origin, tmp_path):
+    api = Api("uvicorn", page_origin, tmp_path)
+    counts = Counts(page, api)
+    # The route that was added last is used first.
+    await page.route("**/token/refresh/", lambda route: route.fulfill(status=502), times=1)
+    await page.route("**/token/refresh/", lambda route: route.abort(), times=1)
+    with api.serve():
+        await counts.open(page_origin)
+        for _ in range(2):
+            await counts.await_renewal()
+        await counts.check_live()
+        assert [response.status for response in counts.renewals[:2]] == [502, 200]
 
 
 @pytest.mark.long

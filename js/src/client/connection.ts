@@ -472,7 +472,10 @@ export class Connection {
     this.proxyRetries = MAX_PROXY_RETRIES;
     this.#attempt = 0;
     this.#rejected = undefined;
-    if (FULL_CLIENT) this.#renewal = undefined;
+    if (FULL_CLIENT) {
+      this.#renewal = undefined;
+      this.#options.earlyRetry?.forgetRefusal();
+    }
     this.#setStatus("open");
   }
 

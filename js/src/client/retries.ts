@@ -12,6 +12,8 @@ export class EarlyRetry {
   #timer: ReturnType<typeof setTimeout> | undefined;
   /** When a call of `request` last ended a wait. */
   #retriedAt = -Infinity;
+  /** Set from a refusal until a stream opens. */
+  #wasRefused = false;
 
   /** Ends the current wait as soon as that is allowed. Returns false if there is none. */
   request(): boolean {
@@ -35,10 +37,16 @@ export class EarlyRetry {
   awaitReopening(report: () => void): Promise<void> {
     return new Promise((wake) => {
       // `onError` may call `refresh()`. If that counted after a refused reopening, it would loop.
-      if (Date.now() >= this.#retriedAt + MIN_GAP_MS) this.startWait(wake);
+      if (!this.#wasRefused) this.startWait(wake);
+      this.#wasRefused = true;
       report();
       this.startWait(wake);
     });
+  }
+
+  /** Called when a stream opens. */
+  forgetRefusal(): void {
+    this.#wasRefused = false;
   }
 
   endWait(): void {
