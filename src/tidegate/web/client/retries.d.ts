@@ -7,5 +7,7 @@ export declare class EarlyRetry {
     startWait(wake: () => void, minMs?: number): void;
     /** Reports a refusal, and waits for `request` or `endWait`. */
     awaitReopening(report: () => void): Promise<void>;
+    /** Called when a stream opens. */
+    forgetRefusal(): void;
     endWait(): void;
 }
