@@ -26,6 +26,8 @@ with override_settings(MIDDLEWARE=["corsheaders.middleware.CorsMiddleware"]):
     for allowed in (*default_headers, "Last-Event-ID"), ["*"]:
         with override_settings(CORS_ALLOW_HEADERS=allowed):
             poll(Origin=OTHER)
+    with override_settings(CORS_URLS_REGEX="^/api/"):
+        poll(Origin=OTHER)
     print("blocked from here on", flush=True)
     poll(Origin=OTHER)
     poll(Origin=OTHER)

@@ -6,6 +6,7 @@ A system check cannot do this, because it does not know whether other origins re
 from __future__ import annotations
 
 import logging
+import re
 import sys
 from functools import cache
 from typing import Any, Final
@@ -23,6 +24,8 @@ def check_allowed_headers(request: Any) -> None:
     # Without the scheme, because Django may not know that its proxy has received HTTPS.
     if origin.partition("://")[2] == request.headers.get("Host"):
         return
+    if not re.match(getattr(settings, "CORS_URLS_REGEX", ""), request.path_info):
+        return  # something else handles CORS for this path
     defaults = sys.modules["corsheaders.defaults"].default_headers
     allowed = {name.lower() for name in getattr(settings, "CORS_ALLOW_HEADERS", defaults)}
     # Browsers accept the wildcard only for a request without credentials.
