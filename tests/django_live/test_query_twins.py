@@ -6,6 +6,7 @@ pytestmark = pytest.mark.slow
 
 SET_UP = """
 import datetime, json, logging, time
+from typing import Annotated
 import pydantic
 from django.contrib.auth.models import Group, Permission, User
 from django.core.management import call_command
@@ -250,6 +251,34 @@ class Unmasked(Resolved):
     def resolve_email(user):
         return user.email
 
+class HiddenByType(Plain):
+    email: Annotated[str, pydantic.AfterValidator(lambda email: "***")]
+
+class ShownByType(HiddenByType):
+    email: str
+
+class HiddenByMethod(Plain):
+    email: str
+
+    @pydantic.field_validator("email")
+    def hide(cls, email):
+        return "***"
+
+class ShownByMethod(HiddenByMethod):
+    @pydantic.field_validator("email")
+    def hide(cls, email):
+        return email
+
+class Post(Schema):
+    author: Halved
+
+    @pydantic.field_serializer("author")
+    def keep(self, author):
+        return author
+
+class PlainPage(pydantic.BaseModel):
+    items: list[Halved]
+
 halved = {"id": ada.id / 2, "name": "Ada"}
 masked = {"id": ada.id, "username": "ada", "email": "***"}
 for schema, result, expected in [
@@ -258,10 +287,23 @@ for schema, result, expected in [
     (Halved | None, Halved.from_orm(ada), halved),
     (HalvedPage, {"items": [Halved.from_orm(ada)]}, {"items": [halved], "count": 1}),
     (list[Resolved], [Unmasked.from_orm(ada)], [masked]),
+    (list[HiddenByType], [ShownByType.from_orm(ada)], [masked]),
+    (list[HiddenByMethod], [ShownByMethod.from_orm(ada)], [masked]),
+    (list[Post], [{"author": Extended.from_orm(ada)}], [{"author": halved}]),
+    (PlainPage, {"items": [Halved.from_orm(ada)]}, {"items": [halved]}),
 ]:
     for options in {"annotation": schema}, {"response_model": schema}:
         sent = read_query(lambda: result, **options)
         assert sent == expected, (options, sent)
+
+class ForAll(ForStaff):
+    @staticmethod
+    def resolve_email(user):
+        return user.email
+
+for options in {"annotation": list[ForStaff]}, {"response_model": list[ForStaff]}:
+    sent, logged = read_with_log(lambda: [ForAll.from_orm(ada)], **options)
+    assert sent == "failed" and "asks for the request" in logged, (sent, logged)
 
 # -- keys
 
@@ -301,6 +343,26 @@ for change in (
 ):
     sent, logged = read_with_log(load_permissions, response_model=list[serialize_with(change)])
     assert sent != "failed" and "unlike its Ninja route" in logged, (sent, logged)
+
+class Crossed(Schema):
+    author: Plain = Field(alias="user")
+    user: str | None = Field(None, alias="login")
+
+assert read_query(lambda: {"user": ada}, response_model=Crossed)["user"]["id"] == ada.id
+
+for annotation, value, replacement in [
+    (Plain, ada, None), (Plain, ada, "anonymous"), (int, 1, None), (list[Plain], [ada], []),
+]:
+    class Anonymous(Schema):
+        author: annotation = Field(alias="user")
+
+        @pydantic.model_serializer(mode="wrap")
+        def hide(self, handler):
+            fields = handler(self)
+            return {"author": replacement} if "author" in fields else fields
+
+    sent, logged = read_with_log(lambda: {"user": value}, response_model=Anonymous)
+    assert sent == "failed" and "response_model_by_alias=False" in logged, (sent, logged)
 
 # -- files
 

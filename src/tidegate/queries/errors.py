@@ -12,6 +12,10 @@ class ResultError(Exception):
     """A result cannot be sent. Its text has no value, and is logged without a traceback."""
 
 
+class MissingRequestError(ResultError):
+    """A Django Ninja schema has asked for the request, which a query does not have."""
+
+
 def describe_exception(error: BaseException) -> str:
     """Name an exception and the application's code that raised it. Its text may contain values."""
     description = type(error).__name__

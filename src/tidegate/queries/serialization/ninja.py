@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from functools import partial
+from inspect import getattr_static
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from tidegate.queries.serialization.annotation_filter import hooks
@@ -60,17 +61,47 @@ class _MissingRequest:
 def is_resolved_as(cls: Any, schema: Any) -> bool:
     """Return whether the instances of a class already have the values that a schema would give.
 
-    A subclass does not if it replaces a resolver or a field's type, which may have hidden a value.
+    A subclass does not if it replaces a field, a resolver or a validator, any of which may have
+    hidden a value.
     """
     if schema not in cls.__mro__:
         return False
     for name, field in schema.model_fields.items():
-        resolver = f"resolve_{name}"
-        if getattr(cls, resolver, None) != getattr(schema, resolver, None):
+        own = cls.model_fields[name]
+        if own.annotation != field.annotation or own.validation_alias != field.validation_alias:
             return False
-        if cls.model_fields[name].annotation != field.annotation:
+        if own.metadata != field.metadata:  # which has the validators of `Annotated`
             return False
-    return True
+    decorators = schema.__pydantic_decorators__
+    methods = [
+        *(f"resolve_{name}" for name in schema.model_fields),
+        *(name for name in dir(schema) if name.startswith("resolve_")),  # also those of aliases
+        *decorators.field_validators,
+        *decorators.model_validators,
+        *decorators.validators,
+        *decorators.root_validators,
+    ]
+    return all(
+        getattr_static(cls, name, None) is getattr_static(schema, name, None) for name in methods
+    )
+
+
+def narrow(value: Any, schema: Any) -> Any:
+    """Return an instance of the schema itself, with the values of an instance of a subclass.
+
+    pydantic dumps what a serializer returns by its own class, so with the subclass's fields too.
+    """
+    if type(value) is schema:
+        return value
+    fields = schema.model_fields
+    # Unlike `model_construct`, unpickling runs neither `model_post_init` nor default factories.
+    state = value.__getstate__()
+    state["__dict__"] = {name: vars(value)[name] for name in fields if name in vars(value)}
+    state["__pydantic_fields_set__"] = value.model_fields_set & fields.keys()
+    state["__pydantic_extra__"] = {} if schema.model_config.get("extra") == "allow" else None
+    narrowed = schema.__new__(schema)
+    narrowed.__setstate__(state)
+    return narrowed
 
 
 def build_validator(adapter: Any) -> Any:
@@ -78,7 +109,13 @@ def build_validator(adapter: Any) -> Any:
 
     Ninja would run the resolvers on their own output, so a price would be divided twice.
     """
-    return sys.modules["pydantic_core"].SchemaValidator(_copy_schema(dict(adapter.core_schema)))
+    build = sys.modules["pydantic_core"].SchemaValidator
+    core_schema = _copy_schema(dict(adapter.core_schema))
+    try:
+        # By default, a plain model keeps its class's validator, which ignores the copy.
+        return build(core_schema, _use_prebuilt=False)
+    except TypeError:  # an older pydantic
+        return build(core_schema)
 
 
 def _copy_schema(part: Any) -> Any:
@@ -96,7 +133,9 @@ def _copy_schema(part: Any) -> Any:
 
 
 def _resolve_once(schema: type, resolve: Callable[..., Any], value: object, *args: object) -> Any:
-    return value if is_resolved_as(type(value), schema) else resolve(value, *args)
+    if is_resolved_as(type(value), schema):
+        return narrow(value, schema)
+    return resolve(value, *args)
 
 
 # -- keys ------------------------------------------------------------------------------------
@@ -107,7 +146,7 @@ class KeyComparison:
 
     Attributes:
         differs: the dumps have different keys.
-        has_extra_field: the dump by name omits a field, as when a serializer removes it by name.
+        has_extra_field: the dump by name omits a value, as when a serializer removes it by name.
     """
 
     def __init__(self, models: Iterable[Model], by_alias: object, by_name: object) -> None:
@@ -117,14 +156,24 @@ class KeyComparison:
         for model in models:
             for alias, name in model.aliases.items():
                 self._names.setdefault(alias, []).append(name)
+            for name, field in getattr(model.cls, "model_fields", {}).items():
+                if field.serialization_alias in model.declared:  # so it is not among `aliases`
+                    self._names.setdefault(field.serialization_alias, []).append(name)
         self._compare(by_alias, by_name)
 
     def _compare(self, by_alias: object, by_name: object) -> None:
         if isinstance(by_alias, dict) and isinstance(by_name, dict):
             self._compare_fields(by_alias, by_name)
         elif isinstance(by_alias, list | tuple) and isinstance(by_name, list | tuple):
+            if len(by_alias) > len(by_name):
+                self.has_extra_field = True
             for alias_item, name_item in zip(by_alias, by_name, strict=False):
                 self._compare(alias_item, name_item)
+        elif isinstance(by_alias, dict | list | tuple):
+            if by_alias:  # by name, something without fields has replaced it
+                self.has_extra_field = True
+        elif by_name is None and by_alias is not None:
+            self.has_extra_field = True
 
     def _compare_fields(self, by_alias: dict[Any, Any], by_name: dict[Any, Any]) -> None:
         if by_alias.keys() != by_name.keys():
@@ -134,6 +183,8 @@ class KeyComparison:
         for key, value in by_alias.items():
             names = [name for name in [key, *self._names.get(key, ())] if name in by_name]
             if names:
-                self._compare(value, by_name[names[0]])
+                # One field's alias can be another's name, so prefer a value of the same type.
+                alike = [name for name in names if type(by_name[name]) is type(value)]
+                self._compare(value, by_name[(alike or names)[0]])
             elif key in self._names:  # any other key is a serializer's own spelling
                 self.has_extra_field = True

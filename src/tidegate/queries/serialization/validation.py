@@ -21,7 +21,7 @@ from uuid import UUID
 import msgspec
 
 from tidegate._internal.serialization import dump_json
-from tidegate.queries.errors import ResultError, describe_exception
+from tidegate.queries.errors import MissingRequestError, ResultError, describe_exception
 from tidegate.queries.serialization import ninja, rows
 from tidegate.queries.serialization.annotation_filter import hooks
 from tidegate.queries.serialization.annotation_filter.annotations import read_shape
@@ -101,7 +101,7 @@ class Schema:
         by_alias = self._dump_keys(validated, by_alias=True)
         by_name = self._dump_keys(validated, by_alias=False)
         comparison = ninja.KeyComparison(self._models, by_alias, by_name)
-        if comparison.has_extra_field:
+        if by_name is not None and comparison.has_extra_field:
             raise ResultError(
                 "its response_model has a field by alias that it omits by name, so the query could "
                 f"send a value that the route hides. {_ALIAS_ADVICE}"
@@ -198,7 +198,9 @@ class Schema:
                 problem = describe_exception([*refused, *refused_requests][0])
         if refused_requests:
             place = describe_exception(refused_requests[0])
-            raise ResultError(f"{self._subject} asks for the request ({place}). {_REQUEST_ADVICE}")
+            raise MissingRequestError(
+                f"{self._subject} asks for the request ({place}). {_REQUEST_ADVICE}"
+            )
         if refused or any(name in problem for name in _NOT_LOADED):
             problem += f". {_LOAD_ADVICE}"
         # Outside the `except` block, so that the original error is not its context.

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import lru_cache
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
@@ -23,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from tidegate.queries.declaration import get_name
-from tidegate.queries.errors import ResultError
+from tidegate.queries.errors import MissingRequestError, ResultError
 from tidegate.queries.serialization import ninja, rows
 from tidegate.queries.serialization.annotation_filter import hooks, values
 from tidegate.queries.serialization.annotation_filter.annotations import read_return_shape
@@ -275,15 +274,24 @@ class _Walker:
     def _validate_model(self, value: Any, model: Model, schema: Schema) -> Any:
         is_instance = model.cls in type(value).__mro__
         if is_instance and hooks.is_ninja_schema(model.cls):
-            # A subclass may show more, so it is resolved again as in the route, which spares only
-            # the result itself. That can fail, because the resolvers may need the row.
-            if value is not self._result and not ninja.is_resolved_as(type(value), model.cls):
-                with suppress(ResultError):
-                    return schema.validate(value)
-            return value
+            if value is self._result:  # the route does not resolve it again either
+                return value
+            return _resolve_instance(value, model, schema)
         if not is_instance and not hooks.is_pydantic_model(model.cls):  # which alone reads objects
             value = dict(value) if isinstance(value, Mapping) else _read_as_dict(value, model)
         return schema.validate(value, accepts_names=True)
+
+
+def _resolve_instance(value: Any, model: Model, schema: Schema) -> Any:
+    """Resolve an instance of a Ninja schema again, as the route does, if it may show more."""
+    if not ninja.is_resolved_as(type(value), model.cls):
+        try:
+            return schema.validate(value)
+        except MissingRequestError:
+            raise  # that resolver may hide what the subclass shows
+        except ResultError:
+            pass  # the resolvers need the row, so the instance's values are the only ones
+    return ninja.narrow(value, model.cls)
 
 
 def _require_schema(shape: Shape) -> Schema:
