@@ -2,7 +2,8 @@
 
 import tidegate.stream  # noqa: F401 - raises MissingExtra without Starlette
 from tidegate.errors import RunFailed
-from tidegate.runs.runs import Run, Runs, User
+from tidegate.runs.claims import User
+from tidegate.runs.runs import Run, Runs
 from tidegate.runs.sources import Source
 from tidegate.runs.streams import RunProtocol
 

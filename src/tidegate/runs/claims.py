@@ -9,6 +9,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
+from uuid import UUID
 
 from msgspec.structs import replace as replace_fields
 
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
 
     from tidegate.runs.log import RunLog, StoredRun
 
+
+User = str | int | UUID | None
+"""The owner of a run. All callers that pass ``None`` share one set of keys."""
 
 ALREADY_ANSWERED: Final = "already_answered"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from tidegate.runs.blocking import call, respond
 
@@ -10,16 +10,19 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from tidegate.runs.blocking import SyncOnEnd
+    from tidegate.runs.claims import User
     from tidegate.runs.producer import Merge
-    from tidegate.runs.runs import Run, Runs, User
     from tidegate.runs.sources import Source
     from tidegate.runs.streams import RunProtocol
 
+# `Run`, whose module imports this one.
+_Run = TypeVar("_Run")
 
-class SyncRuns:
+
+class SyncRuns(Generic[_Run]):
     """The methods of `Runs` as blocking calls. Each raises `BrokerUnavailable` after 10 s."""
 
-    def __init__(self, runs: Runs) -> None:
+    def __init__(self, runs: Any) -> None:
         self._runs = runs
 
     def start(
@@ -33,9 +36,9 @@ class SyncRuns:
         on_end: SyncOnEnd | None = None,
         merge: Merge | None = None,
         request_ids: Iterable[str] = (),
-    ) -> Run:
+    ) -> _Run:
         """See `Runs.start`. A plain `on_end` runs in a thread of its own."""
-        return call(
+        run: _Run = call(
             type(self._runs).start,
             self._runs,
             key,
@@ -47,14 +50,16 @@ class SyncRuns:
             merge=merge,
             request_ids=request_ids,
         )
+        return run
 
-    def get(self, key: str, *, user: User) -> Run | None:
+    def get(self, key: str, *, user: User) -> _Run | None:
         """See `Runs.get`."""
-        return call(type(self._runs).get, self._runs, key, user=user)
+        run: _Run | None = call(type(self._runs).get, self._runs, key, user=user)
+        return run
 
     def stop(self, key: str, *, user: User, request_id: str | None = None) -> bool:
         """See `Runs.stop`."""
-        return call(type(self._runs).stop, self._runs, key, user=user, request_id=request_id)
+        return bool(call(type(self._runs).stop, self._runs, key, user=user, request_id=request_id))
 
     def discard(self, key: str, *, user: User) -> None:
         """See `Runs.discard`."""
@@ -64,12 +69,12 @@ class SyncRuns:
 class SyncRun:
     """The methods of `Run` for a synchronous view."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: Any) -> None:
         self._run = run
 
     def stop(self) -> bool:
         """See `Run.stop`."""
-        return call(type(self._run).stop, self._run)
+        return bool(call(type(self._run).stop, self._run))
 
     def stream(self, request: Any, *, protocol: RunProtocol | None = None, **options: Any) -> Any:
         """Like `Run.stream`, with the request and the response of Flask or Django."""
