@@ -15,15 +15,15 @@ const client = "Tidegate, Apache-2.0. See js/src.";
 const INTERNAL_PROPERTIES = `
   accept address applyPage areExpiring assumeDuration attributes avoidsBuffering baseline block
   cacheToken canRelease clues comment compare confirmVisit conflicts copy current deniedRoutes
-  describeChannels doubtful drafts durationMs emptied end feed fetched fetchPage findContent
-  finish followed forgetClosed frames getToken groups hasDeniedBlock hasList hasShifted hold html
-  inPanel invalidate isCached isChecking isCurrent isEditor isFree isPinned isSideEffect isTyped
-  item items judgeRelease keepEditor keepOpen lifetimeMs list listBlocks listed listeners listSigned
-  live loader loadMs marker maxEventLength minInterval nested newest news old olds onAudiences
-  onComment onControl onData onError onEvent onRestart onStatus openAll original outcome owned
-  packed page pair pairInOrder pairs pairUnique parent pinned planNext postpone previous
-  proxyRetries rank readState release renew renumbered reopen repeated requestLoad rest restores
-  retain retargeted reviver reworded save score sender serverMs setAudience setChannels shared
+  describeChannels doubtful drafts durationMs emptied end feed fetched fetchPage findContent finish
+  followed forgetClosed frames getToken groups hasDeniedBlock hasList hasShifted hold html inPanel
+  invalidate isCached isChecking isCurrent isEditor isFree isPinned isSideEffect isTyped item items
+  judgeRelease keepEditor keepOpen lifetimeMs list listBlocks listed listeners listSigned live
+  loader loadMs marker maxEventLength minInterval nested newest news old olds onAudiences onComment
+  onControl onData onError onEvent onRestart onStatus openAll original outcome owned packed page
+  pair pairInOrder pairs pairUnique parent pinned planNext postpone previous proxyRetries rank
+  readState release reloaded renew renumbered reopen repeated requestLoad rest restores retain
+  retargeted reviver reworded rows save score sender serverMs setAudience setChannels shared
   showStatus signature signatures slot source staleBlocks stallTimeoutMs stamp start swapped
   swappedAt sync tag taken tree trees versions visit waitForRenewal wasEditor withheld`;
 const COMPRESSION = {
@@ -35,6 +35,7 @@ const COMPRESSION = {
   comparisons: false,
   lhs_constants: false,
   sequences: false,
+  hoist_funs: true,
 };
 const withoutFullClient = {
   name: "features",

@@ -413,13 +413,12 @@ async def test_a_search_by_post_causes_a_warning(desk, page):
     assert UNDONE in desk.take_warning()
 
 
-@pytest.mark.long
-async def test_a_filter_by_select_causes_a_warning(desk, page):
+async def test_a_filter_by_select_is_undone_with_a_warning(desk, page):
     select = """<select name="is" hx-get="page?show=rows" hx-target="#list">
         <option>open</option><option>done</option></select>"""
     await desk.open(controls=select)
     await desk.swap(page.select_option("select", "done"))
-    await desk.let_colleague_write()
+    await desk.stays_fresh()
     assert UNDONE in desk.take_warning()
 
 
@@ -712,3 +711,57 @@ async def test_a_lazy_panel_with_a_form_is_no_editor(desk):
     await desk.write(2, do="delete")
     await desk.catch_up()
     await expect(desk.page.locator("#task-2")).to_have_count(0)
+
+
+async def test_a_lazy_panel_with_a_form_causes_the_warning(desk):
+    await desk.open(
+        content='<div hx-get="other?show=panel" hx-trigger="load">Loading</div>',
+        panel='<form><input name="comment"></form>',
+    )
+    await desk.page.wait_for_selector("input")
+    await desk.let_colleague_write()
+    assert "A panel does not update" in desk.take_warning()
+
+
+# Swaps that are older or newer than the last refresh
+
+
+@pytest.mark.parametrize("layout", ["in the block", in_full_runs("around the block")])
+async def test_a_slow_search_catches_up(desk, page, layout):
+    async def delay_response(route):
+        response = await route.fetch()
+        await desk.write(0, do="add", title="basswood")
+        await desk.write(1, state="parked")
+        await desk.catch_up()
+        await route.fulfill(response=response)
+
+    source = TEMPLATES["page"] if layout == "in the block" else AROUND_LOOP
+    await desk.open(controls=TYPED, page=source)
+    await page.route(re.compile("show=rows"), delay_response, times=1)
+    await desk.swap(page.fill("input", "as"))
+    await desk.is_fresh("?q=as")
+
+
+async def test_a_search_keeps_what_a_script_makes_of_its_results(desk, page):
+    await desk.open(controls=TYPED)
+    await page.evaluate("""document.addEventListener("tidegate:before-refresh", () => {
+        document.querySelector("b").firstChild.data = "ASH";
+    })""")
+    await desk.swap(page.fill("input", "as"))
+    await desk.write(2, state="parked")
+    await desk.catch_up()
+    await desk.shows("ASH", "aspen")
+
+
+async def test_a_cancelled_editor_shows_a_value_that_was_restored(desk, page):
+    async def restore_title(route):
+        response = await route.fetch()
+        await desk.write(2, title="elm")
+        await desk.catch_up()
+        await route.fulfill(response=response)
+
+    await open_editor(desk, "row")
+    await desk.let_colleague_write(title="fir")
+    await page.route(re.compile("show=row"), restore_title)
+    await desk.click("text=Cancel")
+    await desk.stays_fresh()

@@ -34,7 +34,10 @@ export function warnAboutForeignRows(trees: Tree[]): void {
       readTrees(children).filter((row) => !isIgnored(row) && looks.includes(describeRow(row)))
         .length;
     if (countRows(shown) > countRows(sent)) {
-      warnOnce("Added rows do not update. Put the list's length into the address.", shown);
+      warnOnce(
+        `Added rows do not update. Put the list's length into the address, or POST with hx-swap="none".`,
+        shown,
+      );
     }
   }
 }

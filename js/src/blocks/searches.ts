@@ -9,6 +9,7 @@ import { type Block, findBlocks, isInBlock, listContent } from "../merge/blocks.
 import { hasNewFields } from "../merge/editors.js";
 import { type Control, listControls } from "../merge/edits.js";
 import { describeControls, getKey } from "../merge/identity.js";
+import { noteLoadedTexts } from "../merge/morph.js";
 import { isItem } from "../merge/pairing.js";
 import { dropDigits } from "../merge/successors.js";
 import { contains, IGNORED, readText, readTrees, type Tree, walk } from "../merge/tree.js";
@@ -43,6 +44,8 @@ interface Swap {
   findContent(): Element | undefined;
   /** The target's children. If they all stay, the swap has only added some. */
   children: Element[];
+  /** The rows of the baselines that the target shows. */
+  rows: Tree[];
   /** Whether the target holds the list of a block that the address renders. */
   hasList: boolean;
   /** The baseline of the block around the target, if the sender is in the target. */
@@ -145,11 +148,16 @@ function hasTextInput(sender: Element): boolean {
   return controls.some((control) => control.matches("input") && /text|search/.test(control.type));
 }
 
+/** Returns the trees of the baselines whose nodes are `target` or in it. */
+function listShownTrees(target: Element): Tree[] {
+  const baselines = findBlocks(document).flatMap((block) => findLastTrees(block) ?? []);
+  return walk(baselines).filter(({ live }) => contains(target, live ?? null));
+}
+
 /** Returns nothing for a swap that concerns no block, or only one of its rows. */
 function readSwap(detail: SwapDetail): Swap | undefined {
   const { ctx, requestConfig } = detail;
   const { target } = ctx ?? detail;
-  if (!(target instanceof Element)) return;
   const sender = ctx?.sourceElement ?? requestConfig?.elt ?? document.body;
   const blocks = findBlocks(document).filter((block) => measureShare(block, target));
   const filled = blocks.filter((block) => measureShare(block, target) >= MIN_LIST_SHARE);
@@ -177,6 +185,7 @@ function readSwap(detail: SwapDetail): Swap | undefined {
     // The position is the last resort, because a swap can add siblings.
     findContent: () => findAgain(target) ?? siblings[position],
     children: [...target.children],
+    rows: listShownTrees(target).filter(isItem),
     hasList: hasResults || (sender !== target && filled.some(isFromPage)),
     baseline,
     wasEditor: !!baseline && hasNewFields(target, baseline),
@@ -205,10 +214,13 @@ function classify(swap: Swap): Effect {
 
 /** Returns whether refreshes must restart. */
 function noteSwap(swap: Swap): boolean {
-  const { url, address } = swap;
+  const { url, address, rows } = swap;
   const list = swap.findContent();
   const effect = classify(swap);
   if (effect === "none") return false;
+  // The swap has loaded another version of the list, which the next refresh must correct.
+  for (const row of rows) row.reloaded = true;
+  if (rows.length) noteLoadedTexts(list);
   if (effect === "undo") {
     abandonSearch(url);
     return true;
@@ -230,6 +242,8 @@ function noteSwap(swap: Swap): boolean {
 /** Calls `onChange` after a swap that may have started, changed or ended a search. */
 export function watchSearches(onChange: () => void): void {
   const swaps = new WeakMap<object, Swap | undefined>();
+  /** The targets that were editors, whose baselines have stood still. */
+  const editors = new WeakMap<object, Element>();
   const listen = (types: string[], listener: (detail: SwapDetail, request: object) => void) => {
     for (const type of types) {
       document.addEventListener(
@@ -243,12 +257,17 @@ export function watchSearches(onChange: () => void): void {
       );
     }
   };
-  listen(["htmx:beforeSwap", "htmx:before:swap"], (detail, request) =>
-    swaps.set(request, readSwap(detail)),
-  );
+  listen(["htmx:beforeSwap", "htmx:before:swap"], (detail, request) => {
+    const { target } = detail.ctx ?? detail;
+    if (!(target instanceof Element)) return;
+    if (listShownTrees(target)[0]?.isEditor) editors.set(request, target);
+    swaps.set(request, readSwap(detail));
+  });
   listen(["htmx:afterSwap", "htmx:after:swap"], (_, request) => {
     const swap = swaps.get(request);
+    const editor = editors.get(request);
     swaps.delete(request);
+    if (editor) noteLoadedTexts(findAgain(editor));
     if (swap && noteSwap(swap)) onChange();
   });
 }

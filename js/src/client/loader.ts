@@ -105,8 +105,8 @@ export function createLoader<T>(
 
   /** Returns whether the load succeeded. */
   async function loadOnce(): Promise<boolean> {
-    const answered = syncs;
-    syncs = undefined;
+    const answered = FULL_CLIENT ? syncs : undefined;
+    if (FULL_CLIENT) syncs = undefined;
     loading = new AbortController();
     const { signal } = loading;
     let data: T;
@@ -115,17 +115,17 @@ export function createLoader<T>(
     } catch (cause) {
       loading.abort();
       if (!closed) queueMicrotask(() => report(wrapError(cause, "load_failed")));
-      answered?.resolve(false);
+      if (FULL_CLIENT) answered?.resolve(false);
       return false;
     }
     loading = undefined;
     costs = [...costs.slice(-1), estimateCost(Date.now() - startedAt, readServerMs(data))];
     try {
       if (!closed) await onData?.(data);
-      answered?.resolve(true);
+      if (FULL_CLIENT) answered?.resolve(true);
     } catch (cause) {
       queueMicrotask(() => report(wrapError(cause, "handler_failed")));
-      answered?.resolve(false);
+      if (FULL_CLIENT) answered?.resolve(false);
     }
     return true;
   }
@@ -186,6 +186,7 @@ export function createLoader<T>(
       invalidate(0);
     },
     sync() {
+      if (!FULL_CLIENT) return undefined as never; // blocks never call it
       syncs ??= createBatch();
       failurePause?.abort();
       invalidate(0);

@@ -57,7 +57,7 @@ export function connect(url: Address, options: Options = {}): Stream {
           if (signal.aborted) return;
           const loaded = FULL_CLIENT && snapshotPositions.get(event.channel);
           if (loaded && event.id && event.id <= loaded) continue;
-          snapshotPositions.delete(event.channel);
+          if (FULL_CLIENT) snapshotPositions.delete(event.channel);
           yield event;
           if (FULL_CLIENT && event.type === RESYNC) yield* loadSnapshot(event);
           // Keep the cursor before a resync whose reload may not have finished.

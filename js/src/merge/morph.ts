@@ -46,6 +46,18 @@ interface Update extends Changes {
   restores: (() => void)[];
 }
 
+/** The texts that htmx has loaded in the place of a list or an editor, as the server sent them. */
+const loadedTexts = new WeakMap<Node, string>();
+
+/**
+ * A swap's response can be older or newer than the baseline. So updates correct the texts in
+ * `content`, even if the server's have not changed since the last refresh.
+ */
+export function noteLoadedTexts(content?: Node | null): void {
+  for (const { source, value } of walk(readTrees(content ? [content] : [])))
+    loadedTexts.set(source, value);
+}
+
 /** Finds the nodes of `trees` in the page. Returns all that it knows. */
 export function attach(trees: Tree[], span: Span): Set<Node> {
   const owned = new Set<Node>(walk(trees).flatMap(({ live }) => live ?? []));
@@ -196,7 +208,7 @@ function updateChildren(span: Span, olds: Tree[], news: Tree[], update: Update):
       if (old.name === "#text" && old.value !== next.value) dropRewrite(old, olds, span, update);
       next.live = old.live;
       updateNode(old, next, update);
-    } else if (old && serialize(old) === serialize(next) && !isMarker(next)) {
+    } else if (old && !old.reloaded && serialize(old) === serialize(next) && !isMarker(next)) {
       // A script has removed it, and the server has nothing new to say.
       for (const tree of walk([next])) {
         tree.live = tree.previous?.live;
@@ -246,7 +258,10 @@ function release({ children }: Tree, { owned }: Update): void {
 function updateNode(old: Tree, next: Tree, update: Update): void {
   const node = next.live as ChildNode;
   if (!isElement(node)) {
-    if (old.value !== next.value || isMarker(next)) node.nodeValue = next.value;
+    // A text that a form holds back is its own successor. A script may have rewritten any text.
+    const isAsLoaded = old.source !== next.source && loadedTexts.get(node) === node.nodeValue;
+    const before = isAsLoaded ? node.nodeValue : old.value;
+    if (before !== next.value || isMarker(next)) node.nodeValue = next.value;
     return;
   }
   if (isIgnored(old) || isIgnored(next)) {

@@ -21,6 +21,8 @@ export interface Tree {
   inPanel?: boolean;
   /** Whether all of its content was replaced in the page since the server sent it. */
   swapped?: boolean;
+  /** Whether it is a row of a list that htmx has loaded again. If it is missing, no script is why. */
+  reloaded?: boolean;
   /** Whether it stands for an editor that is held. `attach` clears it, and each update decides. */
   isEditor?: boolean;
 }
