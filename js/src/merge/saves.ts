@@ -59,7 +59,9 @@ export function noteRendering(form: HTMLFormElement, page: Document, version?: N
 export function watchSubmissions(): void {
   const noteUse = ({ target }: Event) => {
     // The target of a click can be an element inside the button.
-    const state = renderings.get((target as Control).form ?? (target as Element).closest?.("form"));
+    const state = renderings.get(
+      (target as Control).form ?? ((target as Element).closest?.("form") as Element),
+    );
     if (state?.newest && !state.swappedAt) state.before = state.newest;
   };
   for (const type of ["input", "change", "click", "submit"]) addEventListener(type, noteUse, true);
