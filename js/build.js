@@ -9,7 +9,7 @@ const MAX_CLIENT_BYTES = 8800;
 const MAX_BLOCKS_BYTES = 27000;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;
-const client = "Tidegate, Apache-2.0. See js/src.";
+const client = "Tidegate, Apache-2.0";
 // The blocks' script exports nothing, so these can be shortened. List no name that it reads from the
 // DOM or the wire.
 const INTERNAL_PROPERTIES = `

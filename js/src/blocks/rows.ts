@@ -1,6 +1,8 @@
 // Handles what the application loads into a block itself. A row that the server sends too must show
 // once. Other rows and lazily loaded panels never update, so they cause warnings.
+
 import { type Block, findBlocks, isInBlock } from "../merge/blocks.js";
+import { LOADS_ITSELF, readHtmx } from "../merge/editors.js";
 import { getKey } from "../merge/identity.js";
 import { move } from "../merge/morph.js";
 import { getKind, isItem } from "../merge/pairing.js";
@@ -80,12 +82,11 @@ export function removeCopies(trees: Tree[], elements: Element[]): void {
 
 /** Whether htmx loads an element's content once. `previous` is the element before it. */
 function isLazyPanel(tree: Tree, previous?: Tree): boolean {
-  const { attributes } = tree;
-  const read = (name: string) => attributes.get(name) ?? attributes.get(`data-${name}`) ?? "";
+  const read = (name: string) => readHtmx(tree, name);
   const trigger = read("hx-trigger");
   const swap = read("hx-swap");
-  if (!read("hx-get") || !/(^|,)\s*(load|revealed|intersect)\b/.test(trigger)) return false;
-  if (attributes.has("name")) return false; // a search field can also send its first request
+  if (!read("hx-get") || !LOADS_ITSELF.test(trigger)) return false;
+  if (tree.attributes.has("name")) return false; // a search field can also send its first request
   // A progress bar polls by replacing itself after a delay.
   const isPolling = /tidegate:|every/.test(trigger) || /delay.*outer/.test(trigger + swap);
   const keepsContent = /before|after|none/.test(swap);

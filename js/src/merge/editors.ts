@@ -17,6 +17,14 @@ export interface Editor {
   versions: Tree[];
 }
 
+/** Matches the `hx-trigger` of an element that requests its content without the user. */
+export const LOADS_ITSELF = /(^|,)\s*(load|revealed|intersect)\b/;
+
+/** htmx also accepts each attribute with the prefix "data-". */
+export function readHtmx({ attributes }: Tree, name: string): string {
+  return attributes.get(name) ?? attributes.get(`data-${name}`) ?? "";
+}
+
 /** Omits digits, because rows can have their keys in these names. */
 function listFieldNames(trees: Tree[]): string[] {
   return walk(trees).flatMap(({ name, attributes }) => {
@@ -53,9 +61,7 @@ export function findEditors(olds: Tree[], news: Tree[], nodes: Node[], owned: Se
     const next = successors.get(old);
     const node = old.live?.isConnected ? old.live : undefined;
     // A lazy panel can load a form, although the user has opened nothing.
-    const isLazy = /(^|,)\s*(load|revealed|intersect)\b/.test(
-      `${old.attributes.get("hx-trigger")}`,
-    );
+    const isLazy = LOADS_ITSELF.test(readHtmx(old, "hx-trigger"));
     if (old.swapped && !isLazy && !isList(old)) {
       const versions = [old, next ?? old, ...(node ? [] : added)];
       const candidates = node ? [node] : listGap(old, olds, nodes, owned);
