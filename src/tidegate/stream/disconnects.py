@@ -22,17 +22,19 @@ _SCOPE_KEY: Final = "tidegate.disconnect"
 
 async def has_disconnected(request: Request) -> bool:
     """Return whether the client is known to have left. The request's body must have been read."""
-    if _SCOPE_KEY not in request.scope:
-        request.scope[_SCOPE_KEY] = _Watch(request.receive)
+    watch = _find_watch(request.scope)
+    if watch is None or watch.receive is not request.receive:
+        watch = _Watch(request.receive)
+        request.scope[_SCOPE_KEY] = watch
         await asyncio.sleep(0)  # Lets the task take a message that is already waiting.
-    watch: _Watch = request.scope[_SCOPE_KEY]
     return watch.has_left
 
 
 async def wait_for_disconnect(scope: Scope, receive: Receive) -> None:
     """Wait until the client has left, ignoring other messages."""
-    watch: _Watch | None = scope.get(_SCOPE_KEY)
+    watch = _find_watch(scope)
     if watch is not None:
+        del scope[_SCOPE_KEY]
         # If the route has used a task of its own, the watch may be cancelled just now.
         try:
             await asyncio.wait([watch.task])
@@ -42,6 +44,14 @@ async def wait_for_disconnect(scope: Scope, receive: Receive) -> None:
             return
     while (await receive())["type"] != "http.disconnect":
         pass
+
+
+def _find_watch(scope: Scope) -> _Watch | None:
+    """Tests often share one scope between requests, so it can have the watch of an earlier loop."""
+    watch: _Watch | None = scope.get(_SCOPE_KEY)
+    if watch is None or watch.task.get_loop() is not asyncio.get_running_loop():
+        return None
+    return watch
 
 
 class _Watch:
@@ -57,6 +67,7 @@ class _Watch:
     def __init__(self, receive: Receive) -> None:
         task = asyncio.create_task(_receive_disconnect(receive))
         self.task = task
+        self.receive = receive
         owner = asyncio.current_task()
         assert owner is not None  # noqa: S101 - created by a coroutine
 
