@@ -5,14 +5,14 @@ import asyncio
 from tidegate import EventBus
 
 
-def make_bus(url, **outbox):
+def make_bus(url, pattern="item", **outbox):
     errors = []
     events = {
         "database": {"url": url},
         "publish_timeout": 30,
         "inbox": {"mode": "transactional"},
         "transports": {"outbox": {"enabled": True, **outbox}},
-        "routing": [{"pattern": "item", "transports": ["outbox", "memory"]}],
+        "routing": [{"pattern": pattern, "transports": ["outbox", "memory"]}],
     }
     bus = EventBus.from_config({"events": events}, error_sink=lambda e, _: errors.append(e))
     bus.admin, bus.errors = bus.transports["outbox"].admin, errors

@@ -7,22 +7,26 @@ import pytest
 
 from tests.events.consumers.support import until
 from tests.events.outbox.durable import make_bus
-from tests.events.outbox.support import item, sqlite_only, until_status
+from tests.events.outbox.support import sqlite_only, until_status
 from tidegate import event
-from tidegate.events import Retry, UnknownPayload
+from tidegate.events import RawEvent, Retry, UnknownPayload
 from tidegate.events.attempts import delay_undecodable
 
 
-@event("item")
+@event("renamed.item")
 @dataclass
 class Old:
     name: str
 
 
-@event("item")
+@event("renamed.item")
 @dataclass
 class New:
     title: str
+
+
+def item(data):
+    return RawEvent("renamed.item", data)
 
 
 def subscribe(bus, event_class, retry):
@@ -39,7 +43,7 @@ def subscribe(bus, event_class, retry):
 
 @sqlite_only
 async def test_the_new_release_takes_over(url):
-    old, new = make_bus(url), make_bus(url)
+    old, new = make_bus(url, pattern="renamed.item"), make_bus(url, pattern="renamed.item")
     retry = Retry(attempts=None, base=0.1, cap=0.5)
     before, after = subscribe(old, Old, retry), subscribe(new, New, retry)
     async with old:
@@ -64,7 +68,7 @@ async def test_the_new_release_takes_over(url):
 )
 @sqlite_only
 async def test_otherwise_the_event_is_dead_and_frees_its_key(url, retry, data):
-    bus = make_bus(url)
+    bus = make_bus(url, pattern="renamed.item")
     seen = subscribe(bus, Old, retry)
     async with bus:
         await bus.publish(item(data), key="a")
