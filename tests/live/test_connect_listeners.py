@@ -92,6 +92,8 @@ async def test_a_listener_that_writes_does_not_fail_a_read(
     database_url, live, engine, listen, event, journal, caplog
 ):
     def write(connection, *_):
+        if not is_async(connection):
+            return  # SQLite refuses a checkpoint on the connection that has just switched to WAL
         cursor = connection.cursor()
         cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         cursor.fetchall()
