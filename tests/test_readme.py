@@ -50,7 +50,7 @@ SCRIPTS = [
     and following.language == "text"
     and not following.before
 ]
-APPS = {"live_list.py", "app.py", "billing.py", "chat.py", "shop.py"}
+APPS = {"live_list.py", "app.py", "billing.py", "chat.py", "shop.py", "answers.py"}
 TESTS = [
     pytest.param(fence, following.text, id=str(fence))
     for fence, following in FOLLOWED
@@ -184,6 +184,21 @@ def test_the_app_with_a_bus_handles_what_its_routes_publish(tmp_path):
         while not (shipped := httpx.get(f"{url}/shipped", timeout=TIMEOUT).json()):
             assert time.monotonic() < deadline
         assert shipped == {"7": "r1"}
+
+
+@pytest.mark.linux
+def test_the_flask_answer_continues_after_its_reader_has_left(tmp_path):
+    fence, command = next(pair for pair in FOLLOWED if pair[0].name == "answers.py")
+    health_check = 'app.add_url_rule("/healthz", view_func=lambda: "ok")\n'
+    (tmp_path / fence.name).write_text(fence.text + health_check, encoding="utf-8")
+    options = ["--bind", "127.0.0.1:0", "--chdir", str(tmp_path), "--no-control-socket"]
+    with serve_command(*argv(command.text), *options) as url:
+        with httpx.stream("POST", f"{url}/answers/chat-1", timeout=TIMEOUT) as response:
+            assert "data: This" in response.iter_lines()
+        lines = httpx.get(f"{url}/answers/chat-1", timeout=TIMEOUT).text.splitlines()
+    words = "This answer continues after its reader has left".split()
+    received = [line.removeprefix("data: ") for line in lines if line.startswith("data: ")]
+    assert received[: len(words)] == words
 
 
 def test_a_server_starts_with_the_configuration_and_the_secrets_of_the_page(tmp_path):
