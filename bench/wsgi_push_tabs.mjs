@@ -1,4 +1,5 @@
 // The hidden tabs of wsgi_push.py, with the real client. Prints the number of their requests.
+import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { follow } from "../js/test/client.js";
 
@@ -7,6 +8,7 @@ const [url, cookie, count, seconds] = process.argv.slice(2);
 const SETTLE_MS = 13_000;
 
 globalThis.document = Object.assign(new EventTarget(), { hidden: true });
+setMaxListeners(0, document); // all tabs share it
 let requests = 0;
 const { fetch } = globalThis;
 globalThis.fetch = (...request) => {
