@@ -231,10 +231,13 @@ def test_a_poll_skips_several_results_with_one_difference(engine):
 def test_a_slow_client_skips_with_the_systems_send_buffer(engine, http):
     with (
         serve(engine, http=http, listener=socket.create_server(("127.0.0.1", 0))) as site,
-        read_stream(f"{site.url}/1") as fast,
         open_stream(site.url.address, "/1", receive_buffer=16384) as slow,
+        ExitStack() as stack,
     ):
+        # Under plain uvicorn, only the first stream's buffer is limited at once. A later stream
+        # waits for a pause that grows with the machine's load, so the slow client opens first.
         read_until(slow, b'"result":0')
+        fast = stack.enter_context(read_stream(f"{site.url}/1"))
         assert receive(fast) == 0
         for value in [*(letter * 100_000 for letter in "abcdefghijkl"), "newest"]:
             site.change(value)
