@@ -296,6 +296,22 @@ for schema, result, expected in [
         sent = read_query(lambda: result, **options)
         assert sent == expected, (options, sent)
 
+class Short(Schema):
+    name: str
+
+    @staticmethod
+    def resolve_name(user):
+        return user.first_name
+
+class Long(Short):  # the resolver of `Short` fails on its instances
+    email: str
+
+    @staticmethod
+    def resolve_name(user):
+        return user.username
+
+assert read_query(lambda: [Long.from_orm(ada)], list[Short]) == [{"name": "ada"}]
+
 class ForAll(ForStaff):
     @staticmethod
     def resolve_email(user):

@@ -7,7 +7,9 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.live.helpers import on_sqlite
+from tidegate import EventBus
 from tidegate.errors import TidegateError
+from tidegate.events.transports import OutboxTransport
 from tidegate.live.service import LiveService
 
 pytestmark = pytest.mark.slow
@@ -104,3 +106,17 @@ async def test_a_listener_that_writes_does_not_fail_a_read(
     listen(write, event)
     await deliver_event(database_url, live, engine)
     assert [record for record in caplog.records if record.levelname != "INFO"] == []
+
+
+@on_sqlite
+async def test_a_refused_write_is_never_skipped_on_a_writable_connection(
+    database_url, live, listen
+):
+    def write(connection, *_):
+        connection.cursor().execute("PRAGMA query_only = ON")
+        connection.cursor().execute("PRAGMA user_version = 7")
+
+    listen(write)
+    with pytest.raises(TidegateError, match="readonly"):
+        async with EventBus(transports=[OutboxTransport(database_url, relay=False)]):
+            pass

@@ -11,12 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.events.outbox.durable import make_bus
 from tests.live.helpers import on_sqlite
 from tests.support.servers import eventually
 from tidegate import EventBus
 from tidegate.backends.sql import sqlite_wal
 from tidegate.backends.sql.sqlite_process import fetch_row
 from tidegate.errors import TidegateError
+from tidegate.events import RawEvent
 from tidegate.events.outbox.relay import log_reader
 from tidegate.events.transports import OutboxTransport
 from tidegate.live.service import LiveService
@@ -157,3 +159,48 @@ def test_a_wal_is_kept_if_its_lock_cannot_be_checked(tmp_path, monkeypatch):
             assert Path(f"{path}-wal").stat().st_size > 0
     with closing(sqlite3.connect(path)) as connection:
         assert connection.execute("SELECT * FROM notes").fetchall() == []
+
+
+@pytest.mark.parametrize("step", ["PRAGMA journal_mode", "mode=rw", "PRAGMA schema_version"])
+def test_a_failure_to_fold_the_wal_keeps_it_and_closes_all_connections(tmp_path, step):
+    open_connections = set()
+    failures = []
+
+    def fail_at_step(text):
+        if text.endswith(step):
+            failures.append(text)
+            raise sqlite3.OperationalError("disk I/O error")
+
+    class Failing(sqlite3.Connection):
+        def __init__(self, name, **options):
+            fail_at_step(name)
+            super().__init__(name, **options)
+            open_connections.add(self)
+
+        def execute(self, statement, *values):
+            fail_at_step(statement)
+            return super().execute(statement, *values)
+
+        def close(self):
+            open_connections.discard(self)
+            super().close()
+
+    path = tmp_path / "app.db"
+    with run_until_pause(COMMIT, path):
+        pass  # the process is killed, so its commit is only in the WAL
+    query = "SELECT count(*) FROM notes"
+    assert fetch_row(str(path), query, {}, lambda: False, connect=Failing) == (0,)
+    assert (len(failures), open_connections) == (1, set())
+    assert fetch_row(str(path), query, {}, lambda: False) == (0,)
+    assert [file.name for file in tmp_path.iterdir()] == ["app.db"]
+
+
+@on_sqlite
+async def test_a_bus_can_write_after_one_of_its_reads_has_failed(database_url, live):
+    def fail(_connection):
+        raise LookupError
+
+    async with make_bus(database_url, pattern="note.added") as bus:
+        with pytest.raises(LookupError):
+            await bus.transports["outbox"].run_sync(fail)
+        await bus.publish(RawEvent("note.added", {}))

@@ -68,6 +68,7 @@ def serve_other_api(runs, request, action, key, save):
         "stop_run": lambda: runs.sync.get(key, user=7).sync.stop(),  # noqa: PLW0108
         "discard": lambda: runs.sync.discard(key, user=7),
         "ai_start": lambda: ai_sdk.sync.start(runs, key, answer, user=7, on_end=on_end).created,
+        "ai_stream": lambda: ai_sdk.sync.stream(runs, request, key, answer, user=7),
         "ai_impatient": lambda: ai_sdk.sync.resume(runs, request, key, user=7, write_timeout=1),
         "ag_start": lambda: ag_ui.sync.start(runs, body, answer, user=7).created,
         "ag_stream": lambda: ag_ui.sync.stream(runs, request, body, answer, user=7, on_end=on_end),
