@@ -70,7 +70,7 @@ LIVE_TESTS = [
     "tests/live/test_unusual_writes.py",
     "tests/live/test_watch.py",
 ]
-LIVE_EXTRAS = {"live", "fastapi", "flask", "litestar"}
+LIVE_EXTRAS = {"live", "live-sqlite", "live-postgres", "live-mysql", "fastapi", "flask", "litestar"}
 
 
 def pin_minimums(*, live: bool) -> list[str]:
