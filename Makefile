@@ -60,7 +60,7 @@ screenshot: venv-slow
 	$(PY) -m scripts.screenshot_dashboard
 
 .PHONY: test
-test: venv-test ## run the quick tests, and each feature once on SQLite, PostgreSQL, Redis and Chromium
+test: venv-test ## run the quick tests, and the main paths on SQLite, PostgreSQL, Redis and Chromium
 	$(SEEDED_PY) $(PYTEST) -m "not slow and not backends and not long" --ignore-slow-files $(ARGS)
 
 .PHONY: test-slow
@@ -190,7 +190,7 @@ venv-databases:
 	@scripts/bootstrap.sh databases
 
 venv-test:
-	@scripts/bootstrap.sh test compiler browser curl databases npm
+	@scripts/bootstrap.sh test compiler browser curl databases
 
 venv-slow:
 	@scripts/bootstrap.sh compiler browser curl databases npm
