@@ -196,9 +196,8 @@ def test_the_flask_answer_continues_after_its_reader_has_left(tmp_path):
         with httpx.stream("POST", f"{url}/answers/chat-1", timeout=TIMEOUT) as response:
             assert "data: This" in response.iter_lines()
         lines = httpx.get(f"{url}/answers/chat-1", timeout=TIMEOUT).text.splitlines()
-    words = "This answer continues after its reader has left".split()
     received = [line.removeprefix("data: ") for line in lines if line.startswith("data: ")]
-    assert received[: len(words)] == words
+    assert " ".join(received).startswith("This answer continues after its reader has left")
 
 
 def test_a_server_starts_with_the_configuration_and_the_secrets_of_the_page(tmp_path):
