@@ -256,9 +256,30 @@ def test_tail_shows_what_was_published_to_the_channels_of_the_quickstart(server,
     assert 'chat:1 said {"text":"hello"}' in shown
 
 
+def run_example_of(system_class):
+    """Run the script in the README's row for a system, and return its output."""
+    readme = (ROOT / "README.md").read_text("utf-8")
+    script = re.search(rf"`{system_class}` \| `python (examples/\S+)`", readme)[1]
+    return run([sys.executable, script], ROOT)
+
+
 def test_the_event_bus_example_writes_one_invoice_per_committed_order():
-    command = re.search(r"`python (examples/\S+)`", (ROOT / "README.md").read_text("utf-8"))
-    assert run([sys.executable, command[1]], ROOT).endswith("Invoices: [1, 3]\n")
+    assert run_example_of("EventBus").endswith("Invoices: [1, 3]\n")
+
+
+def test_the_sessions_example_prints_a_replay_and_an_eviction():
+    lines = run_example_of("Sessions").splitlines()
+    assert [line.strip() for line in lines if line.startswith(" ")] == [
+        "2 step link",
+        "3 step test",
+        "replay_complete",
+        "1 downloaded part-1",
+        "2 downloaded part-2",
+        "3 downloaded part-3",
+        "slow_client_warning",
+        "4 downloaded part-4",
+        "client_evicted",
+    ]
 
 
 def test_the_sessions_guide_replays_the_missed_event(server):
