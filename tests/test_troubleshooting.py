@@ -1,6 +1,7 @@
 """Every warning that a user of `Live` or the Django app can see is on the troubleshooting page.
 
 The page quotes a fragment of each message in a table's first column, with "…" for a value.
+A message that already says all that a row could say is listed in `SELF_EXPLANATORY` instead.
 """
 
 import ast
@@ -65,6 +66,38 @@ BUILT_ELSEWHERE = {
     ],
 }
 
+# Fragments of messages that give both their cause and their fix.
+SELF_EXPLANATORY = (
+    # Browser
+    "Found no block",
+    "New hx- attributes do nothing",
+    # Starting and serving
+    "Live updates need a thread",
+    "the journal of an unfinished transaction",
+    "use only the engine's URL",
+    "are not relayed. If it has none",
+    "Kept Tidegate's tables",
+    "are from an earlier release. Run",
+    # Watched models
+    "makes the database write",
+    "through the database's ON DELETE action",
+    "carries only its primary key",
+    "A session that is not connected to",
+    # Pages and sessions
+    "without a request, so the block is plain HTML",
+    "queued a message for its user",
+    "scripts changed the session keys",
+    # Live queries
+    "returns a dict where its annotation names a collection",
+    "sends the default of",
+    # Runs
+    "the event loop was blocked for",
+    "its answers will look complete",
+    # Handlers
+    "is now a dead row: handler",
+    "seems to replace it",
+)
+
 LOG_METHODS = {"warning", "error", "exception", "critical", "log"}
 PLACEHOLDER = re.compile(r"%[.\d]*[sdrafg]")
 LOGGED_ONCE = re.compile(r"Logged (only )?once[^.]*\.")
@@ -80,7 +113,7 @@ def list_fragments():
 
 
 def is_documented(message):
-    return any(fragment in message for fragment in list_fragments())
+    return any(fragment in message for fragment in (*list_fragments(), *SELF_EXPLANATORY))
 
 
 @cache
@@ -175,7 +208,7 @@ def test_each_logged_warning_is_on_the_page():
                 missing += [text for text in BUILT_ELSEWHERE[module] if not is_documented(text)]
             elif not is_documented(message):
                 missing.append(f"{module}: {message}")
-    assert missing == [], f"Add these messages to {PAGE.name}, and say what to do about them."
+    assert missing == [], f"Add these messages to {PAGE.name} with a fix, or to SELF_EXPLANATORY."
 
 
 def test_each_console_message_is_on_the_page():
@@ -188,10 +221,17 @@ def test_each_console_message_is_on_the_page():
     assert [text for text in messages + codes if not is_documented(text)] == []
 
 
-def test_the_page_quotes_only_messages_that_exist():
+def test_quoted_and_exempt_messages_exist():
     texts = [read_text(node) for tree in parse_modules().values() for node in ast.walk(tree)]
     source = "\n".join([*filter(None, texts), read_client()])
-    assert [fragment for fragment in list_fragments() if fragment not in source] == []
+    fragments = [*list_fragments(), *SELF_EXPLANATORY]
+    assert [fragment for fragment in fragments if fragment not in source] == []
+
+
+def test_no_row_only_refers_to_its_message():
+    cell = re.compile(r"\| The message gives the (cause and the )?fix\. \|")
+    rows = [row for row in PAGE.read_text(encoding="utf-8").splitlines() if cell.search(row)]
+    assert rows == [], "Delete these rows, and add their messages to SELF_EXPLANATORY."
 
 
 def test_the_listed_modules_exist():
