@@ -5,15 +5,22 @@ from __future__ import annotations
 from functools import partial
 
 from bench.baseline import measure_streams
-from bench.centrifugo.clients import measure_resume
+from bench.centrifugo.clients import Resume, measure_resume
 from bench.centrifugo.outbox import measure_other_keys, measure_outbox
-from bench.centrifugo.servers import on_client_core, prepare, serve
+from bench.centrifugo.servers import build_jwt_settings, on_client_core, prepare, serve
 from bench.harness import Benchmark, Figures, Options, Report, compare, read_cpu_seconds
 from bench.publish import publish
 from tests.support.databases import postgres_server
 
 _SIDES = {"Tidegate": "tidegate", "Centrifugo": "centrifugo"}
 _BROKERS = ("redis", "memory")
+_RESUMES = (
+    Resume("own channel", missed=10),
+    Resume("shared channel", missed=10, is_shared=True),
+    # After a deploy, most clients have missed nothing.
+    Resume("nothing missed", missed=0),
+    Resume("nothing missed, JWT", missed=0, has_token=True),
+)
 
 
 def _run_publish(options: Options) -> Report:
@@ -64,21 +71,20 @@ def _run_fanout(options: Options) -> Report:
 
 
 def _run_resume(options: Options) -> Report:
-    def resume(broker: str, name: str) -> Figures:
-        figures: Figures = {}
-        with serve(name, broker) as server:
-            for kind in "own", "shared":
-                costs = measure_resume(server, options.size(2000, 120), shared=kind == "shared")
-                rows = [f"{broker}, {kind} channel, {unit}" for unit in ("µs CPU", "Redis µs")]
-                figures.update(zip(rows, costs, strict=False))
-        return figures
+    def resume(broker: str, case: Resume, name: str) -> Figures:
+        settings = build_jwt_settings(name) if case.has_token else None
+        with serve(name, broker, settings) as server:
+            costs = measure_resume(server, options.size(2000, 120), case)
+        rows = [f"{broker}, {case.name}, {unit}" for unit in ("µs CPU", "Redis µs")]
+        return dict(zip(rows, costs, strict=False))
 
+    scenarios = [partial(resume, broker, case) for broker in _BROKERS for case in _RESUMES]
     targets = {
         "redis, own channel, µs CPU": 1.3,
         "redis, shared channel, µs CPU": 1,
         "memory, own channel, µs CPU": 1.3,
     }
-    return compare(options, _SIDES, [partial(resume, broker) for broker in _BROKERS], targets)
+    return compare(options, _SIDES, scenarios, targets)
 
 
 def _run_outbox(setup: str, options: Options) -> Report:
@@ -103,7 +109,7 @@ def _run_hot_key(options: Options) -> Report:
 PUBLISH = Benchmark("centrifugo_publish", "single and batched HTTP publishes", _run_publish)
 UNICAST = Benchmark("centrifugo_unicast", "CPU per event with one subscriber", _run_unicast)
 FANOUT = Benchmark("centrifugo_fanout", "CPU per delivery and memory per stream", _run_fanout)
-RESUME = Benchmark("centrifugo_resume", "CPU to resume a client that missed 10 events", _run_resume)
+RESUME = Benchmark("centrifugo_resume", "CPU to resume a client, also with a JWT", _run_resume)
 OUTBOX = Benchmark(
     "centrifugo_outbox_tuned",
     "commit to client on Redis, batch_size 1000 and no kept rows",

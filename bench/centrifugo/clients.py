@@ -6,7 +6,7 @@ import re
 import selectors
 import socket
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import httptools
 import httpx
@@ -22,7 +22,15 @@ if TYPE_CHECKING:
 _MARK = re.compile(rb"@(load:\w+)#(\d+)@")
 _TIMEOUT = 60
 _CONNECTING = 100
-_MISSED = 10
+
+
+class Resume(NamedTuple):
+    """A kind of resume: how many events each client has missed, and how it connects."""
+
+    name: str
+    missed: int
+    is_shared: bool = False
+    has_token: bool = False
 
 
 def build_data(channel: str, number: int) -> str:
@@ -32,8 +40,14 @@ def build_data(channel: str, number: int) -> str:
 class Stream:
     """One client. It expects the events of `build_data` in order, starting at `expected`."""
 
-    def __init__(self, channel: str, expected: int = 0, opening: bytes = b"") -> None:
-        self.channel, self.expected, self.opening = channel, expected, opening
+    def __init__(
+        self, channel: str, expected: int = 0, opening: bytes = b"", token: str = ""
+    ) -> None:
+        self.channel = channel
+        self.expected = expected
+        self.opening = opening
+        self.token = token
+        self.is_recovered = False  # set when the server says that it continues from the cursor
         self.received_at = 0.0
         self.parser = httptools.HttpResponseParser(self)
         self._rest = b""
@@ -42,6 +56,8 @@ class Stream:
         frames, _, self._rest = (self._rest + data).rpartition(b"\n\n")
         if not self.opening and b'"epoch"' in frames:
             self.opening = frames
+        if b'"recovered":true' in frames:
+            self.is_recovered = True
         if b"state_resync_required" in frames:
             raise MeasureFailed(f"{self.channel} received a resync: {frames!r}")
         for channel, number in _MARK.findall(frames):
@@ -72,11 +88,10 @@ class Clients:
         waiting: list[Stream] = []
         for stream in streams:
             waiting = self.wait([*waiting], ready, leave=_CONNECTING - 1)
-            path, port = self._server.build_path(stream.channel, stream.opening), self._server.port
-            connection = socket.create_connection(("127.0.0.1", port), _TIMEOUT)
+            request = self._server.build_request(stream.channel, stream.opening, stream.token)
+            connection = socket.create_connection(("127.0.0.1", self._server.port), _TIMEOUT)
             self._sockets.append(connection)
-            headers = f"Host: 127.0.0.1:{port}\r\nAccept: text/event-stream"
-            connection.sendall(f"GET {path} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
+            connection.sendall(request)
             self._selector.register(connection, selectors.EVENT_READ, (connection, stream))
             waiting.append(stream)
         self.wait(waiting, ready)
@@ -85,11 +100,12 @@ class Clients:
         self, streams: Iterable[Stream], ready: Callable[[Stream], object], leave: int = 0
     ) -> list[Stream]:
         """Read until at most `leave` of `streams` are not `ready`, and return those."""
-        waiting, deadline = {one for one in streams if not ready(one)}, time.monotonic() + _TIMEOUT
+        waiting = {stream for stream in streams if not ready(stream)}
+        deadline = time.monotonic() + _TIMEOUT
         while len(waiting) > leave:
             if time.monotonic() > deadline:
                 raise MeasureFailed(f"{len(waiting)} streams still wait after {_TIMEOUT} s")
-            waiting.difference_update(one for one in self._read(1) if ready(one))
+            waiting.difference_update(stream for stream in self._read(1) if ready(stream))
         return list(waiting)
 
     def settle(self, seconds: float) -> None:
@@ -108,13 +124,17 @@ class Clients:
 
 
 def publish(server: Server, channels: Sequence[str], numbers: Iterable[int]) -> None:
-    events = [{"channel": one, "data": build_data(one, n)} for n in numbers for one in channels]
+    events = [
+        {"channel": channel, "data": build_data(channel, number)}
+        for number in numbers
+        for channel in channels
+    ]
     url = f"http://127.0.0.1:{server.port}"
     with httpx.Client(base_url=url, timeout=_TIMEOUT, trust_env=False) as api:
         for first in range(0, len(events), 200):
             batch = events[first : first + 200]
             if server.is_tidegate:
-                response = api.post("/v1/publish", json=[one | {"type": "tick"} for one in batch])
+                response = api.post("/v1/publish", json=[e | {"type": "tick"} for e in batch])
             else:
                 response = api.post(
                     "/api/batch", json={"commands": [{"publish": e} for e in batch]}
@@ -123,18 +143,44 @@ def publish(server: Server, channels: Sequence[str], numbers: Iterable[int]) -> 
                 raise MeasureFailed(f"publishing failed: {response.text[:500]}")
 
 
-def measure_resume(server: Server, count: int, *, shared: bool) -> list[float]:
-    """Resume clients that missed 10 events. Return the server's and Redis's µs of CPU for each."""
-    channels = ["load:all"] if shared else [f"load:{n}" for n in range(count)]
+def _check_tokens_are_verified(server: Server) -> None:
+    """Both servers admit anonymous clients, so a token that they ignored would go unnoticed."""
+    token = server.sign_token("load:0", key="another key than the one that the server has")
+    with socket.create_connection(("127.0.0.1", server.port), _TIMEOUT) as connection:
+        connection.sendall(server.build_request("load:0", token=token))
+        with connection.makefile("rb") as response:
+            for line in response:
+                if line.startswith(b"HTTP/1.1 401") or b"invalid token" in line:
+                    return
+                if b'"epoch"' in line:
+                    break
+    raise MeasureFailed("the server did not reject a token with a wrong signature")
+
+
+def measure_resume(server: Server, count: int, case: Resume) -> list[float]:
+    """Resume `count` clients. Return the server's and Redis's µs of CPU for each."""
+    if case.has_token:
+        _check_tokens_are_verified(server)
+    channels = ["load:all"] if case.is_shared else [f"load:{n}" for n in range(count)]
     publish(server, channels, [0])
+    # These streams have no token, so that the server has cached none, like a new node.
     earlier = [Stream(channel, 1) for channel in channels]
     with Clients(server) as clients:
         clients.connect(earlier, lambda stream: stream.opening)
     time.sleep(1.5)  # both servers keep an empty channel for a second
-    publish(server, channels, range(1, _MISSED + 1))
-    streams = [Stream(one.channel, 1, one.opening) for one in earlier * (count // len(earlier))]
+    publish(server, channels, range(1, case.missed + 1))
+    streams = []
+    for closed in earlier * (count // len(earlier)):
+        token = server.sign_token(closed.channel) if case.has_token else ""
+        streams.append(Stream(closed.channel, 1, closed.opening, token))
+
     before = {pid: read_cpu_seconds(pid) for pid in (server.pid, server.redis_pid) if pid}
     with Clients(server) as clients:
-        clients.connect(streams, lambda stream: stream.expected > _MISSED)
+        clients.connect(streams, lambda s: s.is_recovered and s.expected > case.missed)
         clients.settle(0.2)
-        return [1e6 * (read_cpu_seconds(pid) - start) / count for pid, start in before.items()]
+        costs = [1e6 * (read_cpu_seconds(pid) - start) / count for pid, start in before.items()]
+        # Without a missed event, only a new event shows that a stream works.
+        next_number = case.missed + 1
+        publish(server, channels, [next_number])
+        clients.wait(streams, lambda stream: stream.expected > next_number)
+    return costs

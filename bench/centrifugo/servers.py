@@ -1,4 +1,4 @@
-"""Tidegate and Centrifugo with the same history and no authentication.
+"""Tidegate and Centrifugo with the same history. Only a resume with a JWT is authenticated.
 
 The server has one core. The clients, Redis and PostgreSQL share another.
 """
@@ -9,11 +9,14 @@ import json
 import os
 import re
 import sys
+import time
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
+
+import jwt
 
 from bench.baseline import find_tidegate, select_cores
 from bench.streams.competitors import Competitor, Urls
@@ -24,6 +27,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _CENTRIFUGO = Path(__file__).parents[2] / ".tools" / "centrifugo"
+_JWT_KEY = "a secret of the benchmark, which protects nothing"
+# With Centrifugo's default queue, a burst disconnects the client.
+_CLIENT = {"allow_anonymous_connect_without_token": True, "queue_max_size": 64 << 20}
 
 
 @dataclass(frozen=True)
@@ -39,15 +45,33 @@ class Server:
     def is_tidegate(self) -> bool:
         return self.program.name.startswith("tidegate")
 
-    def build_path(self, channel: str, opening: bytes = b"") -> str:
-        """Return a stream's path. It resumes from the `opening` frames of an earlier stream."""
-        text = opening.decode()
+    def sign_token(self, channel: str, key: str = _JWT_KEY) -> str:
+        """Return an HS256 JWT for a user who may read only `channel`."""
+        claims: dict[str, Any] = {"sub": channel.replace(":", "-"), "exp": int(time.time()) + 3600}
         if self.is_tidegate:
-            cursors = re.findall(r"^id: ?(.+)$", text, re.MULTILINE)
-            return f"/v1/stream?channel={channel}" + (text and f"&lastEventId={cursors[-1]}")
-        found = json.loads(text.partition("data: ")[2])["connect"]["subs"][channel] if text else {}
-        cursor = found and {"recover": True, "epoch": found["epoch"], "offset": found["offset"]}
-        return _build_centrifugo_path(channel, cursor)
+            claims["tidegate"] = {"subscribe": [channel]}
+        else:
+            claims["channels"] = [channel]
+        return jwt.encode(claims, key, algorithm="HS256")
+
+    def build_request(self, channel: str, opening: bytes = b"", token: str = "") -> bytes:
+        """Return a stream's request. It resumes from the `opening` frames of an earlier stream."""
+        text = opening.decode()
+        headers = [f"Host: 127.0.0.1:{self.port}", "Accept: text/event-stream"]
+        if self.is_tidegate:
+            path = f"/v1/stream?channel={channel}"
+            if text:
+                cursors = re.findall(r"^id: ?(.+)$", text, re.MULTILINE)
+                path += f"&lastEventId={cursors[-1]}"
+            if token:
+                headers.append(f"Authorization: Bearer {token}")
+        else:
+            cursor = {}
+            if text:
+                found = json.loads(text.partition("data: ")[2])["connect"]["subs"][channel]
+                cursor = {"recover": True, "epoch": found["epoch"], "offset": found["offset"]}
+            path = _build_centrifugo_path(channel, cursor, token)
+        return "\r\n".join([f"GET {path} HTTP/1.1", *headers, "", ""]).encode()
 
 
 @contextmanager
@@ -86,6 +110,13 @@ def serve(name: str, broker: str, settings: Any = None, history: int = 1000) -> 
         yield Server(program, port, pid, redis_pid)
 
 
+def build_jwt_settings(name: str) -> Any:
+    """Return the `settings` with which a server accepts the tokens of `Server.sign_token`."""
+    if name == "tidegate":
+        return f'access.jwt_key = "{_JWT_KEY}"'
+    return {"client": _CLIENT | {"token": {"hmac_secret_key": _JWT_KEY}}}
+
+
 def _configure_tidegate(redis_url: str, settings: str | None, history: int) -> Competitor:
     def command(port: int, folder: Path) -> list[str]:
         config = folder / "tidegate.toml"
@@ -112,8 +143,7 @@ def _configure_centrifugo(redis_url: str, settings: Any, history: int) -> Compet
         "websocket": {"disabled": True},
         "uni_sse": {"enabled": True},
         "http_api": {"insecure": True},
-        # With the default queue, a burst disconnects the client.
-        "client": {"allow_anonymous_connect_without_token": True, "queue_max_size": 64 << 20},
+        "client": _CLIENT,
         "channel": {"namespaces": [{"name": name, **namespace} for name in ("load", "bench")]},
     }
 
@@ -133,5 +163,8 @@ def _configure_centrifugo(redis_url: str, settings: Any, history: int) -> Compet
     return Competitor("centrifugo", "Centrifugo's unidirectional SSE", command, urls, "/health")
 
 
-def _build_centrifugo_path(channel: str, cursor: dict[str, Any]) -> str:
-    return "/connection/uni_sse?cf_connect=" + quote(json.dumps({"subs": {channel: cursor}}))
+def _build_centrifugo_path(channel: str, cursor: dict[str, Any], token: str = "") -> str:
+    command: dict[str, Any] = {"subs": {channel: cursor}}
+    if token:
+        command["token"] = token
+    return "/connection/uni_sse?cf_connect=" + quote(json.dumps(command))
