@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.cluster.messages import Request
     from tidegate.gateway.cluster.presence import PresenceOptions
     from tidegate.gateway.node.node import Node
-    from tidegate.gateway.registry import StreamRegistry
+    from tidegate.gateway.registry import OpenStream, StreamRegistry
     from tidegate.stream import Drain
 
 
@@ -107,6 +107,8 @@ class Coordinator(Sleeper):
         self._nodes: list[NodeInfo] = []  # at the last heartbeat
         self._unaudited = False  # presence has not been compared with them yet
         self._asleep = False
+        self._lists_streams = False  # whether this node's last heartbeat showed any stream
+        self._unlisted_stream = asyncio.Event()  # set when a stream opens although it showed none
         self._request_ids = itertools.count(1)
         self._waiting: dict[tuple[int, str], asyncio.Future[Reply]] = {}
         self._limit = None
@@ -139,8 +141,10 @@ class Coordinator(Sleeper):
             self._streams.user_limit_reached = self._limit.is_reached
             self._repeat(self._tasks, _BATCH_SECONDS, "The user limit refresh", self._limit.refresh)
         if self._tracker.enabled:
-            self._streams.on_change = self._tracker.record
+            self._streams.on_change = self._record_stream
             self._start_presence_jobs()
+        if self._tracker.reports_departures:
+            self._repeat(self._tasks, _BATCH_SECONDS, "Waking other nodes", self._wake_others)
         node = self._node
         node.health.sources.append(self._find_problems)
         node.activity.parts.append(self)
@@ -155,9 +159,13 @@ class Coordinator(Sleeper):
     async def plan_sleep(self) -> float:
         """Stay awake while another node needs this one's relay, or its cleanup after a crash."""
         idle = self._node.can_sleep and self._tracker.settled and not self._timers.problem
-        if idle and not self._is_needed():
-            self._nodes = await self._register()  # the last heartbeat may be long ago
-        return math.inf if idle and not self._is_needed() else 0.0
+        if not idle or self._is_needed():
+            return 0.0
+        self._nodes = await self._register()  # the last heartbeat may be long ago
+        # A crashed node has left that list before an audit has noticed its members.
+        if self._is_needed() or await self._tracker.has_foreign_members():
+            return 0.0
+        return math.inf
 
     async def sleep(self) -> None:
         """Leave the cluster. Credentials are then not checked until revocations are reloaded."""
@@ -170,9 +178,6 @@ class Coordinator(Sleeper):
         """Join the cluster again."""
         if self._asleep:
             await self._join()
-            wake_others = getattr(self.stores.controller, "wake_others", None)
-            if wake_others is not None and self._tracker.reports_departures:
-                await wake_others()  # they remove this node's streams if it crashes
             self._asleep = False
             self._access.prepare = None
             self._timers.resume()
@@ -248,6 +253,18 @@ class Coordinator(Sleeper):
         self._repeat(self._tasks, pause, "The presence update", self._tracker.write_changes)
         self._tasks.repeat("A presence callback", self._tracker.run_callback, 0.0)
 
+    def _record_stream(self, stream: OpenStream, present: bool) -> None:
+        self._tracker.record(stream, present)
+        if present and not self._lists_streams:
+            self._unlisted_stream.set()
+
+    async def _wake_others(self) -> None:
+        """Others may sleep while this node lists no streams, but must clean up if it crashes."""
+        await self._unlisted_stream.wait()
+        if wake_others := getattr(self.stores.controller, "wake_others", None):
+            await wake_others()
+        self._unlisted_stream.clear()
+
     def _is_needed(self) -> bool:
         return any(
             not node.relay or (node.streams and self._tracker.reports_departures)
@@ -278,6 +295,7 @@ class Coordinator(Sleeper):
             draining=self._drain.draining,
             relay=bool(self._node.activity.relays),
         )
+        self._lists_streams = info.streams > 0
         nodes = await self.stores.controller.heartbeat(info, self._ttl / 3)
         return sorted(nodes, key=lambda node: (node.name, node.id))
 

@@ -113,6 +113,14 @@ class PresenceTracker:
         """Whether the application would notice if a dead node's streams stayed in the store."""
         return self._any_channels or self._options.on_user_offline is not None
 
+    async def has_foreign_members(self) -> bool:
+        """Return whether the store has another node's streams, whose departure would matter."""
+        if not self.reports_departures:
+            return False
+        intact, owners = await self._store.audit(self._id)
+        self._damaged |= not intact  # the store reports that only once
+        return bool(owners - {self._id})
+
     def record(self, stream: OpenStream, present: bool) -> None:
         """Queue the changes for a stream that opened or closed."""
         queue, opposite = (self._joined, self._left) if present else (self._left, self._joined)
