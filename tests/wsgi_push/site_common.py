@@ -21,6 +21,8 @@ OPTIONS = {
 }
 if callback := OPTIONS.pop("callback", None):
     OPTIONS[callback] = print
+if "history_size" in OPTIONS:
+    OPTIONS["namespaces"] = [Namespace(name="room", history_size=OPTIONS.pop("history_size"))]
 
 logging.basicConfig(level="WARNING", format="%(levelname)s %(name)s %(message)s")
 

@@ -60,6 +60,23 @@ def test_presence_lifts_the_default_limit(tmp_path, callback):
         assert "presence" in warning
 
 
+@pytest.mark.parametrize("framework", ["flask", "django"])
+def test_a_namespace_without_history_lifts_the_default_limit(tmp_path, framework):
+    with run_site(tmp_path, framework, "sync", history_size=0) as site:
+        assert count_streams(site, 30) == 30
+        wait_until(lambda: list_warnings(site))
+        (warning,) = list_warnings(site)
+        assert "history_size=0" in warning
+
+
+@pytest.mark.parametrize(
+    "options", [{"history_size": 1}, {"history_size": 0, "wsgi_max_streams": 25}]
+)
+def test_a_short_history_or_an_explicit_value_keeps_the_limit(tmp_path, options):
+    with run_site(tmp_path, "flask", "sync", **options) as site:
+        assert count_streams(site, 30) == 25
+
+
 def test_none_lifts_the_limit_without_a_warning(tmp_path):
     with run_site(tmp_path, "django", "sync", wsgi_max_streams=None) as site:
         assert count_streams(site, 30) == 30

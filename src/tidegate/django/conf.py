@@ -63,7 +63,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
     wsgi_max_streams: Annotated[int, msgspec.Meta(ge=1)] | Literal["auto"] | None = "auto"
     """The streams that one process pushes to, or ``None`` for no limit. Further clients poll.
 
-    ``"auto"`` means 25, or no limit if presence is configured.
+    ``"auto"`` means 25, or no limit with presence or a namespace without history.
     """
     wsgi_push: bool = False
     """Streams under gunicorn and uWSGI, where clients otherwise poll."""

@@ -91,7 +91,8 @@ class Live:
         wsgi_push: stream under gunicorn, uWSGI and ``flask run``, where clients otherwise poll. A
             stream holds no worker. It is authorized every ``max_age`` seconds, not at every poll.
         wsgi_max_streams: the streams that one process pushes to, or ``None`` for no limit. Further
-            clients poll. ``"auto"`` means 25, or no limit if presence is configured.
+            clients poll. ``"auto"`` means 25, or no limit with presence or a namespace without
+            history.
         poll_interval: the seconds between a client's polls, from 0.1 to 3,600. A busy process
             lengthens the interval.
         renew_sessions: let refreshes and streams renew the login session, as for a wall display.

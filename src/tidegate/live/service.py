@@ -153,7 +153,7 @@ class LiveService:
         self.gateway.namespaces.reserve(IDLE_NAMESPACE, Namespace())
         capacity = StreamCapacity(
             check_wsgi_max_streams(wsgi_max_streams),
-            has_presence=_has_presence(self.gateway.namespaces, options),
+            needs_push=_needs_push(self.gateway.namespaces, options),
         )
         self.pusher = Pusher(capacity) if check_wsgi_push(wsgi_push) else None
         scopes = Scopes(close_sessions, close_async_sessions, None)
@@ -438,10 +438,14 @@ def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
     return {name: options.pop(name) for name in OUTBOX_SETTINGS & options.keys()}
 
 
-def _has_presence(namespaces: Iterable[Namespace], options: Mapping[str, Any]) -> bool:
+def _needs_push(namespaces: Iterable[Namespace], options: Mapping[str, Any]) -> bool:
+    """A client that polls is missing from presence, and receives only stored events."""
     if any(options.get(name) is not None for name in _PRESENCE_CALLBACKS):
         return True
-    return any(namespace.presence or namespace.join_leave for namespace in namespaces)
+    return any(
+        namespace.presence or namespace.join_leave or namespace.history_size == 0
+        for namespace in namespaces
+    )
 
 
 def _check_max_connections(limit: object) -> int | None:

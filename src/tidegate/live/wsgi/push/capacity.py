@@ -26,16 +26,16 @@ class StreamCapacity:
 
     Args:
         max_streams: the option ``wsgi_max_streams``.
-        has_presence: whether the application tracks members. A client that polls is no member, so a
-            default limit would hide open tabs from the application.
+        needs_push: whether the application has presence or a namespace without history. Polls
+            serve neither, so a default limit would hide open tabs or drop their events.
     """
 
-    def __init__(self, max_streams: MaxStreams, *, has_presence: bool) -> None:
-        self._is_unlimited_for_presence = max_streams == "auto" and has_presence
+    def __init__(self, max_streams: MaxStreams, *, needs_push: bool) -> None:
+        self._is_default_lifted = max_streams == "auto" and needs_push
         self._limit: int | None
         if max_streams != "auto":
             self._limit = max_streams
-        elif has_presence:
+        elif needs_push:
             self._limit = None
         else:
             self._limit = DEFAULT_MAX_STREAMS
@@ -45,7 +45,7 @@ class StreamCapacity:
     def acquire(self) -> bool:
         """Count a stream until `release`, or return ``False`` if its client has to poll."""
         is_full = self._limit is not None and self._streams >= self._limit
-        if not self._has_warned and (is_full or self._is_unlimited_for_presence):
+        if not self._has_warned and (is_full or self._is_default_lifted):
             self._has_warned = True
             self._warn()
         if is_full:
@@ -59,10 +59,10 @@ class StreamCapacity:
 
     def _warn(self) -> None:
         enable_loggers()
-        if self._is_unlimited_for_presence:
+        if self._is_default_lifted:
             _LOG.warning(
                 "Streams are not limited, because clients that poll would be missing from "
-                "presence. %s",
+                "presence, and would miss the events of a namespace with history_size=0. %s",
                 _ADVICE,
             )
         else:
