@@ -27,6 +27,7 @@
 #               needs CPython >= 3.12 from the PATH, otherwise from conda-forge
 #   nats        nats-server 2.12 or later from the PATH, otherwise from conda-forge or built with Go
 #   promtool    Prometheus's rule checker
+#   nginx       nginx
 #   proxies     nginx and Caddy
 #   uwsgi       uWSGI, compiled into .venv
 #   npm         the npm packages pinned in js/ and tests/interop/
@@ -459,6 +460,7 @@ for need in "$@"; do
         orms) ORMS=1 ;;
         nats) need_nats ;;
         promtool) need_servers promtool:prometheus ;;
+        nginx) need_servers nginx:nginx ;;
         proxies) need_servers nginx:nginx caddy:caddy ;;
         uwsgi) UWSGI=1 ;;
         npm) NPM=1 ;;
