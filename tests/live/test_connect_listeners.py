@@ -87,6 +87,26 @@ async def test_a_database_error_is_never_skipped(database_url, live, engine, lis
         await deliver_event(database_url, live, engine)
 
 
+@pytest.mark.parametrize(
+    "arguments", [("SELECT %s", (1,)), ("SELECT 1; SELECT 2",)], ids=["parameter", "two"]
+)
+async def test_the_log_names_a_listener_that_fails_the_connection(
+    database_url, live, engine, listen, arguments, caplog, request
+):
+    def configure(connection, _record):
+        if is_async(connection):
+            connection.cursor().execute(*arguments)
+
+    configure.__qualname__ += request.node.name  # a process reports each name once
+    listen(configure)
+    for _ in range(2):
+        with pytest.raises(TidegateError):
+            await deliver_event(database_url, live, engine)
+    (warning,) = [message for message in caplog.messages if "connect listener" in message]
+    assert configure.__qualname__ in warning
+    assert "cannot open" in warning
+
+
 @on_sqlite
 @pytest.mark.parametrize("event", ["first_connect", "connect", "checkout", "checkin", "close"])
 @pytest.mark.parametrize("journal", ["DELETE", "WAL"])

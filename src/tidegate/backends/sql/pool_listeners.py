@@ -28,7 +28,8 @@ _DRIVER_MODULES: Final = ("asyncpg.", "asyncmy.")
 _OTHER_EVENTS: Final = ("first_connect", "checkout", "reset", "checkin", "close")
 _REFUSED_WRITE_CODES: Final = {8, 10}  # SQLITE_READONLY, and in WAL mode SQLITE_IOERR
 
-_reported: Final[set[str]] = set()  # the names of listeners, so the program's source bounds it
+# Each listener's name with the effect of its failure, so the program's source bounds the set.
+_reported: Final[set[tuple[str, str]]] = set()
 
 
 def guard_listeners(engine: sa.Engine) -> None:
@@ -69,8 +70,9 @@ def _call_connect_listener(dialect: sa.Dialect, listener: _Listener, *args: obje
         _call_unless_it_writes(listener, *args)
     except Exception as error:
         if any(_is_database_error(dialect, cause) for cause in _list_causes(error)):
+            _warn_once(listener, dialect.driver, "cannot open while it fails", error)
             raise
-        _warn_once(listener, dialect.driver, error)
+        _warn_once(listener, dialect.driver, "continue without it", error)
 
 
 def _call_unless_it_writes(listener: _Listener, *args: object) -> None:
@@ -93,13 +95,13 @@ def _is_database_error(dialect: sa.Dialect, error: BaseException | None) -> bool
     return isinstance(error, kinds) or type(error).__module__.startswith(_DRIVER_MODULES)
 
 
-def _warn_once(listener: Any, driver: str, error: Exception) -> None:
+def _warn_once(listener: Any, driver: str, effect: str, error: Exception) -> None:
     named = listener if hasattr(listener, "__qualname__") else type(listener)
     name = f"{named.__module__}.{named.__qualname__}"
-    if name not in _reported:
-        _reported.add(name)
+    if (name, effect) not in _reported:
+        _reported.add((name, effect))
         _LOG.warning(
-            "The connect listener %s fails on Tidegate's own %s connections, which continue "
-            "without it. Register it on your engine instead of the Engine class. It raised %r.",
-            *(name, driver, error),
+            "The connect listener %s fails on Tidegate's own %s connections, which %s. "
+            "Register it on your engine instead of the Engine class. It raised %r.",
+            *(name, driver, effect, error),
         )
