@@ -25,6 +25,15 @@ def refusal(folder, text, **more):
     return str(caught.value)
 
 
+@pytest.mark.slow
+def test_a_file_full_of_namespaces_loads(tmp_path):
+    """A scan of all settings for each namespace would take minutes."""
+    sizes = range(25_000)
+    text = "[namespaces]\n" + "".join(f"n{size}.history_size = {size}\n" for size in sizes)
+    namespaces = load(tmp_path, text).namespaces
+    assert namespaces == tuple(Namespace(name=f"n{size}", history_size=size) for size in sizes)
+
+
 def test_no_sources_give_defaults():
     assert load_config(environ={}) == Config()
     assert load_config(environ={}).namespaces == ()

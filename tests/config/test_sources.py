@@ -1,5 +1,6 @@
 import os
 import sys
+import tomllib
 
 import pytest
 from hypothesis import given
@@ -52,6 +53,51 @@ def test_invalid_file_is_rejected(tmp_path, content, problem):
     message = refusal(read_file, path)
     assert message.startswith(f"{path}: ")
     assert problem in message
+
+
+DOTTED = "a." * 20_000 + "a"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        f"{DOTTED} = 1",
+        f"[{DOTTED}]",
+        f"[[{DOTTED}]]",
+        f"b = {{ {DOTTED} = 1 }}",
+        "a . " * 20_000 + "a = 1",
+        '"=,#".' * 20_000 + "a = 1",
+        "''." * 20_000 + "a = 1",
+        rf'b = {{ c = "\\", d = """x"""", {DOTTED} = 1 }}',
+        rf"b = {{ c = '\', d = '''x'''', {DOTTED} = 1 }}",
+    ],
+    ids=lambda line: line[:12],
+)
+def test_a_deeply_dotted_key_is_rejected(tmp_path, line):
+    path = tmp_path / "tidegate.toml"
+    path.write_text(f'# not a string: """\n{line}\n')
+    assert "line 2 has a key or value with more than 16 dots" in refusal(read_file, path)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"# {DOTTED}",
+        f"b = 1 # it's {DOTTED}",
+        f'b = "\\"{DOTTED}"',
+        f"b = '{DOTTED}'",
+        f'b = """\\\n""\\"\n{DOTTED} = 1\n"""',
+        f"b = '''\n''\n{DOTTED} = 1\n'''",
+        f'[namespaces."{DOTTED}"]',
+        f"b = [{'1.5, ' * 100}]",
+        "".join(f"namespaces.n{number}.history_ttl = 1.5\n" for number in range(100)),
+    ],
+    ids=lambda text: text[:12],
+)
+def test_other_dots_are_not_counted(tmp_path, text):
+    path = tmp_path / "tidegate.toml"
+    path.write_text(text)
+    assert read_file(path) == tomllib.loads(text)
 
 
 def test_a_message_about_a_file_has_none_of_its_content(tmp_path):

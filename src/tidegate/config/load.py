@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -147,19 +148,18 @@ def _nested(settings: Mapping[tuple[str, ...], Setting], name: str, kind: type[_
     return kind(**own)
 
 
-def _section(settings: Mapping[tuple[str, ...], Setting], *path: str) -> dict[str, Any]:
-    depth = len(path)
-    return {
-        key[depth]: setting.value
-        for key, setting in settings.items()
-        if key[:depth] == path and len(key) > depth
-    }
+def _section(settings: Mapping[tuple[str, ...], Setting], name: str) -> dict[str, Any]:
+    return {path[1]: setting.value for path, setting in settings.items() if path[0] == name}
 
 
 def _namespaces(settings: Mapping[tuple[str, ...], Setting]) -> Iterable[Namespace]:
+    options: defaultdict[str, dict[str, Any]] = defaultdict(dict)  # by namespace
+    for path, setting in settings.items():
+        if path[0] == "namespaces" and len(path) == 3:
+            options[path[1]][path[2]] = setting.value
     for path, setting in settings.items():
         if path[0] == "namespaces" and len(path) == 2:
             try:
-                yield Namespace(name=path[1], **_section(settings, *path))
+                yield Namespace(name=path[1], **options[path[1]])
             except ValueError as error:
                 raise ConfigError(f"{setting.where}: {error}") from None
