@@ -58,11 +58,11 @@ class Script:
         await self.log_in()
         await self.write_as_another_user()
         await self.open_a_page_that_counts_hits()
-        await self.read_during_an_export()
         await self.keep_a_message()
         await self.count_the_hits()
         await self.visit_and_stay_idle()
         await self.list_what_is_installed()
+        await self.read_during_an_export()
         await self.log_out_during_a_refresh()
         await self.stop_with_an_open_tab()
         log = self._site.read_log()
@@ -92,13 +92,6 @@ class Script:
         self._popular_tab = await self._context.new_page()
         self._popular_since = time.monotonic()
         await self._visit(self._popular_tab, "/popular")
-
-    async def read_during_an_export(self):
-        with self._site.hold("slow") as is_waiting:
-            export = asyncio.create_task(self._send_as_bob("GET", "/export?name=slow"))
-            self.seen["the export has started"] = await wait_for(is_waiting)
-            await self._send_as_bob("GET", "/export?name=quick")
-        await export
 
     async def keep_a_message(self):
         """Leave a message in Ada's session. It is for her next visit, and not for the refresh."""
@@ -143,6 +136,17 @@ class Script:
                 "pg_stat_activity WHERE datname = current_database() "
                 "AND starts_with(application_name, 'tidegate')"
             )
+
+    async def read_during_an_export(self):
+        """Run it only while no tab refreshes, because these pages write.
+
+        Without WAL, the export's open transaction keeps any writer from committing.
+        """
+        with self._site.hold("slow") as is_waiting:
+            export = asyncio.create_task(self._send_as_bob("GET", "/export?name=slow"))
+            self.seen["the export has started"] = await wait_for(is_waiting)
+            await self._send_as_bob("GET", "/export?name=quick")
+        await export
 
     async def log_out_during_a_refresh(self):
         with self._site.hold("refresh") as is_waiting:
