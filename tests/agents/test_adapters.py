@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,6 +13,7 @@ from starlette.requests import Request
 
 from tidegate import Gateway
 from tidegate.integrations import ag_ui, ai_sdk, openai
+from tidegate.integrations.ui_messages import build_message
 from tidegate.runs import Runs
 
 BODY = {"threadId": "t", "runId": "r", "messages": []}
@@ -301,3 +303,70 @@ async def test_the_documented_route_streams_the_answer_of_a_worker(runs, has_pre
     chunks = await read_chunks(response)
     assert (chunks[0]["messageId"], chunks[-1]["type"]) == ("answer", "finish")
     assert [chunk["delta"] for chunk in chunks if "delta" in chunk] == ["New."]
+
+
+def build_data(name, value, kind="data-row"):
+    return {"type": kind, "id": name, "data": value}
+
+
+async def test_a_data_part_is_updated_by_its_type_and_id(runs):
+    body = {"messages": [ANSWER | {"parts": [build_data("posted", 0), build_data([], 0)]}]}
+    chunks = [
+        build_data("posted", 1),
+        build_data("posted", 2, "data-other"),
+        {"type": "start-step"},
+        build_data("removed", 3),
+        {"type": "reset-step"},
+        build_data("removed", 4),
+        build_data("removed", 5),
+        build_data("posted", 6) | {"transient": True},
+    ]
+    _, output, _ = await play(runs, ai_sdk, *chunks, body=body)
+    assert [part.get("data") for part in output["parts"]] == [1, 0, 2, None, 5]
+
+
+def test_the_work_for_data_parts_is_linear():
+    def count_lines(parts):
+        chunks = [build_data(str(number), 0) for number in range(parts)] * 2
+        lines = 0
+
+        def trace(*_):
+            nonlocal lines
+            lines += 1
+            return trace
+
+        previous = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            message = build_message({"parts": []}, chunks)
+        finally:
+            sys.settrace(previous)
+        assert len(message["parts"]) == parts
+        return lines
+
+    assert count_lines(1000) < 15 * count_lines(100)
+
+
+@pytest.mark.parametrize("depth", [100, 900, 5000])
+@pytest.mark.parametrize("origin", ["posted", "streamed"])
+async def test_a_deeply_nested_tool_input_is_saved_as_text(runs, origin, depth):
+    text = "[" * depth + "]" * depth
+    call = {"toolCallId": "c", "toolName": "locate"}
+    if origin == "posted":
+        part = call | {"type": "dynamic-tool", "state": "input-streaming", "rawInput": text}
+        body = {"messages": [ANSWER | {"parts": [part]}]}
+        status, output, _ = await play(runs, ai_sdk, "After.", body=body)
+    else:
+        first = call | {"type": "tool-input-start"}
+        second = call | {"type": "tool-input-delta", "inputTextDelta": text}
+        status, output, _ = await play(runs, ai_sdk, first, second, "After.")
+    tool, answer = output["parts"]
+    assert (status, answer["text"], tool["rawInput"]) == ("finished", "After.", text)
+    assert ("input" in tool) == (depth == 100)
+
+
+async def test_deeply_nested_metadata_does_not_prevent_the_save(runs):
+    metadata = json.loads('{"a":' * 600 + "1" + "}" * 600)
+    chunk = {"type": "message-metadata", "messageMetadata": metadata}
+    status, output, _ = await play(runs, ai_sdk, chunk, chunk, "After.")
+    assert (status, read_text(ai_sdk, output)) == ("finished", "After.")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import secrets
 from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
@@ -22,6 +23,7 @@ from tidegate.integrations.common import (
     pick,
     read_type,
     to_chunk,
+    warn_of_foreign_chunk,
 )
 from tidegate.runs import RunProtocol, blocking
 from tidegate.runs.claims import StartRules
@@ -38,6 +40,14 @@ if TYPE_CHECKING:
 
 __all__ = ["PROTOCOL", "connect", "discard", "resume", "start", "stop", "stream", "sync"]
 
+# EventType of the package ag-ui-protocol, and the older THINKING_* types, which clients convert.
+_EVENT_TYPES: Final = re.compile(
+    r"(TEXT|REASONING)_MESSAGE_(START|CONTENT|END|CHUNK)|TOOL_CALL_(START|ARGS|END|CHUNK|RESULT)"
+    r"|(STATE|ACTIVITY)_(SNAPSHOT|DELTA)|MESSAGES_SNAPSHOT|RAW|CUSTOM"
+    r"|(RUN|SUBAGENT)_(STARTED|FINISHED|ERROR)|STEP_(STARTED|FINISHED)"
+    r"|REASONING_(START|END|ENCRYPTED_VALUE)"
+    r"|THINKING_(START|END)|THINKING_TEXT_MESSAGE_(START|CONTENT|END)"
+)
 _TEXT_DELTAS: Final = ("TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_CHUNK")
 _REASONING_DELTAS: Final = ("REASONING_MESSAGE_CONTENT", "REASONING_MESSAGE_CHUNK")
 _TOOL_DELTAS: Final = ("TOOL_CALL_ARGS", "TOOL_CALL_CHUNK")
@@ -305,6 +315,8 @@ async def _convert(body: Chunk, source: AsyncIterator[Any]) -> Items:
             text_id = None
         event = to_chunk(item)
         kind = read_type(event)
+        if not _EVENT_TYPES.fullmatch(kind):
+            warn_of_foreign_chunk("AG-UI", kind)
         if kind == "RUN_ERROR":
             raise build_failure(event.get("message"), event.get("code"))
         if kind == "RUN_FINISHED":
@@ -328,8 +340,9 @@ class _Thread:
 
     def __init__(self, messages: list[Chunk]) -> None:
         self.messages = messages
-        # The latest message or tool call. A chunk event without an id continues it.
-        self._open: Chunk = {}
+        # The latest event with an id of each subagent, or of None for the main agent, until its
+        # message or tool call ends. A chunk event without an id continues it.
+        self._open: dict[str | None, Chunk] = {}
 
     def apply(self, event: Chunk) -> None:
         # The client rejects a malformed event. The other messages are still worth saving.
@@ -348,19 +361,29 @@ class _Thread:
         if kind == "TOOL_CALL_RESULT":
             target = self._add_result(event)
         elif kind.startswith("TOOL_CALL_"):
-            target = self._open = self._open_call(event)
+            target = self._open_call(event)
             if kind == "TOOL_CALL_START":
                 target["function"]["arguments"] = ""
             target["function"]["arguments"] += event.get("delta") or ""
         elif kind.startswith(("TEXT_MESSAGE_", "REASONING_MESSAGE_")):
             role = event.get("role") or ("assistant" if kind.startswith("TEXT") else "reasoning")
-            message_id = event.get("messageId") or self._open["id"]
-            target = self._open = self._open_message(message_id, role, event)
+            target = self._open_message(self._resolve_id(event, "messageId"), role, event)
             target["content"] = (target.get("content") or "") + (event.get("delta") or "")
         else:
             return
         if event.get("metadata"):
             target["metadata"] = target.get("metadata", {}) | event["metadata"]
+
+    def _resolve_id(self, event: Chunk, field: str) -> Any:
+        agent = event.get("subagentRunId")
+        if not event.get(field):
+            # A subagent's chunk may also omit the subagent, if no other can be meant.
+            candidates = [self._open.get(agent, {}), *reversed(self._open.values())]
+            return [earlier[field] for earlier in candidates if field in earlier][0]  # noqa: RUF015
+        self._open.pop(agent, None)
+        if not event["type"].endswith("_END"):
+            self._open[agent] = event
+        return event[field]
 
     def _replace(self, snapshot: list[Chunk]) -> None:
         new = {message["id"]: message for message in snapshot}
@@ -382,7 +405,7 @@ class _Thread:
         return [call for message in self.messages for call in message.get("toolCalls") or ()]
 
     def _open_call(self, event: Chunk) -> Chunk:
-        call_id = event.get("toolCallId") or self._open["id"]
+        call_id = self._resolve_id(event, "toolCallId")
         if not (call := _find(self._list_calls(), call_id)):
             function = {"name": event["toolCallName"], "arguments": ""}
             call = {"id": call_id, "type": "function", "function": function}
@@ -410,24 +433,33 @@ def _find(entities: list[Chunk], entity_id: str) -> Chunk:
 
 
 class _ReplayRewriter:
-    """Rewrites a run's events for a client that may have received some of them before."""
+    """Rewrites a run's events for a client that may have received some of them before.
+
+    Clients execute tools on ``TOOL_CALL_*`` events, so an ended run's calls and results arrive in
+    one snapshot at its end. A snapshot does not reorder the messages that a client has. An empty
+    text message therefore holds the place of each message that the withheld events would create.
+    """
 
     def __init__(self, run: Run) -> None:
         self._ended = run.status != "running"
         self._thread = _Thread([])  # What the client should have by now.
         self._outdated = False  # Tool calls were withheld, so the client needs a snapshot.
+        self._placeholders: list[Chunk] = []  # Sent before the next event, unless it is the last.
         self._reasoning = False  # The client's earlier reasoning has been removed.
 
     def rewrite(self, event: Chunk) -> Iterator[Chunk]:
         kind = str(event.get("type"))
         if self._ended and kind.startswith("TOOL_CALL_"):
-            # Clients execute tools on these events. A snapshot adds the calls without them.
-            self._thread.apply(event)
-            self._outdated = True
+            self._withhold(event)
             return
-        if self._outdated:
+        if self._outdated and kind in ("RUN_FINISHED", "RUN_ERROR"):
             self._outdated = False
             yield self._snapshot()
+        else:
+            yield from self._placeholders
+        self._placeholders.clear()
+        if kind == "MESSAGES_SNAPSHOT":
+            self._outdated = False
         if kind.startswith("REASONING_MESSAGE_") and not self._reasoning:
             # Only a snapshot with reasoning removes the reasoning that the client already has.
             self._reasoning = True
@@ -438,6 +470,18 @@ class _ReplayRewriter:
             event["outcome"].pop("pendingToolCallIds", None)
         yield event
         self._thread.apply(event)
+
+    def _withhold(self, event: Chunk) -> None:
+        self._outdated = True
+        messages = self._thread.messages
+        count = len(messages)
+        self._thread.apply(event)
+        if len(messages) > count:
+            # A result has its own id. A call's new message is the last.
+            message_id = event.get("messageId") or messages[-1]["id"]
+            ids = {"messageId": message_id} | pick(event, "subagentRunId")
+            self._placeholders.append({"type": "TEXT_MESSAGE_START", "role": "assistant"} | ids)
+            self._placeholders.append({"type": "TEXT_MESSAGE_END"} | ids)
 
     def _snapshot(self, *more: Chunk) -> Chunk:
         return {"type": "MESSAGES_SNAPSHOT", "messages": [*self._thread.messages, *more]}

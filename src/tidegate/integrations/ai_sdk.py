@@ -25,8 +25,9 @@ from tidegate.integrations.common import (
     handle_unavailable,
     read_type,
     to_chunk,
+    warn_of_foreign_chunk,
 )
-from tidegate.integrations.ui_messages import build_message, split_message
+from tidegate.integrations.ui_messages import build_message, is_chunk_type, split_message
 from tidegate.runs import RunProtocol, blocking
 from tidegate.runs.claims import StartRules
 from tidegate.runs.follow_stream import FollowProtocol
@@ -460,6 +461,8 @@ async def _convert(message_id: str, meta: Chunk, source: AsyncIterator[Any]) -> 
                 yield "message", {"type": "message-metadata", "messageMetadata": metadata}
             # pydantic-ai's "done" stands for [DONE].
             case kind if kind not in {"start", "done"}:
+                if not is_chunk_type(kind):
+                    warn_of_foreign_chunk("AI SDK", kind)
                 yield "message", chunk
     if text_id is not None:
         yield "message", {"type": "text-end", "id": text_id}

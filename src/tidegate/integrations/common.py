@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, Final, ParamSpec
@@ -43,6 +44,8 @@ Save = Callable[[str, Any], Awaitable[object]]
 
 P = ParamSpec("P")
 
+_log: Final = logging.getLogger("tidegate.runs")
+
 # Fields that hold the application's JSON, in which null is a value.
 _PAYLOADS: Final = frozenset({"data", "input", "output", "result", "snapshot", "state", "value"})
 
@@ -83,6 +86,22 @@ def read_type(chunk: Chunk) -> str:
             f"a model's text deltas as strings."
         )
     return kind
+
+
+def warn_of_foreign_chunk(protocol: str, kind: object) -> None:
+    """Log once per type that a protocol lacks. A newer client may know it, so it is still sent."""
+    _warn_once(protocol, str(kind)[:100])
+
+
+@lru_cache(maxsize=256)
+def _warn_once(protocol: str, kind: str) -> None:
+    _log.warning(
+        "a source has yielded a chunk of type %r, which is not part of the %s protocol. The client "
+        "may reject it, and the saved answer may lack its text. Yield the model's text as strings, "
+        "or convert its chunks to the protocol's. Logged once per type.",
+        kind,
+        protocol,
+    )
 
 
 def _omit_absent(model: Any, dumped: Any) -> None:

@@ -15,6 +15,7 @@ from tidegate.integrations.common import (
     encode_chunk,
     handle_unavailable,
     to_chunk,
+    warn_of_foreign_chunk,
 )
 from tidegate.runs import RunProtocol, blocking
 from tidegate.runs.claims import StartRules
@@ -182,6 +183,9 @@ async def _convert(base: Chunk, source: AsyncIterator[Any]) -> Items:
                 raise build_failure(error.get("message"), error.get("code"))
             if error:
                 raise build_failure(error)
+            if "choices" not in chunk:
+                kind = chunk.get("type") or chunk.get("object") or type(item).__name__
+                warn_of_foreign_chunk("Chat Completions", kind)
             for choice in chunk.get("choices") or ():
                 finished |= bool(choice.get("finish_reason"))
                 if (choice.get("delta") or {}).get("role"):

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Hashable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate._internal.serialization import is_too_deep
 from tidegate.integrations.common import Chunk, pick
 
 if TYPE_CHECKING:
@@ -27,6 +30,11 @@ _TOOL_STATES: Final = {
     "tool-output-error": "output-error",
     "tool-output-denied": "output-denied",
 }
+# With those above and "data-*", these are the types of uiMessageChunkSchema in the package ai.
+_OTHER_TYPES: Final = re.compile(
+    r"(text|reasoning)-(start|delta|end)|(start|finish|reset)-step"
+    r"|start|finish|abort|error|message-metadata"
+)
 _CALL_FIELDS: Final = ("toolCallId", "title", "toolMetadata", "providerExecuted")
 _RESULT_FIELDS: Final = ("output", "errorText", "preliminary")
 # The fields of an approval request, and their names in the part's approval.
@@ -40,21 +48,40 @@ _APPROVAL_FIELDS: Final = {
 }
 
 
+def is_chunk_type(kind: str) -> bool:
+    """Return whether the protocol has chunks of this type."""
+    if kind in _WHOLE_PARTS or kind in _TOOL_STATES or kind.startswith("data-"):
+        return True
+    return _OTHER_TYPES.fullmatch(kind) is not None
+
+
 def build_message(message: Chunk, chunks: Iterable[Chunk]) -> Chunk:
     """Apply chunks to a UI message in place, and return it. Unusable chunks are ignored."""
-    texts: dict[tuple[str, Any], Chunk] = {}
+    # The text, reasoning and data parts that a later chunk can update, by their type and id.
+    by_id: dict[tuple[str, Any], Chunk] = {}
+    for part in message["parts"]:
+        if key := _identify_data(part):
+            by_id.setdefault(key, part)
     for chunk in chunks:
         # The client rejects such a chunk. The rest of the answer is still worth saving.
-        with suppress(AttributeError, LookupError, TypeError):
-            _apply(message, texts, chunk)
+        with suppress(AttributeError, LookupError, RecursionError, TypeError):
+            _apply(message, by_id, chunk)
     for part in message["parts"]:
         if part.get("state") == "input-streaming":
-            with suppress(KeyError, TypeError, ValueError):
-                part["input"] = json.loads(part["rawInput"])
+            with suppress(AttributeError, KeyError, RecursionError, ValueError):
+                # The application must be able to encode the message again.
+                if not is_too_deep(part["rawInput"].encode(errors="replace")):
+                    part["input"] = json.loads(part["rawInput"])
     return message
 
 
-def _apply(message: Chunk, texts: dict[tuple[str, Any], Chunk], chunk: Chunk) -> None:
+def _identify_data(part: Chunk) -> tuple[str, Any] | None:
+    if part["type"].startswith("data-") and "id" in part and isinstance(part["id"], Hashable):
+        return part["type"], part["id"]
+    return None
+
+
+def _apply(message: Chunk, by_id: dict[tuple[str, Any], Chunk], chunk: Chunk) -> None:
     parts = message["parts"]
     kind = chunk["type"]
     family, _, phase = kind.partition("-")
@@ -64,25 +91,38 @@ def _apply(message: Chunk, texts: dict[tuple[str, Any], Chunk], chunk: Chunk) ->
         if phase == "start":
             own_id = pick(chunk, "id") if family == "reasoning" else {}
             parts.append({"type": family, **own_id, "text": ""})
-            texts[family, chunk["id"]] = parts[-1]
-        part = texts[family, chunk["id"]]
+            by_id[family, chunk["id"]] = parts[-1]
+        part = by_id[family, chunk["id"]]
         part["text"] += chunk.get("delta", "")
         part["state"] = "done" if phase == "end" else "streaming"
         part |= pick(chunk, "providerMetadata", "citations")
     elif kind in _TOOL_STATES:
         _update_tool(_find_tool(parts, chunk), chunk)
     elif family == "data" and not chunk.get("transient"):
-        key = pick(chunk, "type", "id")
-        if "id" in key and (same := [part for part in parts if pick(part, "type", "id") == key]):
-            same[0]["data"] = chunk["data"]
-        else:
-            parts.append(dict(chunk))
+        _update_data(parts, by_id, chunk)
     elif kind == "start-step":
         parts.append({"type": "step-start"})
     elif kind == "reset-step":
-        del parts[_find_step(parts) :]
+        _reset_step(parts, by_id)
     elif chunk.get("messageMetadata") is not None:
         message["metadata"] = _merge_metadata(message.get("metadata"), chunk["messageMetadata"])
+
+
+def _update_data(parts: list[Chunk], by_id: dict[tuple[str, Any], Chunk], chunk: Chunk) -> None:
+    key = _identify_data(chunk)
+    if key in by_id:
+        by_id[key]["data"] = chunk["data"]
+        return
+    parts.append(dict(chunk))
+    if key:
+        by_id[key] = parts[-1]
+
+
+def _reset_step(parts: list[Chunk], by_id: dict[tuple[str, Any], Chunk]) -> None:
+    while parts and parts[-1]["type"] != "step-start":
+        part = parts.pop()
+        if (key := _identify_data(part)) and by_id.get(key) is part:
+            del by_id[key]
 
 
 def _find_step(parts: list[Chunk]) -> int:
