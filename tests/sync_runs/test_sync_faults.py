@@ -201,7 +201,7 @@ def test_stream_with_context_is_saved_if_a_middleware_drops_the_response(site, m
         return ai_sdk.sync.stream(site.live.runs, request, "chat", source, **site.options)
 
     has_returned = threading.Event()
-    monkeypatch.setattr("tidegate.live.wsgi.views._VIEW_SECONDS", 0)
+    monkeypatch.setattr("tidegate.live.wsgi.request_context._VIEW_SECONDS", 0)
     environ = EnvironBuilder("/contextual", method="POST").get_environ()
     with appcontext_pushed.connected_to(wait_for_the_view, site.app):
         dropped = site.app(environ, lambda *_: None)

@@ -69,11 +69,19 @@ def to_async(source: Source) -> ClosableIterator:
 
 async def close_source(source: ClosableIterator) -> None:
     """Close a source within `CLEANUP_SECONDS`, and only log a failure."""
+    deadline = asyncio.timeout(CLEANUP_SECONDS)
     try:
-        async with asyncio.timeout(CLEANUP_SECONDS):
+        async with deadline:
             await source.aclose()
     except Exception:  # noqa: BLE001 - must not replace the outcome of a run or of its start
-        _log.exception("cannot close the source of a run")
+        if deadline.expired():
+            _log.warning(
+                "the source of a run has not closed within %g s, because a read or its cleanup "
+                "is blocked. Give your model's SDK a timeout",
+                CLEANUP_SECONDS,
+            )
+        else:
+            _log.exception("cannot close the source of a run")
 
 
 def start_source(source: ClosableIterator, scope: ThreadScope, threads: ExitStack) -> None:

@@ -16,6 +16,7 @@ from tidegate.gateway.views import Views
 from tidegate.live.runtime import Runtime
 from tidegate.live.wsgi.push.answers import AnswerBody, check_capacity
 from tidegate.live.wsgi.push.opening import build_scope
+from tidegate.live.wsgi.request_context import protect_request_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.views import ThreadScope
 
 _START_SECONDS: Final = 10.0
-_VIEW_SECONDS: Final = 10.0
 
 
 class ViewRequest(NamedTuple):
@@ -73,6 +73,7 @@ class TestableViews(Views):
         with self._lock:
             if self._test_runtime is None or not self._test_runtime.usable:
                 runtime = self._test_runtime = Runtime(_TestService())
+                runtime.service.gateway.views = self
                 runtime.submit(runtime.service.start()).result(_START_SECONDS)
             return self._test_runtime.service.gateway
 
@@ -95,8 +96,8 @@ class FlaskViews(TestableViews):
         app = _find_app()
         if app is None:
             return nullcontext
-        if getattr(source, "__qualname__", "").startswith("stream_with_context."):
-            return _build_scope_after_view()
+        if source is not None and self.is_wsgi_request():
+            protect_request_context()
         scope: ThreadScope = app.app_context
         return scope
 
@@ -118,25 +119,6 @@ class FlaskViews(TestableViews):
         if isinstance(body, AnswerBody):
             body.try_to_push(request.environ)
         return app.response_class(body, status=status, headers=headers)
-
-
-def _build_scope_after_view() -> ThreadScope:
-    """Delay a generator that enters the request's context, which is not thread-safe."""
-    app = _find_app()
-    has_ended = threading.Event()
-
-    def watch(response: Any) -> Any:
-        response.call_on_close(has_ended.set)
-        if isinstance(response.response, AnswerBody):
-            response.response.on_iteration = has_ended.set
-        return response
-
-    def create_scope() -> Any:
-        has_ended.wait(_VIEW_SECONDS)  # a middleware may drop the response
-        return app.app_context()
-
-    sys.modules["flask"].after_this_request(watch)
-    return create_scope
 
 
 def _find_app() -> Any:

@@ -59,7 +59,6 @@ class AnswerBody(Pipe):
         super().__init__(response, scope)
         self._loop = loop
         # The request's state.
-        self.on_iteration: Callable[[], None] = lambda: None
         self._environ: Mapping[str, Any] = {}
         self._push: PushBody | None = None  # unless the worker has to stream
         self._is_handed_over = False
@@ -101,7 +100,6 @@ class AnswerBody(Pipe):
             _warn_about_held_worker(str(cause))
 
     def __iter__(self) -> Iterator[bytes]:
-        self.on_iteration()
         for piece in self._push or ():  # noqa: UP028 - `yield from` could close it in any thread
             yield piece
         if self._push is None:

@@ -1,0 +1,211 @@
+"""Keeps a run's source from leaving a Flask request's context, and so its login, in the worker.
+
+A Flask context has one stack of pushes for all threads, and a thread can pop only its own push. If
+the worker's last pop fails or never comes, the worker's next requests reuse the context's ``g``.
+``stream_with_context`` causes that in two ways, and a wrapper can hide it inside any source:
+
+- Flask 3.1.2 and 3.1.3 push when the generator is first read, in the source's thread, while the
+  view may still run. That thread now waits for the view's end, and then enters a copy.
+- Other versions push in the view, and pop when the generator ends. We pop those pushes at once,
+  and the source fails. If the generator belongs to the view's own response instead, that response
+  gets a push of ours.
+
+A plain generator neither pushes nor pops, so nothing here affects it. Only the context objects of
+a request that starts a run are changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+import threading
+import weakref
+from contextlib import suppress
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate.live.wsgi.push.answers import AnswerBody
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterable
+
+_LOG: Final = logging.getLogger("tidegate.live")
+_VIEW_SECONDS: Final = 10.0
+"""The longest that a source waits for its view, which may itself be waiting for the run."""
+
+
+def protect_request_context() -> None:
+    """Call this in a view, before another thread receives a source."""
+    flask_globals = vars(sys.modules["flask.globals"])
+    app_proxy = flask_globals["app_ctx"]
+    request_proxy = flask_globals.get("request_ctx", app_proxy)  # Flask 3.2 merges the two
+    guard = getattr(request_proxy.pop, "__self__", None)
+    if not isinstance(guard, _RequestGuard):
+        guard = _RequestGuard(request_proxy, app_proxy)
+    guard.take_over_pushes()
+
+
+class _Guard:
+    """Overrides ``push`` and ``pop`` of one context, so that other threads enter copies of it.
+
+    Args:
+        proxy: Flask's proxy of the calling thread's context of this kind.
+        view_end: set when the worker has left the request.
+    """
+
+    def __init__(self, context: Any, proxy: Any, view_end: threading.Event) -> None:
+        self._context = context
+        self._proxy = proxy
+        self._view_end = view_end
+        # Known after the first pop, because an async view runs in another thread than its worker.
+        self._worker: threading.Thread | None = None
+        context.push = self.push
+        context.pop = self.pop
+
+    def push(self) -> None:
+        # A test client or a streamed response makes the worker enter the context again.
+        is_worker = threading.current_thread() is self._worker
+        if is_worker or _resolve(self._proxy) is self._context:
+            type(self._context).push(self._context)
+            return
+        if not _is_in_event_loop():
+            self._view_end.wait(_VIEW_SECONDS)
+            self._view_end.set()  # so that the request's other context does not wait again
+        original = self._context
+        copy = original.copy() if hasattr(original, "copy") else original.app.app_context()
+        for name in "g", "flashes":
+            if hasattr(original, name):
+                setattr(copy, name, getattr(original, name))
+        copy.tidegate_original = original
+        copy.push()
+
+    def pop(self, exc: BaseException | None = None) -> None:
+        current = _resolve(self._proxy)
+        if current is self._context:
+            self._worker = threading.current_thread()
+            self._pop_in_worker(exc)
+        elif getattr(current, "tidegate_original", None) is self._context:
+            current.pop(exc)
+        elif not isinstance(exc, GeneratorExit):  # a close or a collection, which harms nothing
+            raise RuntimeError(
+                "a run's source was wrapped in stream_with_context, which cannot move to another "
+                "thread here. Remove it, and read the request in the view. It works only on "
+                "Flask 3.1.2 and 3.1.3, in a source that the view has not begun to read."
+            )
+
+    def _pop_in_worker(self, exc: BaseException | None) -> None:
+        type(self._context).pop(self._context, exc)
+
+
+class _RequestGuard(_Guard):
+    """Also makes sure that the worker's pop leaves no push behind."""
+
+    def __init__(self, proxy: Any, app_proxy: Any) -> None:
+        context = _resolve(proxy)
+        super().__init__(context, proxy, threading.Event())
+        # The application context that ends with this request, if it is a separate object. The
+        # current one differs if the view has pushed another.
+        pushes = getattr(context, "_cv_tokens", None)
+        self._app_context = pushes[0][1] if pushes else None
+        for app_context in {self._app_context, _resolve(app_proxy)} - {None, context}:
+            _Guard(app_context, app_proxy, self._view_end)
+        self._has_taken_over = False  # a generator will pop a push that no longer exists
+        # Weak, because a middleware may drop the response, and only its collection pops then.
+        self._body: weakref.ref[Any] | None = None
+        sys.modules["flask"].after_this_request(self._give_push_to_response)
+
+    def take_over_pushes(self) -> None:
+        """Pop what generators have pushed. Flask tears down only at the last pop."""
+        self._has_taken_over |= _pop_extra_pushes(self._context)
+
+    def push(self) -> None:
+        if not self._is_reading_body():  # which has the context already
+            super().push()
+
+    def _is_reading_body(self) -> bool:
+        """Return whether the caller is a generator inside `_stream_in_context`."""
+        body = None if self._body is None else self._body()
+        return body is not None and body.gi_running and _resolve(self._proxy) is self._context
+
+    def _give_push_to_response(self, response: Any) -> Any:
+        """Keep the context for a streamed response, in which the generator may be."""
+        self.take_over_pushes()
+        is_own_stream = response.is_streamed and not isinstance(response.response, AnswerBody)
+        if self._has_taken_over and is_own_stream:
+            body = self._stream_in_context(response.response)
+            next(body)
+            self._body = weakref.ref(body)
+            response.response = body
+        return response
+
+    def _stream_in_context(self, body: Iterable[Any]) -> Generator[Any, None, None]:
+        self.push()
+        try:
+            yield None  # from here on, a close or a collection pops
+            yield from body
+        finally:
+            try:
+                getattr(body, "close", lambda: None)()
+            finally:
+                if _resolve(self._proxy) is self._context:
+                    self._pop_once(sys.exception())
+
+    def _pop_in_worker(self, exc: BaseException | None) -> None:
+        if self._is_reading_body():
+            return  # `push` has skipped this pop's push, or `take_over_pushes` has removed it
+        if isinstance(exc, GeneratorExit):
+            if self._has_taken_over and _count_pushes(self._context) == 1:
+                return  # the remaining push is the view's
+        elif exc is not None and not self._view_end.is_set():
+            self.take_over_pushes()  # the view has failed, perhaps without a response
+        self._pop_once(exc)
+
+    def _pop_once(self, exc: BaseException | None) -> None:
+        is_last = _count_pushes(self._context) == 1
+        try:
+            if is_last and self._app_context is not None:
+                _pop_extra_pushes(self._app_context)
+            super()._pop_in_worker(exc)
+        finally:
+            if is_last:
+                self._view_end.set()
+
+
+def _resolve(proxy: Any) -> Any:
+    with suppress(RuntimeError):  # the caller has no context
+        return proxy._get_current_object()  # noqa: SLF001 - documented by Werkzeug
+    return None
+
+
+def _pop_extra_pushes(context: Any) -> bool:
+    """Leave only the first push, and return whether there were more."""
+    extra_pushes = _count_pushes(context) - 1
+    for _ in range(extra_pushes):
+        type(context).pop(context, None)
+    return extra_pushes > 0
+
+
+def _count_pushes(context: Any) -> int:
+    if hasattr(context, "_cv_tokens"):
+        return len(context._cv_tokens)  # noqa: SLF001 - before Flask 3.2
+    if hasattr(context, "_push_count"):
+        return int(context._push_count)  # noqa: SLF001
+    _warn_about_unknown_flask()
+    return 1
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+@cache
+def _warn_about_unknown_flask() -> None:
+    _LOG.warning(
+        "Tidegate cannot inspect this Flask's contexts. Do not use stream_with_context in a run's "
+        "source, or later requests may share its login. Upgrade Tidegate."
+    )
