@@ -139,8 +139,17 @@ async def test_a_merge_cannot_bypass_validation(merge, code):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", [OSError(), 600.0])
-async def test_a_close_that_fails_or_hangs_does_not_change_the_outcome(step, caplog):
+@pytest.mark.parametrize(
+    ("step", "level", "message"),
+    [
+        (OSError(), "ERROR", "cannot close"),
+        (TimeoutError(), "ERROR", "cannot close"),
+        (600.0, "WARNING", "has not closed within 5 s"),
+    ],
+)
+async def test_a_close_that_fails_or_hangs_does_not_change_the_outcome(
+    step, level, message, caplog
+):
     class Stream(AsyncStream):
         async def close(self):
             await anext(script(step))
@@ -148,7 +157,9 @@ async def test_a_close_that_fails_or_hangs_does_not_change_the_outcome(step, cap
     async with node() as runs:
         run = await runs.start("k", Stream(), user=1)
         assert await asyncio.wait_for(read(run), 30) == (["a"], None)
-    assert "cannot close" in caplog.text
+    [record] = caplog.records
+    assert (record.levelname, bool(record.exc_info)) == (level, level == "ERROR")
+    assert message in record.message
 
 
 async def test_a_blocked_generator_does_not_hold_back_on_end_or_the_stream(caplog):

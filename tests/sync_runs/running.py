@@ -1,4 +1,4 @@
-"""Runs the examples of the runs guide, as printed, under real servers."""
+"""Runs the examples of the guide to views, as printed, under real servers."""
 
 import json
 import os
@@ -46,7 +46,7 @@ HELD = "An answer holds a worker"
 
 
 def read_example(framework):
-    guide = fences(ROOT / "docs/guides/runs.md")
+    guide = fences(ROOT / "docs/guides/views.md")
     [example] = [fence.text for fence in guide if fence.name == f"{framework}_chat.py"]
     return example
 

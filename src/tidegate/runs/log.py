@@ -13,6 +13,8 @@ discarded run has only a final record, which says so. A thread's stopped run alw
 A thread has a pointer too, which leads to the run of another key, and remembers the thread's latest
 runs. Older entries move to ``$run:1:<hash>:older``, so that a discard finds every retained run.
 
+An item of bytes is stored as a Base64 string, and its payload starts with ``"bytes":true``.
+
 Earlier releases ignore the fields that they do not know, and drop them when they swap a pointer.
 """
 
@@ -20,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from base64 import b64decode
 from contextlib import aclosing, asynccontextmanager, suppress
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -46,6 +49,7 @@ POINTER_HISTORY: Final = 16
 """How many changes of a pointer a follower can fall behind without missing a run."""
 
 _PREFIX: Final = "$run"
+_BYTES_MARK: Final = b'{"bytes":true,'
 _ANY_NAMESPACE: Final = Namespaces()
 _VERIFIED_RECORDS: Final = 8
 _POLL_SECONDS: Final = 0.05
@@ -151,7 +155,12 @@ class RunLog:
         (request,) = encode_event(
             event, _ANY_NAMESPACE, now_ms=self.gateway.node.now_ms(), max_event_bytes=END
         )
-        return msgspec.structs.replace(request, channel=channel, policy=self._policy)
+        payload = request.payload
+        if isinstance(data, bytes | bytearray | memoryview):
+            payload = _BYTES_MARK + payload.removeprefix(b"{")
+        return msgspec.structs.replace(
+            request, channel=channel, policy=self._policy, payload=payload
+        )
 
     async def append(self, request: PublishRequest) -> bool:
         """Store a record. Return false if another writer was first."""
@@ -357,6 +366,23 @@ def final_event(failure: RunFailed | None) -> tuple[str, dict[str, Any]]:
 def decode_data(record: Publication) -> Any:
     """Decode a record's data."""
     return msgspec.json.decode(record.payload)["data"]
+
+
+def decode_body(record: Publication) -> bytes:
+    """Return the bytes that the source has yielded, or its string in UTF-8.
+
+    Raises:
+        RunFailed: it has yielded something else.
+    """
+    data = decode_data(record)
+    if record.type == "message" and isinstance(data, str):
+        return b64decode(data) if record.payload.startswith(_BYTES_MARK) else data.encode()
+    item = type(data).__name__ if record.type == "message" else f"an event of type {record.type!r}"
+    raise RunFailed(
+        "invalid_item",
+        f"with media_type=, a run must yield only str or bytes, not {item}. Encode the item in "
+        "the generator, as with json.dumps, or omit media_type",
+    )
 
 
 def decode_pointer(record: Publication) -> Pointer:

@@ -52,6 +52,7 @@ class Reader:
         on_ready: see `ReadFeed.on_ready`.
         ended: `take` has returned every event that it will return.
         failure: why it ended, unless the run finished.
+        can_reconnect: its client continues on another node if this stream is interrupted.
     """
 
     full: Final = False
@@ -67,6 +68,7 @@ class Reader:
         self._readers = readers
         self.on_ready: Callable[[], None] | None = None
         self.ended = False
+        self.can_reconnect = True
         self.failure: RunFailed | None = None
         parts = _CURSOR.fullmatch(cursor or "")
         self._version = int(parts[1]) if parts else -1  # Of the last record that was taken.

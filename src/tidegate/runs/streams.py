@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from tidegate.channel.event import encode_json
-from tidegate.errors import BrokerUnavailable
-from tidegate.runs.log import final_event
+from tidegate.errors import BrokerUnavailable, RunFailed
+from tidegate.runs.log import decode_body, final_event
 from tidegate.runs.reader import INTERRUPTED, interruption
 from tidegate.sse.encoder import append_id
 from tidegate.stream import EventStream
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
 
     from tidegate.channel.frames import EvictionReason
-    from tidegate.errors import RunFailed
     from tidegate.runs.producer import Producer
     from tidegate.runs.reader import Reader
     from tidegate.stream import Drain
@@ -55,14 +54,17 @@ class RunStream(EventStream):
     Attributes:
         keep_for: a producer whose generator may use the dependencies. They are then released
             before its ``on_end`` instead of before the stream.
+        releases_at_once: if false and there is no such producer, FastAPI releases them itself.
     """
 
     keep_for: Producer | None = None
+    releases_at_once = True
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the response."""
         if (producer := self.keep_for) is None:
-            await release_dependencies(scope)
+            if self.releases_at_once:
+                await release_dependencies(scope)
             await super().__call__(scope, receive, send)
             return
         self.keep_for = None  # A slow client must not keep the producer's output in memory.
@@ -93,6 +95,7 @@ class RunSource:
     open_reader: Callable[[str | None], Awaitable[Reader]]
     protocol: RunProtocol | None
     drain: Drain
+    is_body: bool = False  # Items are sent as they were yielded, and not as SSE events.
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:  # noqa: ARG002
         """See `WireSource.open_wire`. Later broker errors are reported in the stream."""
@@ -100,7 +103,7 @@ class RunSource:
             reader = await self.open_reader(cursor if self.protocol is None else None)
         except BrokerUnavailable as error:
             raise OpeningRefused("broker_unavailable", str(error)) from error
-        feed = _RunFeed(reader, self.protocol)
+        feed = _RunFeed(reader, self.protocol, is_body=self.is_body)
         if self.protocol is None:
             return Opened(feed=feed)
         return Opened(feed=feed, headers=self.protocol.headers, retry=False)
@@ -165,8 +168,10 @@ class UnsharedFeed(ABC):
 class _RunFeed(UnsharedFeed):
     """A `WireFeed` of one run's events, followed by the frames that report its end."""
 
-    def __init__(self, reader: Reader, protocol: RunProtocol | None) -> None:
+    def __init__(self, reader: Reader, protocol: RunProtocol | None, *, is_body: bool) -> None:
         self._reader = reader
+        self._is_body = is_body
+        reader.can_reconnect = not is_body
         self._is_raw = protocol is None  # Frames then have ids, so that the client can resume.
         self._encode_end = _encode_raw_end if protocol is None else protocol.encode_end
         self._unsent: list[bytes] = []  # Returned by `put_back`, and sent before any other frame.
@@ -214,7 +219,11 @@ class _RunFeed(UnsharedFeed):
             event = self._reader.take()
             if event is None:
                 break
-            frame = event.raw
+            try:
+                frame = decode_body(event.publication) if self._is_body else event.raw
+            except RunFailed as invalid_item:
+                self._reader.end(invalid_item)  # Only this stream ends. The run continues.
+                break
             if self._is_raw:
                 frame = append_id(frame, self._reader.cursor.encode())
             frames.append(frame)

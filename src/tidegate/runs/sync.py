@@ -76,6 +76,16 @@ class SyncRun:
         """See `Run.stop`."""
         return bool(call(type(self._run).stop, self._run))
 
-    def stream(self, request: Any, *, protocol: RunProtocol | None = None, **options: Any) -> Any:
+    def stream(
+        self,
+        request: Any,
+        *,
+        protocol: RunProtocol | None = None,
+        media_type: str | None = None,
+        **options: Any,
+    ) -> Any:
         """Like `Run.stream`, with the request and the response of Flask or Django."""
-        return respond(type(self._run).stream, self._run, request, protocol=protocol, **options)
+        run = self._run
+        return respond(
+            type(run).stream, run, request, protocol=protocol, media_type=media_type, **options
+        )

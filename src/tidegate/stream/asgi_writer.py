@@ -38,6 +38,7 @@ class AsgiWriter:
         name: stream id for logging.
         options: supplies ``heartbeat`` and ``write_timeout``.
         clock: returns Unix time.
+        heartbeat_frame: written to an idle stream. An empty one still wakes a WSGI worker.
     """
 
     __slots__ = (
@@ -49,6 +50,7 @@ class AsgiWriter:
         "_deadline",
         "_evicted",
         "_feed",
+        "_heartbeat_frame",
         "_last_write",
         "_loop",
         "_options",
@@ -73,8 +75,10 @@ class AsgiWriter:
         name: str,
         options: StreamOptions,
         clock: Callable[[], float],
+        heartbeat_frame: bytes = HEARTBEAT,
     ) -> None:
         self._feed = feed
+        self._heartbeat_frame = heartbeat_frame
         self._send = send
         self._transport = transport
         self.name = name
@@ -196,7 +200,7 @@ class AsgiWriter:
             if chunk:
                 await self._write(_body(chunk, more=True))
             elif self._beat_due:
-                await self._write(_body(HEARTBEAT, more=True))
+                await self._write(_body(self._heartbeat_frame, more=True))
             # Arm first: another read costs more and usually finds nothing.
             if self._may_wait() and feed.arm():
                 self._waiter = self._loop.create_future()

@@ -124,6 +124,9 @@ class EventStream(Response):
     """
 
     media_type = "text/event-stream"
+    # False if the body has another format. The stream then adds no byte to its feed's, and avoids
+    # the engine, which splits closing bytes at blank lines and ends every body normally.
+    _writes_sse = True
 
     def __init__(
         self,
@@ -253,7 +256,7 @@ class EventStream(Response):
             await self._send_head(send)
             return False
         retry = retry_bytes(self._retry()) if opened.retry else HEARTBEAT
-        detach = detach_of(scope)
+        detach = detach_of(scope) if self._writes_sse else None
         started = detach is not None and detach["prepare"]()
         if detach is not None and started:
             try:
@@ -417,6 +420,7 @@ class EventStream(Response):
             name=self.stream_id,
             options=self._options,
             clock=self._clock,
+            heartbeat_frame=HEARTBEAT if self._writes_sse else b"",
         )
         loop = asyncio.get_running_loop()
         old = None
@@ -434,7 +438,7 @@ class EventStream(Response):
                 drain.end(asgi_writer)
         # Write in a new task and listen in the request's. Otherwise each event would resume the
         # whole middleware stack.
-        writer = loop.create_task(asgi_writer.run(start, retry))
+        writer = loop.create_task(asgi_writer.run(start, retry if self._writes_sse else b""))
         try:
             await _listen_until(writer, scope, receive, asgi_writer)
         finally:

@@ -14,12 +14,13 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tidegate._internal.server_processes import is_from_server
-from tidegate.errors import BrokerUnavailable, RunRefused
+from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused
 from tidegate.live.pipe import TIMEOUT, Pipe
 from tidegate.live.wsgi.push import sockets
 from tidegate.live.wsgi.push.body import PushBody
-from tidegate.live.wsgi.push.probe import HOP_BY_HOP
+from tidegate.live.wsgi.push.probe import HOP_BY_HOP, PROBE
 from tidegate.live.wsgi.push.servers import CannotPush, check_platform, find_descriptor
+from tidegate.runs.body import RunBody
 from tidegate.stream.engine.framing import LAST_CHUNK, framed
 from tidegate.stream.peer import reset_on_close
 
@@ -89,7 +90,10 @@ class AnswerBody(Pipe):
             check_platform()
             fd = find_descriptor(environ)
             if (file_id := sockets.identify(fd)) is not None:
-                self._push = PushBody(self, fd, file_id, poll=bytes, on_failure=self._hold_worker)
+                probe = b"" if isinstance(self._response, RunBody) else PROBE
+                self._push = PushBody(
+                    self, fd, file_id, poll=bytes, on_failure=self._hold_worker, probe=probe
+                )
         except CannotPush as cause:
             self._hold_worker(cause)
 
@@ -160,6 +164,10 @@ class AnswerBody(Pipe):
             if self._client is not None and self._is_complete:
                 # If the client is still uploading, a close would discard the answer's end.
                 await asyncio.sleep(_LINGER_SECONDS)
+        except RunFailed:
+            if self._client is not None:
+                self._client.keep_written_bytes()
+            raise
         finally:
             if self._client is not None:
                 self._client.close()
@@ -214,6 +222,11 @@ class _Client:
         if is_last:
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_OFF)
             self._socket.shutdown(socket.SHUT_WR)
+
+    def keep_written_bytes(self) -> None:
+        """Avoid the reset, which discards unsent bytes, if a missing last chunk shows the break."""
+        if self._chunked and not self._is_writing:
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_OFF)
 
     def close(self) -> None:
         if self._loop is not None:

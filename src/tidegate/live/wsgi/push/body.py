@@ -42,6 +42,7 @@ class PushBody:
         poll: returns the body of a poll from the position at which the stream would have started.
         on_failure: receives the cause if this response could not stream.
         sends_probe: whether a client whose socket is taken also receives the probe.
+        probe: a client whose socket cannot be taken receives it, so it is empty except in SSE.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class PushBody:
         poll: Callable[[], bytes],
         on_failure: Callable[[CannotPush], None],
         sends_probe: bool = False,
+        probe: bytes = PROBE,
     ) -> None:
         self._opening = opening
         self._fd = fd
@@ -60,6 +62,7 @@ class PushBody:
         self._poll = poll
         self._on_failure = on_failure
         self._sends_probe = sends_probe
+        self._probe = probe
         self._polled: bytes | None = None  # set by `read_poll`
         self._must_poll = False  # set by `require_poll`
         self._interception: Interception | None = None  # from the first piece until `close`
@@ -78,7 +81,7 @@ class PushBody:
         try:
             if self._interception is None:
                 self._intercept()
-                return PROBE
+                return self._probe
             self._hand_over(self._interception)
         except CannotPush as cause:
             return self._poll_instead(cause)
@@ -137,14 +140,14 @@ class PushBody:
         written = interception.read()
         self._is_probing = False
         try:
-            head = check_probe(written)
+            head = check_probe(written, self._probe)
         except CannotPush:
             interception.restore(written)
             raise
         self._is_finished = True
         first = head.data
         if self._sends_probe:
-            first += framed(PROBE, chunked=head.chunked)
+            first += framed(self._probe, chunked=head.chunked)
         client_fd = interception.take(first)
         if client_fd is not None:
             self._opening.hand_over(client_fd, chunked=head.chunked)

@@ -23,8 +23,8 @@ class Head(NamedTuple):
     chunked: bool
 
 
-def check_probe(written: bytes) -> Head:
-    """Read what the server has written for `PROBE`, or raise `CannotPush`."""
+def check_probe(written: bytes, probe: bytes = PROBE) -> Head:
+    """Read what the server has written for `probe`, which may be empty, or raise `CannotPush`."""
     if not written:
         raise CannotPush("a middleware or the server buffers the response. Exempt this path")
     # uWSGI repeats the protocol that nginx has reported, which may be HTTP/2.0.
@@ -46,7 +46,11 @@ def check_probe(written: bytes) -> Head:
     if not is_ok or b"content-length" in fields:
         raise CannotPush("a middleware sets the response's status or length. Exempt this path")
     chunked = fields.get(b"transfer-encoding") == b"chunked"
-    if body != framed(PROBE, chunked=chunked):
+    if probe:
+        is_unchanged = body == framed(probe, chunked=chunked)
+    else:  # A compressor may write nothing for it, so only the header reveals one.
+        is_unchanged = not body and fields.get(b"content-encoding", b"identity") == b"identity"
+    if not is_unchanged:
         raise CannotPush(
             "a middleware or the server compresses, rewrites or buffers the response. Exempt "
             "this path"
