@@ -199,7 +199,7 @@ venv-brokers:
 	@scripts/bootstrap.sh databases nats
 
 venv-backends:
-	@scripts/bootstrap.sh compiler browser firefox curl databases backends postgres18 nats promtool proxies uwsgi npm
+	@scripts/bootstrap.sh compiler browser firefox curl databases backends postgres18 nats promtool proxies uwsgi old-flask npm
 
 venv-bench:
 	@scripts/bootstrap.sh compiler databases nats bench

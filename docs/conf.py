@@ -39,7 +39,7 @@ SUBPAGES = {
     "docs/start/fastapi": '"Example: a shop </examples/fastapi_orders/README>"',
     "docs/start/django": '"Example: a shop </examples/django_orders/README>"',
     "docs/other-uses": """
-        choosing guides/runs guides/models guides/ai-sdk guides/adapters
+        choosing guides/runs guides/views guides/models guides/ai-sdk guides/adapters
         guides/events guides/outbox guides/consumers guides/testing-tools guides/vef
         guides/sessions start/without-a-database guides/raw-streams guides/django-gateway
         guides/other-languages guides/flask-celery

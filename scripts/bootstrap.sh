@@ -25,6 +25,7 @@
 #   postgres18  PostgreSQL 18, installed like mysql
 #   orms        .venv/orms, with the versions of Django and SQLAlchemy in requirements/orms.txt;
 #               needs CPython >= 3.12 from the PATH, otherwise from conda-forge
+#   old-flask   earlier versions of Flask, each in a folder of .venv/flask
 #   nats        nats-server 2.12 or later from the PATH, otherwise from conda-forge or built with Go
 #   promtool    Prometheus's rule checker
 #   nginx       nginx
@@ -50,6 +51,7 @@ ORMS_LOCK=requirements/orms.txt
 STAMPS=$VENV/.tidegate-stamps # a file with the fingerprint for each installed group
 NATS_MODULE=github.com/nats-io/nats-server/v2@v2.14.7
 CENTRIFUGO_MODULE=github.com/centrifugal/centrifugo/v6@v6.9.1
+OLD_FLASKS="2.3.3 3.1.1" # the oldest supported one, and the last before stream_with_context changed
 C_PART=src/tidegate/stream/engine/_writes
 NPM_STAMP=node_modules/.tidegate-stamp
 
@@ -354,6 +356,19 @@ install_uwsgi() {
 
 uwsgi_fresh() { [ -z "$UWSGI" ] || [ -x "$VENV/bin/uwsgi" ]; }
 
+old_flasks_fresh() {
+    for version in $FLASKS; do
+        [ -d "$VENV/flask/$version" ] || return 1
+    done
+}
+
+install_old_flasks() {
+    for version in $FLASKS; do
+        "$VENV/bin/python" -m pip --disable-pip-version-check --no-input install -q --no-deps --upgrade \
+            --target "$VENV/flask/$version" "flask==$version" || die "pip could not install Flask $version"
+    done
+}
+
 # --- the other versions of the ORMs ------------------------------------------------------------
 
 runs_newest_django() { # INTERPRETER
@@ -435,6 +450,7 @@ install_npm() {
 
 COMPILER=
 DOCS=
+FLASKS=
 NPM=
 ORMS=
 UWSGI=
@@ -458,6 +474,7 @@ for need in "$@"; do
         mysql) need_mysql ;;
         postgres18) need_postgres18 ;;
         orms) ORMS=1 ;;
+        old-flask) FLASKS=$OLD_FLASKS ;;
         nats) need_nats ;;
         promtool) need_servers promtool:prometheus ;;
         nginx) need_servers nginx:nginx ;;
@@ -475,13 +492,15 @@ case "$NPM$PYTHON_GROUPS" in
     1*) die "the group npm needs Node, which the groups test and dev install; add one of them" ;;
 esac
 
-fresh && uwsgi_fresh && orms_fresh && docs_fresh && npm_fresh js && npm_fresh tests/interop && exit 0
+fresh && uwsgi_fresh && old_flasks_fresh && orms_fresh && docs_fresh &&
+    npm_fresh js && npm_fresh tests/interop && exit 0
 if command -v flock >/dev/null 2>&1; then
     exec 9>.bootstrap.lock
     flock -w 900 9 || die "another bootstrap has held .bootstrap.lock for 15 minutes"
 fi
 fresh || install_python_side
 uwsgi_fresh || install_uwsgi
+old_flasks_fresh || install_old_flasks
 orms_fresh || install_orms
 docs_fresh || install_docs
 for folder in js tests/interop; do

@@ -232,6 +232,10 @@ for _ in range(2):
 assert len(client.get("/api/chat/tested").json) == 3
 assert client.post("/api/chat", json=json.loads(sys.argv[2])).text
 assert "max_bytes" in client.get("/api/chat/large/stream").text
+assert client.post("/do/start/plain").json
+assert "data: plain-2" in client.get("/do/stream/plain").text
+for question in {}, {"id": "empty", "messages": []}:
+    assert client.post("/api/chat", json=question).status_code == 400
 """
 DJANGO_TEST = """
 import json, sys, unittest
@@ -247,6 +251,10 @@ class Chat(TransactionTestCase):
         assert len(self.client.get("/api/chat/tested").json()) == 2
         assert self.client.post("/api/chat", sys.argv[2], "application/json").getvalue()
         assert b"max_bytes" in self.client.get("/api/chat/large/stream").getvalue()
+        assert self.client.post("/do/start/plain").json()
+        assert b"data: plain-2" in self.client.get("/do/stream/plain").getvalue()
+        for question in {}, {"id": "empty", "messages": []}:
+            assert self.client.post("/api/chat", question, "application/json").status_code == 400
 
     async def test_client_async(self):
         response = await self.async_client.post("/api/chat", sys.argv[1], "application/json")

@@ -20,7 +20,6 @@ import asyncio
 import logging
 import sys
 import threading
-import weakref
 from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
@@ -28,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidegate.live.wsgi.push.answers import AnswerBody
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable
+    from collections.abc import Callable, Generator, Iterable
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _VIEW_SECONDS: Final = 10.0
@@ -111,22 +110,17 @@ class _RequestGuard(_Guard):
         for app_context in {self._app_context, _resolve(app_proxy)} - {None, context}:
             _Guard(app_context, app_proxy, self._view_end)
         self._has_taken_over = False  # a generator will pop a push that no longer exists
-        # Weak, because a middleware may drop the response, and only its collection pops then.
-        self._body: weakref.ref[Any] | None = None
+        self._body_reader: threading.Thread | None = None  # while it is in `_call_body`
         sys.modules["flask"].after_this_request(self._give_push_to_response)
 
     def take_over_pushes(self) -> None:
         """Pop what generators have pushed. Flask tears down only at the last pop."""
-        self._has_taken_over |= _pop_extra_pushes(self._context)
+        if self._body_reader is None:  # Otherwise the only extra push is ours.
+            self._has_taken_over |= _pop_extra_pushes(self._context)
 
     def push(self) -> None:
-        if not self._is_reading_body():  # which has the context already
+        if self._body_reader is not threading.current_thread():
             super().push()
-
-    def _is_reading_body(self) -> bool:
-        """Return whether the caller is a generator inside `_stream_in_context`."""
-        body = None if self._body is None else self._body()
-        return body is not None and body.gi_running and _resolve(self._proxy) is self._context
 
     def _give_push_to_response(self, response: Any) -> Any:
         """Keep the context for a streamed response, in which the generator may be."""
@@ -135,7 +129,6 @@ class _RequestGuard(_Guard):
         if self._has_taken_over and is_own_stream:
             body = self._stream_in_context(response.response)
             next(body)
-            self._body = weakref.ref(body)
             response.response = body
         return response
 
@@ -143,22 +136,33 @@ class _RequestGuard(_Guard):
         self.push()
         try:
             yield None  # from here on, a close or a collection pops
-            yield from body
+            pieces = iter(body)
+            while (piece := self._call_body(next, pieces, None)) is not None:
+                yield piece
         finally:
             try:
-                getattr(body, "close", lambda: None)()
+                self._call_body(getattr(body, "close", lambda: None))
             finally:
                 if _resolve(self._proxy) is self._context:
                     self._pop_once(sys.exception())
 
+    def _call_body(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Run the response's generators. Meanwhile, their pushes and pops are ignored."""
+        self._body_reader = threading.current_thread()
+        try:
+            return function(*arguments)
+        finally:
+            self._body_reader = None
+
     def _pop_in_worker(self, exc: BaseException | None) -> None:
-        if self._is_reading_body():
-            return  # `push` has skipped this pop's push, or `take_over_pushes` has removed it
+        if self._body_reader is threading.current_thread():
+            return
         if isinstance(exc, GeneratorExit):
             if self._has_taken_over and _count_pushes(self._context) == 1:
                 return  # the remaining push is the view's
         elif exc is not None and not self._view_end.is_set():
-            self.take_over_pushes()  # the view has failed, perhaps without a response
+            # The request has failed, so the worker may never read or close a response.
+            self._has_taken_over |= _pop_extra_pushes(self._context)
         self._pop_once(exc)
 
     def _pop_once(self, exc: BaseException | None) -> None:

@@ -1,0 +1,133 @@
+"""``run.stream(media_type=...)`` as an ASGI response."""
+
+import asyncio
+
+import pytest
+from starlette.requests import Request
+
+from tests.runs.support import node, read, script
+from tidegate.runs import RunFailed, RunProtocol
+
+
+class Client:
+    """Collects the messages of a response."""
+
+    def __init__(self, **scope):
+        self.scope = {"type": "http", "method": "GET", "query_string": b"", "headers": [], **scope}
+        self.messages = []
+        self.has_body = asyncio.Event()
+
+    async def send(self, message):
+        self.messages.append(message)
+        if message.get("body"):
+            self.has_body.set()
+
+    async def get(self, run, media_type="text/plain", **options):
+        response = run.stream(Request(self.scope), media_type=media_type, **options)
+        await response(self.scope, asyncio.get_running_loop().create_future, self.send)
+
+    @property
+    def body(self):
+        return b"".join(message.get("body", b"") for message in self.messages)
+
+    @property
+    def is_complete(self):
+        return any(message.get("more_body") is False for message in self.messages)
+
+
+async def test_strings_and_bytes_arrive_unchanged_without_heartbeats():
+    items = ["é\r\n\n", "", 0.05, b"\xff", bytearray(b"a"), memoryview(b"b"), "aGU=", b""]
+    async with node() as runs:
+        run = await runs.start("k", script(*items), user=1)
+        for client in Client(), Client(headers=[(b"last-event-id", b"end")]):
+            await client.get(run, "text/event-stream", heartbeat=0.01)
+            assert (client.body, client.is_complete) == ("é\r\n\n".encode() + b"\xffabaGU=", True)
+        assert await read(run) == (["é\r\n\n", "", "/w==", "YQ==", "Yg==", "aGU=", ""], None)
+
+
+async def test_a_failed_run_leaves_the_body_open():
+    client = Client()
+    async with node() as runs:
+        run = await runs.start("k", script("half", RunFailed("quota", "no credit")), user=1)
+        with pytest.raises(RunFailed, match="no credit"):
+            await client.get(run)
+    assert (client.body, client.is_complete) == (b"half", False)
+
+
+@pytest.mark.parametrize("item", [{"text": "b"}, None, 1, ("usage", "b"), ("usage", b"b")])
+async def test_an_item_that_cannot_be_sent_names_the_fix(item):
+    client = Client()
+    async with node() as runs:
+        run = await runs.start("k", script("a", item, "c"), user=1)
+        with pytest.raises(RunFailed, match="only str or bytes") as raised:
+            await client.get(run)
+        assert await run.wait() == "finished"
+    assert (raised.value.code, client.body, client.is_complete) == ("invalid_item", b"a", False)
+
+
+@pytest.mark.parametrize("action", ["stop", "replace"])
+async def test_a_stop_ends_the_body(action):
+    client = Client()
+    async with node() as runs, asyncio.TaskGroup() as tasks:
+        run = await runs.start("k", script("a", 600.0), user=1)
+        tasks.create_task(client.get(run))
+        await client.has_body.wait()
+        await (run.stop() if action == "stop" else runs.start("k", ["b"], user=1))
+    assert (client.body, client.is_complete) == (b"a", True)
+
+
+async def test_a_stream_that_ends_before_its_run_leaves_the_body_open():
+    client = Client()
+    async with node() as runs:
+        run = await runs.start("k", script("a", 600.0), user=1)
+        with pytest.raises(RunFailed, match="interrupted"):
+            await client.get(run, max_age=0.05)
+    assert not client.is_complete
+
+
+async def test_a_stalled_client_gets_no_truncated_success():
+    class StalledClient(Client):
+        async def send(self, message):
+            if message.get("body"):
+                await asyncio.Event().wait()
+            await super().send(message)
+
+    client = StalledClient()
+    async with node() as runs:
+        run = await runs.start("k", ["a"], user=1)
+        await run.wait()
+        with pytest.raises(RunFailed, match="interrupted"):
+            await client.get(run, write_timeout=0.05)
+    assert not client.is_complete
+
+
+@pytest.mark.parametrize(
+    ("media_type", "header"),
+    [
+        ("text/plain", "text/plain; charset=utf-8"),
+        ('text/plain;Charset="UTF-8"', 'text/plain;Charset="UTF-8"'),
+        ("application/x-ndjson", "application/x-ndjson"),
+    ],
+)
+async def test_content_type(media_type, header):
+    async with node() as runs:
+        run = await runs.start("k", [], user=1)
+        response = run.stream(Request(Client().scope), media_type=media_type)
+    assert response.headers.getlist("content-type") == [header]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"media_type": ""},
+        {"media_type": "json"},
+        {"media_type": "text/plain; charset=latin-1"},
+        {"media_type": "text/plain\r\nset-cookie: a=b"},
+        {"media_type": "text/plain", "protocol": RunProtocol(lambda _: b"")},
+    ],
+)
+async def test_invalid_options(options):
+    async with node() as runs:
+        run = await runs.start("k", [], user=1)
+        with pytest.raises(ValueError, match="media_type"):
+            run.stream(Request(Client().scope), **options)

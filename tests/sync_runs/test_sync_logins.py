@@ -1,0 +1,94 @@
+"""A run's source never leaves its request's login to a Flask worker's later requests."""
+
+import os
+import sys
+from importlib.metadata import version
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.support.redis_servers import free_port
+from tests.support.servers import SOURCE, serve_command, wait_until
+from tests.wsgi_push.running import SERVERS
+
+pytestmark = [pytest.mark.linux, pytest.mark.timeout(300)]
+
+OLD_FLASKS = Path(sys.prefix, "flask")  # from `scripts/bootstrap.sh old-flask`
+MOVABLE_KINDS = ["direct", "filtered", "chained", "delegated", "twice", "template"]
+OUTCOMES = ["finished", "failed", "unread", "unstreamed", "other_stream", "view_error"]
+ALICE = {"X-User": "alice"}
+
+
+class Site:
+    def __init__(self, server, http, flask_version):
+        self.server = server
+        self.http = http
+        self.moves_contexts = flask_version in ("3.1.2", "3.1.3")
+
+    def post(self, path):
+        """Send a request as one user, and check that the next requests are not hers."""
+        response = self.http.post(path, headers=ALICE)
+        assert self.http.get("/me").status_code == 401, path
+        assert self.http.get("/me", headers={"X-User": "bob"}).text == "bob", path
+        return response
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param("2.3.3", marks=pytest.mark.backends),
+        pytest.param("3.1.1", marks=pytest.mark.backends),
+        version("flask"),
+    ],
+)
+def site(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("logins")
+    port = free_port()
+    command = SERVERS["sync"].format(app="tests.sync_runs.login_site:app", port=port).split()
+    command = ["env", "-C", str(folder), *command, "--timeout=120"]
+    path = os.pathsep.join(map(str, [OLD_FLASKS / request.param, SOURCE, SOURCE.parent]))
+    with (
+        serve_command(*command, port=port, alive="/version", env={"PYTHONPATH": path}) as server,
+        httpx.Client(base_url=str(server), timeout=60, trust_env=False) as http,
+    ):
+        assert http.get("/version").text == request.param, "run scripts/bootstrap.sh old-flask"
+        yield Site(server, http, request.param)
+
+
+@pytest.mark.parametrize("kind", ["plain", *MOVABLE_KINDS, "async", "entered"])
+def test_no_request_sees_an_earlier_login(site, kind):
+    for outcome in OUTCOMES:
+        response = site.post(f"/ask/{kind}/{outcome}")
+        assert response.status_code == (500 if outcome == "view_error" else 200)
+    for outcome in "finished", "other_stream":
+        assert site.post(f"/ask/{kind}/{outcome}?replace").text == "replaced"
+    assert site.post(f"/ask/{kind}/other_stream?read").text == "other"
+
+
+@pytest.mark.parametrize("kind", ["plain", *MOVABLE_KINDS])
+def test_an_answer_works_or_names_the_fix(site, kind):
+    text = site.post(f"/ask/{kind}/finished").text
+    if kind == "plain" or site.moves_contexts:
+        assert "data: alice\n" in text
+        assert "event: run_finished" in text
+    else:
+        assert "event: run_failed" in text
+        wait_until(lambda: "Remove it, and read the request in the view" in site.server.output)
+
+
+@pytest.mark.parametrize("query", ["", "?read", "?replace"])
+@pytest.mark.parametrize("order", ["body_first", "run_first"])
+def test_the_views_own_response_keeps_its_context(site, order, query):
+    without_a_run = site.post(f"/own/no_run{query}").text
+    assert site.post(f"/own/{order}{query}").text == without_a_run.replace("no_run", order)
+    assert query == "?replace" or without_a_run.startswith("alice /own/no_run ")
+
+
+def test_a_plain_generator_does_not_wait_for_its_view(site):
+    site.post("/ask/plain/finished")  # starts Tidegate
+    assert site.post("/wait").json() == {"has_run": True}
+
+
+def test_an_async_view_starts_a_run(site):
+    assert site.post("/async").text == "started"
