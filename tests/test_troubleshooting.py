@@ -93,6 +93,9 @@ SELF_EXPLANATORY = (
     # Runs
     "the event loop was blocked for",
     "its answers will look complete",
+    "where a failed answer can look",
+    "the source of a run has not closed within",
+    "cannot inspect this Flask's contexts",
     # Handlers
     "is now a dead row: handler",
     "seems to replace it",
