@@ -77,6 +77,21 @@ async def test_otherwise_the_event_is_dead_and_frees_its_key(url, retry, data):
     assert seen[-1] == Old("next")
 
 
+@sqlite_only
+async def test_retries_are_logged_once_and_only_for_decoding(url, caplog):
+    bus = make_bus(url, pattern="renamed.item")
+    subscribe(bus, Old, Retry(attempts=3, base=0))
+    async with bus:
+        await bus.publish(item({"name": "raises"}))
+        await until_status(bus, backlog=0, dead=1)
+        assert "cannot decode" not in caplog.text
+        await bus.publish(item({"title": "a"}))
+        await until_status(bus, backlog=0, dead=2)
+    (warning,) = [message for message in caplog.messages if "cannot decode" in message]
+    assert "handler" in warning
+    assert "`name`" in warning
+
+
 @pytest.mark.parametrize("base", [0, 1, 7200])
 def test_the_retries_end_after_ten_minutes(base):
     retry = Retry(attempts=None, base=base, cap=2 * base)

@@ -46,6 +46,7 @@ _WINDOW: Final = 128
 _WINDOW_BYTES: Final = 4 * 1024 * 1024
 _MAX_CRASHES: Final = 3
 _PAUSE: Final = 0.5
+_WARNING_INTERVAL: Final = 30.0
 
 
 class _Ownership(NamedTuple):
@@ -88,6 +89,7 @@ class Worker:
         self._store = store
         self._remove = remove
         self._unsubscribed = False
+        self._warn_undecodable_at = 0.0
 
         # This process's share of the subscription.
         self._joined: tuple[Lease, Claim] | None = None  # from `join` until `leave`
@@ -380,6 +382,7 @@ class Worker:
                 self.health.warn(error)
 
     async def _attempt(self, job: Job, frame: Frame) -> None:
+        lease_id = self._owned.lease_id
         try:
             async with self._turn(frame.envelope.key):
                 if self._may_start(job):
@@ -395,7 +398,22 @@ class Worker:
                 raise  # interrupted by shutdown
             self._fail(job, frame, error)
         finally:
-            self.health.calls.pop(job.id, None)
+            if (started := self.health.calls.pop(job.id, None)) is not None:
+                self._warn_if_lease_expired(frame, lease_id, monotonic() - started)
+
+    def _warn_if_lease_expired(self, frame: Frame, lease_id: str, seconds: float) -> None:
+        """Report a call that outlasted the lease under which it started."""
+        if self._joined is None:
+            return
+        lease, _claim = self._joined
+        was_renewed = lease.usable and lease.id == lease_id
+        if seconds > lease.seconds and not was_renewed:
+            _LOG.warning(
+                "Handler %s ran for %.0f s while the relay could not renew its lease (%g s), so "
+                "another process may also run %s %s. If an async handler blocks the event loop, "
+                "make it a plain function, which runs in a thread.",
+                *(self._spec.name, seconds, lease.seconds, frame.envelope.type, frame.envelope.id),
+            )
 
     def _fail(self, job: Job, frame: Frame, error: BaseException) -> None:
         """Schedule a retry of a job whose handler has raised, or mark it dead."""
@@ -415,6 +433,8 @@ class Worker:
             job.state = "failed"
             job.delay = delay
             job.error = describe_error(error)
+            if isinstance(error, UnknownPayload):
+                self._warn_undecodable(frame, job.error)
             return
         self._give_up(job, frame, error)
         if retry is _ONCE and Retry().delay(error, 1, 0) is not None:  # a retry might have helped
@@ -423,6 +443,15 @@ class Worker:
                 "Subscribe it with retry=Retry() for five. To run it again, find the row with "
                 "`tidegate outbox list --status dead` and requeue it.",
                 *(frame.envelope.type, frame.envelope.id, self._spec.name),
+            )
+
+    def _warn_undecodable(self, frame: Frame, problem: str) -> None:
+        if monotonic() >= self._warn_undecodable_at:
+            self._warn_undecodable_at = monotonic() + _WARNING_INTERVAL
+            _LOG.warning(
+                "Handler %s cannot decode event %s, and retries it in this process. If another "
+                "release can decode it, stop this process before the attempts are used up. %s",
+                *(self._spec.name, frame.envelope.id, problem),
             )
 
     def _give_up(self, job: Job, frame: Frame, error: BaseException) -> None:

@@ -177,7 +177,11 @@ class Lease:
         view = await self._read()
         if self.id not in view.live:
             if self.id:
-                _LOG.warning("The outbox relay lost its lease and registers again.")
+                _LOG.warning(
+                    "The outbox relay lost its lease and registers again. A blocked event loop, a "
+                    "paused process or a database outage can cause that. Another process may have "
+                    "repeated the calls of durable handlers that were running."
+                )
             for claim in self._claims.values():
                 claim.assign(frozenset())
             await self._register()
