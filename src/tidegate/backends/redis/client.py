@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -28,6 +30,11 @@ Address = tuple[str, int]
 
 REDIS_ERRORS: Final = (exceptions.RedisError, exceptions.RedisClusterException, OSError)
 """Everything a failed command can raise. `OSError` includes `TimeoutError`."""
+
+CLOSED_BEFORE_TLS: Final = (
+    "the server closed the connection before the TLS handshake. "
+    "Check whether Redis has reached maxclients"
+)
 
 _log = logging.getLogger("tidegate.redis")
 
@@ -77,6 +84,8 @@ _ERROR_TYPES: Final[dict[str, type[Exception]]] = {
     "TRYAGAIN": exceptions.TryAgainError,
 }
 _MIN_VERSION: Final = 7
+_CLIENT_LIMIT: Final = "max number of clients"  # Cluster words the rest of this reply differently
+_REFUSAL_WAIT: Final = 0.5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -322,9 +331,10 @@ async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[s
             url,
         )
     failure: Exception | None = None
+    refusal: Exception | None = None  # by a server that has reached maxclients
     for address in url.addresses:
+        server = address
         try:
-            server = address
             if url.topology == "sentinel":
                 server = await _ask_sentinel(url, address, connect_timeout)
             client = _create_client(url, server, connect_timeout, db=url.db, **url.credentials)
@@ -336,19 +346,51 @@ async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[s
                 f"Check the user and password in the URL ({url.scheme}://USER:PASSWORD@HOST)."
             ) from None
         except exceptions.ResponseError as error:
-            raise ConfigError(
-                f"Redis at {url} refused the startup check ({describe_failure(url, error)}). "
-                "Check the URL and the user's ACL."
-            ) from None
+            if _CLIENT_LIMIT not in str(error):
+                raise ConfigError(
+                    f"Redis at {url} refused the startup check ({describe_failure(url, error)}). "
+                    "Check the URL and the user's ACL."
+                ) from None
+            refusal = error
         except REDIS_ERRORS as error:
             failure = error
+            refusal = refusal or await _find_refusal(url, server, error)
         else:
             _check_info(url, info)
             return info
+    if refusal is not None:
+        reason = describe_failure(url, refusal)
+        raise BrokerUnavailable(f"cannot connect to Redis at {url}: {reason}.")
     raise BrokerUnavailable(
         f"cannot connect to Redis at {url} ({describe_failure(url, failure)}). "
         "Check the address, and use rediss:// if and only if the server uses TLS."
     )
+
+
+async def _find_refusal(url: RedisUrl, address: Address, error: Exception) -> Exception | None:
+    """Return the server's refusal, if a connection has failed because of ``maxclients``.
+
+    Redis sends the refusal unasked and closes. redis-py writes first, and often reports only that
+    its write failed. So this connects again, and only reads.
+    """
+    if _CLIENT_LIMIT in str(error):
+        return error
+    if isinstance(error, TimeoutError | exceptions.TimeoutError):
+        return None
+    host, port = address
+    with suppress(OSError):
+        async with asyncio.timeout(_REFUSAL_WAIT):
+            if port:
+                reader, writer = await asyncio.open_connection(host, port)
+            else:
+                reader, writer = await asyncio.open_unix_connection(host)
+            with closing(writer):
+                reply = (await reader.read(100)).decode(errors="replace")
+        if reply.startswith(f"-ERR {_CLIENT_LIMIT}"):
+            return parse_error(reply[1:].strip())
+        if url.tls and not reply:
+            return ConnectionError(CLOSED_BEFORE_TLS)
+    return None
 
 
 async def _ask_sentinel(url: RedisUrl, address: Address, seconds: float) -> Address:
@@ -389,4 +431,6 @@ def describe_failure(url: RedisUrl, error: BaseException | None) -> str:
     for credentials in (url.credentials, url.sentinel_credentials):
         if password := credentials["password"]:
             text = text.replace(password, "***")
+    if text.startswith(_CLIENT_LIMIT):
+        text += ". Raise maxclients, or run fewer processes"
     return text

@@ -35,6 +35,7 @@ from redis.exceptions import ResponseError
 
 from tidegate._internal.tasks import wait_for_event
 from tidegate.backends.redis.client import (
+    CLOSED_BEFORE_TLS,
     REDIS_ERRORS,
     create_ssl_context,
     encode_command,
@@ -274,7 +275,10 @@ class PipelinedConnection(asyncio.Protocol):
                     pauses = self._listener.on_push(self, value)
                 elif isinstance(value, Exception) and (
                     # Such as LOADING, or an error that may belong to a command without a callback.
-                    not isinstance(value, ResponseError) or self._listener or not self._replies
+                    not isinstance(value, ResponseError)
+                    or self._listener
+                    or not self._replies
+                    or not self._open  # Redis closes after a refusal, which would hide its reason.
                 ):
                     self.close(value)
                 elif self._replies:
@@ -306,7 +310,10 @@ class PipelinedConnection(asyncio.Protocol):
         host, port = address
         if port:
             tls = create_ssl_context(url)
-            await self._loop.create_connection(lambda: self, host, port, ssl=tls)
+            try:
+                await self._loop.create_connection(lambda: self, host, port, ssl=tls)
+            except (ConnectionResetError, BrokenPipeError) as error:
+                raise ConnectionError(CLOSED_BEFORE_TLS if tls else str(error)) from error
         else:
             await self._loop.create_unix_connection(lambda: self, host)
         credentials = url.sentinel_credentials if sentinel else url.credentials
