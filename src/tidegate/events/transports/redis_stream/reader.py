@@ -18,6 +18,7 @@ from tidegate.events.codec import decode, encode
 from tidegate.events.consumer import Message
 from tidegate.events.dlq import describe_error
 from tidegate.events.transports.redis_stream.dead_letters import LetterMetadata
+from tidegate.events.transports.redis_stream.store import MAX_SEQUENCE
 
 if TYPE_CHECKING:
     import asyncio
@@ -36,7 +37,6 @@ _ACK_DELAY: Final = 0.02
 _MIN_RECHECK: Final = 0.002
 _MAX_RECHECK: Final = 0.25
 _READ_PAST_AFTER: Final = 0.1
-_MAX_SEQUENCE: Final = 2**64 - 1
 
 
 class GroupReader:
@@ -263,7 +263,7 @@ class GroupReader:
         self._anchor = oldest_pending or last_delivered or self._anchor
         if oldest_pending is not None:
             time, sequence = map(int, oldest_pending.split(b"-"))
-            before = (time, sequence - 1) if sequence else (time - 1, _MAX_SEQUENCE)
+            before = (time, sequence - 1) if sequence else (time - 1, MAX_SEQUENCE)
             self._floor = b"%d-%d" % before
         elif last_delivered is not None:
             self._floor = last_delivered

@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from tidegate.events.envelope import Envelope
 
 
+MAX_SEQUENCE: Final = 2**64 - 1
+"""The highest second part of an entry id."""
+
 _FORMAT: Final = b"1"
 _TIMEOUT: Final = 8.0
 _MEMORY_PRESSURE: Final = 0.7
@@ -60,6 +63,7 @@ class RedisStreamStore:
         self.checkpoints = f"{self._prefix}:checkpoints"
         self.retries = f"{self._prefix}:retries"
         self.stopped = f"{self._prefix}:stopped"
+        self._wake_key = ""  # set by `open`, so that forked processes do not share it
         self._slot = slot_of(self.registry)
         self._router: RedisRouter | None = None
 
@@ -74,6 +78,7 @@ class RedisStreamStore:
             await check_server(self.url, connect_timeout=self.config.setup_timeout)
         except BrokerUnavailable as error:
             raise TransportUnavailable(str(error)) from None
+        self._wake_key = f"{self._prefix}:wake:{secrets.token_hex(8)}"
         self._router = RedisRouter(self.url, [self._slot], _TIMEOUT)
         try:
             await self._router.start()
@@ -123,14 +128,27 @@ class RedisStreamStore:
         with self._use() as router:
             return await router.evaluate(source, keys, *args, write=write, replicate=write)
 
-    async def wait_for_entries(self, tails: dict[str, bytes], seconds: float) -> list[str]:
-        """Return the streams with entries after the given ids, waiting up to ``seconds``."""
+    async def wait_for_entries(self, starts: dict[str, bytes], number: int) -> dict[str, bytes]:
+        """Return the next id of each stream that has one, waiting up to ``block_timeout``.
+
+        ``number`` identifies the wait for `end_wait`, and must grow with each call.
+        """
+        seconds = self.config.block_timeout
+        starts = {**starts, self._wake_key: b"%d-%d" % (number - 1, MAX_SEQUENCE)}
         command = "XREAD", "COUNT", 1, "BLOCK", math.ceil(seconds * 1000), "STREAMS"
         with self._use() as router:
             reply = await router.call_blocking(
-                self._slot, seconds, *command, *tails, *tails.values()
+                self._slot, seconds, *command, *starts, *starts.values()
             )
-        return [stream.decode() for stream, _ in reply or ()]
+        return {stream.decode(): entries[0][0] for stream, entries in reply or () if entries}
+
+    async def end_wait(self, number: int) -> None:
+        """End a `wait_for_entries` early, even if Redis has not received it yet.
+
+        Cancelling it would cost a new connection, and ``CLIENT UNBLOCK`` is for administrators.
+        So the wait includes a private stream, and this adds an entry there.
+        """
+        await self.run("wake", [self._wake_key], number)
 
     async def is_short_of_memory(self) -> bool:
         """Tell whether Redis is near ``maxmemory``. False if the service does not report it."""

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
 from tidegate._internal.clock import monotonic
-from tidegate.errors import BusStopped, TransportUnavailable
 from tidegate.events.patterns import Pattern, is_pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.redis_stream.reader import GroupReader
@@ -20,14 +19,14 @@ if TYPE_CHECKING:
 
     from tidegate.events.transports.base import Deliver, SubscriptionSpec
     from tidegate.events.transports.redis_stream.store import RedisStreamStore
+    from tidegate.events.transports.redis_stream.watcher import StreamWatcher
 
 
-_SHORT_BLOCK: Final = 0.05
-_ERROR_PAUSE: Final = 0.25
+_BUSY_RECHECK: Final = 0.05
 
 
 class Subscription(GroupSubscription):
-    """One Redis consumer. It holds one blocking connection, whatever the number of streams."""
+    """One Redis consumer, whatever the number of streams."""
 
     def __init__(
         self,
@@ -43,8 +42,6 @@ class Subscription(GroupSubscription):
         self._store = store
         self._name = f"{store.config.consumer_id}-{uuid4().hex}"
         self._pattern = Pattern(spec.pattern)
-        self._watchers: set[asyncio.Task[None]] = set()
-        self._watched: set[str] = set()
 
     async def join(self) -> None:
         """Create the group on the streams that are known now."""
@@ -66,7 +63,7 @@ class Subscription(GroupSubscription):
                 )
                 self._wakeup.set()
 
-    async def run(self, reapers: asyncio.Semaphore) -> None:
+    async def run(self, reapers: asyncio.Semaphore, watcher: StreamWatcher) -> None:
         """Read until the subscription ends, then release what was not handled."""
         consumer = self.consumer
         try:
@@ -78,45 +75,16 @@ class Subscription(GroupSubscription):
                         await reader.step(reapers)
                         if had_turn:  # move it to the back, so that no backlog starves the others
                             self.readers[reader.stream] = self.readers.pop(reader.stream)
-                self._watch_idle_streams()
+                for reader in self.readers.values():
+                    watcher.watch(reader, self._wakeup)
                 # Queued events can turn out to be behind a busy key, which creates demand silently.
                 await asyncio.sleep(0)
-                longest = _SHORT_BLOCK if consumer.dispatcher.runnable else 1.0
+                longest = _BUSY_RECHECK if consumer.dispatcher.runnable else 1.0
                 due = min((reader.due_at() for reader in self.readers.values()), default=math.inf)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(min(longest, due - monotonic())):
                         await self._wakeup.wait()
             await asyncio.gather(*(reader.leave() for reader in self.readers.values()))
         finally:
-            for watcher in self._watchers:
-                watcher.cancel()
-            if self._watchers:
-                await asyncio.wait(self._watchers)
-
-    def _watch_idle_streams(self) -> None:
-        assigned = {stream for stream, reader in self.readers.items() if reader.assigned}
-        if self._watchers and assigned <= self._watched:
-            return
-        for watcher in self._watchers:
-            watcher.cancel()
-        if tails := {stream: tail for stream in assigned if (tail := self.readers[stream].tail)}:
-            # A stream with a backlog will soon need watching too.
-            block = self._store.config.block_timeout if assigned == tails.keys() else _SHORT_BLOCK
-            watcher = asyncio.create_task(self._watch(tails, block), name="tidegate stream watch")
-            watcher.add_done_callback(self._watch_ended)
-            self._watchers.add(watcher)
-            self._watched = assigned
-
-    def _watch_ended(self, watcher: asyncio.Task[None]) -> None:
-        self._watchers.discard(watcher)
-        self._wakeup.set()
-
-    async def _watch(self, tails: dict[str, bytes], seconds: float) -> None:
-        """Wait for new entries. Unlike XREADGROUP, XREAD is safe to cancel."""
-        try:
-            changed = await self._store.wait_for_entries(tails, seconds)
-        except (TransportUnavailable, BusStopped):
-            await asyncio.sleep(_ERROR_PAUSE)
-            changed = list(tails)
-        for stream in changed:
-            self.readers[stream].tail = None
+            for reader in self.readers.values():
+                watcher.forget(reader)

@@ -31,6 +31,7 @@ from tidegate.events.transports.consumer_groups import GroupTransport
 from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
 from tidegate.events.transports.redis_stream.store import RedisFull, RedisStreamStore
 from tidegate.events.transports.redis_stream.subscription import Subscription
+from tidegate.events.transports.redis_stream.watcher import StreamWatcher
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -77,6 +78,7 @@ class RedisStreamTransport(GroupTransport[Subscription]):
         self.dead_letters = RedisDeadLetters(self._store)
         self.attempt_timeout = config.handler_timeout + config.claim_idle + config.claim_interval
         self._config = config
+        self._watcher = StreamWatcher(self._store)
         self._maintenance: asyncio.Task[None] | None = None
         self._warn_at = 0.0
 
@@ -175,7 +177,8 @@ class RedisStreamTransport(GroupTransport[Subscription]):
             ) from None
         if not self._consuming:
             raise BusStopped
-        task = asyncio.create_task(subscription.run(self._reapers), name=f"read for {spec.name}")
+        reading = subscription.run(self._reapers, self._watcher)
+        task = asyncio.create_task(reading, name=f"read for {spec.name}")
         self._subscriptions[task] = subscription
         task.add_done_callback(self._subscriptions.pop)
         return subscription
@@ -197,6 +200,7 @@ class RedisStreamTransport(GroupTransport[Subscription]):
             if tasks := [task for task in tasks if task.cancel()]:
                 await asyncio.wait(tasks)
             self.healthy = False
+            await self._watcher.cancel_tasks()
             await self._store.close()
 
     async def _check_size(self, frame: Frame) -> EventBusError | None:
