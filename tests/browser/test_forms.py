@@ -387,19 +387,80 @@ async def test_row_behind_the_block_keeps_its_draft_when_the_server_sends_it(pag
     ("layout", "copy", "count"),
     [
         ("<ul>[[ROW]]</ul>", "ROW", 1),
+        ("[[{<p>No rows</p>|<ul>ROW</ul>}]]", "ROW", 1),
         ("<ul>[[ROW]]</ul>", '<li id="row-7" style="position: fixed"></li>', 2),
         ("<ul>[[ROW]]</ul>", "<dialog>ROW</dialog>", 2),
         ("<ul>[[ROW]][[ROW]]</ul>", "", 2),
     ],
-    ids=["copy", "dragged", "modal", "other block"],
+    ids=["copy", "in a new list", "dragged", "modal", "other block"],
 )
 async def test_only_a_copy_beside_a_row_goes(page, layout, copy, count):
-    html = layout.replace("ROW", ROW)
-    await show(page, html)
-    append = "(list, html) => list.insertAdjacentHTML('beforeend', html)"
-    await page.locator("ul").evaluate(append, choose(copy.replace("ROW", ROW), 1))
+    html = choose(layout, 2).replace("ROW", ROW)
+    await show(page, layout.replace("ROW", ""))
+    await update(page, html)
+    await insert(page, choose(copy.replace("ROW", ROW), 1))
     await update(page, html)
     assert await page.locator("[id=row-7]").count() == count
+
+
+async def insert(page, html, position="beforeend"):
+    script = "(list, [position, html]) => list.insertAdjacentHTML(position, html)"
+    await page.locator("ul").evaluate(script, [position, html])
+
+
+def render_rows(ids, names):
+    rows = zip(ids, names.split(), strict=True)
+    return "".join(f'<li id="{row_id}">{name}</li>' for row_id, name in rows)
+
+
+@pytest.mark.parametrize(
+    ("layout", "names"),
+    [
+        ("<ul>[[ROWS]]</ul>", "ash elm"),
+        ("<ul>[[ROWS]]</ul>", "box yew"),
+        ("<ul>[[ROWS]]</ul>", "yew ash"),
+        ("[[<ul>ROWS</ul>]]", "ash elm"),
+        ("[[<ul>ROWS</ul>]]", "box yew"),
+    ],
+)
+@pytest.mark.parametrize(
+    "ids", [("", "last"), ("row-1", "row-2"), ("row", "row"), ("", "")], ids="/".join
+)
+async def test_loaded_rows_stay_in_order_if_each_page_has_the_same_ids(page, layout, names, ids):
+    await show(page, layout.replace("ROWS", render_rows(ids, "ash elm")))
+    await insert(page, render_rows(ids, "fir oak"))
+    for _ in range(2):
+        await update(page, layout.replace("ROWS", render_rows(ids, names)))
+        assert await page.locator("li").all_inner_texts() == [*names.split(), "fir", "oak"]
+
+
+@pytest.mark.parametrize("first_names", ["", "ash elm"], ids=["new rows", "old rows"])
+async def test_an_editor_stays_if_all_rows_have_the_same_id(page, first_names):
+    first_rows = render_rows(["row"] * len(first_names.split()), first_names)
+    html = f"<ul>[[{render_rows(['row', 'row'], 'ash yew')}]]</ul>"
+    await show(page, f"<ul>[[{first_rows}]]</ul>")
+    await update(page, html)
+    editor = EDITOR.replace("row-7", "row")
+    await page.locator("li").first.evaluate("(row, html) => row.outerHTML = html", editor)
+    await update(page, html)
+    assert await page.locator("li").all_inner_texts() == ["Save", "yew"]
+
+
+async def test_a_carousel_keeps_its_clones_at_both_ends(page):
+    html = f"<ul>[[{render_rows(['slide-7', 'slide-8'], '{ash|yew} elm')}]]</ul>"
+    await show(page, html)
+    await insert(page, render_rows(["slide-8"], "elm"), "afterbegin")
+    await insert(page, render_rows(["slide-7"], "ash"))
+    await update(page, html)
+    assert await page.locator("li").all_inner_texts() == ["elm", "yew", "elm", "ash"]
+
+
+@pytest.mark.parametrize("row", ['<p id="">{Ash|Elm}</p>', '{|<p id="">Elm</p>}'])
+async def test_an_empty_id_moves_nothing_into_the_block(page, row):
+    html = f'<main><h2>Top</h2>[[{row}]]<h2 id="">End</h2></main>'
+    await show(page, html)
+    await update(page, html)
+    assert await page.locator("main > *").all_inner_texts() == ["Top", "Elm", "End"]
 
 
 async def test_drawn_icon_goes_when_the_server_changes_it(page):

@@ -1,12 +1,12 @@
 // Handles what the application loads into a block itself. A row that the server sends too must show
 // once. Other rows and lazily loaded panels never update, so they cause warnings.
 
-import { type Block, findBlocks, isInBlock } from "../merge/blocks.js";
+import { type Block, findBlocks, isInBlock, listContent } from "../merge/blocks.js";
 import { LOADS_ITSELF, readHtmx } from "../merge/editors.js";
 import { getKey } from "../merge/identity.js";
 import { move } from "../merge/morph.js";
 import { getKind, isItem } from "../merge/pairing.js";
-import { IGNORED, isIgnored, isTag, readTrees, type Tree, walk } from "../merge/tree.js";
+import { groupBy, IGNORED, isIgnored, isTag, readTrees, type Tree, walk } from "../merge/tree.js";
 import { warnOnce } from "./warnings.js";
 
 /** Equal for the rows of one loop, but not for a footer or a placeholder that a script adds. */
@@ -44,15 +44,20 @@ export function warnAboutForeignRows(trees: Tree[]): void {
   }
 }
 
+const getId = ({ attributes }: Tree) => attributes.get("id") ?? "";
+
 /**
  * A row that is appended to the block's parent lands behind the end marker. Moves such rows into the
  * block if `news` have their ids, so that the merge adopts them. `blocks` are all of the document's.
  */
-export function gatherRows({ end }: Block, news: Tree[], blocks: Block[]): void {
+export function gatherRows(block: Block, news: Tree[], blocks: Block[]): void {
+  const { end } = block;
   const parent = end.parentNode as Element;
-  const ids = new Set(news.map(({ attributes }) => attributes.get("id")));
+  const ids = new Set(news.map(getId));
+  // If the block shows an id already, another element with that id is not the server's row.
+  for (const node of listContent(block)) ids.delete((node as Element).id);
   for (const row of [...parent.children]) {
-    const isStray = ids.has(row.id) && !blocks.some((block) => isInBlock(block, row));
+    const isStray = row.id && ids.has(row.id) && !blocks.some((other) => isInBlock(other, row));
     if (isStray) move(parent, row, end);
   }
 }
@@ -64,16 +69,36 @@ export function gatherRows({ end }: Block, news: Tree[], blocks: Block[]): void 
 const IN_USE =
   ":focus-within, [style*=position], form [name], form :has([name]:not([type=checkbox]))";
 
-/** An id that the server sends belongs to one element. Removes those of `elements` that repeat it. */
+/** The elements that refreshes have created with an id that was new to their block. */
+const newRows = new WeakSet<Node>();
+
+/**
+ * Call it after a refresh has created `added` in a block that showed `olds`. An id such as
+ * "last" passes from row to row, so an element that only takes over an id is no new row.
+ */
+export function noteNewRows(olds: Tree[], added: Element[]): void {
+  const oldIds = new Set(walk(olds).map(getId));
+  for (const tree of walk(readTrees(added))) {
+    if (!oldIds.has(getId(tree))) newRows.add(tree.source);
+  }
+}
+
+/**
+ * A refresh can create a row before the response to the user's POST appends the same row. Removes
+ * such copies from `elements`. Any other repeated id is the page's own business, as in a carousel.
+ */
 export function removeCopies(trees: Tree[], elements: Element[]): void {
   const candidates = elements.filter(({ id }) => id);
   if (!candidates.length) return;
   const owned = new Set(walk(trees).map(({ live }) => live as Element | undefined));
-  const originals = new Map([...owned].map((element) => [element?.id, element]));
+  const treesById = groupBy(walk(trees), getId);
   for (const copy of candidates) {
-    const original = originals.get(copy.id);
+    const [tree, namesake] = treesById.get(copy.id) ?? [];
+    const original = tree?.live as Element;
+    // An id that the server itself repeats identifies no row.
+    if (namesake || owned.has(copy) || !newRows.has(original)) continue;
     // Elsewhere, as in a modal or another block, a partial can show the same record on purpose.
-    if (owned.has(copy) || !original || original.parentNode !== copy.parentNode) continue;
+    if (original.parentNode !== copy.parentNode) continue;
     const separates = (block: Block) => isInBlock(block, copy) && !isInBlock(block, original);
     if (findBlocks(document).some(separates)) continue;
     if (!copy.matches(`${IGNORED}, ${IN_USE}`)) copy.remove();

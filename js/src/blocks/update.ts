@@ -23,7 +23,13 @@ import {
   walk,
 } from "../merge/tree.js";
 import { findLastTrees, getBaseline, isFromPage, readSource, setBaseline } from "./baseline.js";
-import { gatherRows, removeCopies, warnAboutForeignRows, warnAboutLazyPanels } from "./rows.js";
+import {
+  gatherRows,
+  noteNewRows,
+  removeCopies,
+  warnAboutForeignRows,
+  warnAboutLazyPanels,
+} from "./rows.js";
 import { removeUnsentRows } from "./searches.js";
 import { getAddress } from "./swaps.js";
 import { warnOnce } from "./warnings.js";
@@ -94,7 +100,9 @@ export function updateBlocks(
       hold: () => drafts.hold(block, source as Block, olds, news),
     };
     gatherRows(block, news, blocks);
+    const addedBefore = changes.added.length; // by the updates of other blocks
     const shown = morph(getSpan(block), olds, news, changes, hasAccess(block) ? guard : undefined);
+    noteNewRows(olds, changes.added.slice(addedBefore));
     removeCopies(shown, [...(start.parentNode as Element).querySelectorAll("[id]")]);
     warnAboutLazyPanels(shown);
     // The server's copy does not describe a block in which changes wait.
