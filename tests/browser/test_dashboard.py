@@ -10,7 +10,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.support.redis_servers import redis_server
-from tests.support.servers import eventually
+from tests.support.servers import eventually, serve_process
 from tests.web.support import TOKEN, api_client, make_token, publish, serve_secured
 from tidegate import EventBus
 from tidegate.cli.app import run
@@ -264,3 +264,30 @@ async def test_a_trailing_slash_redirects_and_a_wrong_token_is_reported(page):
         assert page.url == f"{node}/dashboard"
         await log_in(page, "wrong")
         await wait_for_text(page, "#login-error", "the token is invalid")
+
+
+async def test_a_server_without_authentication_says_how_to_enable_the_dashboard(page):
+    with serve_process() as node:
+        await page.goto(f"{node}/dashboard")
+        await wait_for_text(page, "main", "tidegate serve --dev")
+        await expect(page.get_by_label("Token")).to_be_hidden()
+        await audit(page)
+
+
+async def test_the_inspector_shows_events_with_any_timestamp(page):
+    times = ["1700000000000", "1700000000000.5", "1700000000000.0"]
+    other_numbers = ["1700000000000000", "1700000000123456789", "-9007199254740993"]
+    with serve_process("--dev") as node:
+        async with api_client(node, None) as api:
+            for number in times + other_numbers:
+                meta = {"serverTimestamp": json.loads(number)}
+                event = {"channel": "clock", "type": "tick", "data": 1, "meta": meta}
+                (await api.post("/v1/publish", json=event)).raise_for_status()
+        await page.goto(f"{node}/dashboard#channels")
+        await page.get_by_placeholder("room:1").fill("clock")
+        expected = [re.compile(r"^\d\d:\d\d:20$")] * len(times) + other_numbers
+        for view, cells in ("History", expected), ("Tail", expected[::-1]):
+            await activate(page, "button", view)
+            await wait_for_text(page, "#inspector", f"{view} of clock")
+            await wait_for_text(page, "#inspector td:first-child", cells)
+        await expect(page.locator("#disabled")).to_be_hidden()

@@ -93,6 +93,14 @@ async def test_index_page_is_served():
         assert "/v1/stream" in answer.text
 
 
+@pytest.mark.parametrize(("settings", "is_enabled"), [({}, False), ({"dev": True}, True)])
+async def test_index_page_links_the_dashboard_or_says_how_to_enable_it(settings, is_enabled):
+    async with Served(**settings) as served:
+        text = (await served.client.get("/")).text
+    assert ('href="dashboard"' in text) == is_enabled
+    assert ("--dev" not in text) == is_enabled
+
+
 @pytest.mark.parametrize("path", ["/nothing", "/session/", "/v2/stream", "/login"])
 async def test_unknown_path_gets_json_404(path):
     async with Served() as served:
@@ -107,7 +115,7 @@ async def test_unknown_method_gets_json_405():
 
 
 async def test_internal_error_hides_its_cause(monkeypatch):
-    monkeypatch.setattr("tidegate.server.app.index_page", lambda: 1 / 0)
+    monkeypatch.setattr("tidegate.server.app.index_page", lambda **_: 1 / 0)
     async with Served() as served:
         answer = await served.client.get("/")
         refused(answer, 500, "internal")

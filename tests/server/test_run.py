@@ -74,6 +74,7 @@ def test_output_has_banner_but_no_access_log():
         assert url.terminate() == 0
         first, second, *others = url.lines
         assert second.endswith(f"dashboard: {url}/dashboard\n")
+        assert "--dev or --token" in second
         assert first == f"Tidegate serves {url}\n"
         assert [line for line in others if "signal 15" not in line] == []
 

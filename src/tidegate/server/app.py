@@ -143,7 +143,7 @@ def create_app(settings: ServerSettings) -> Starlette:
     cors = _cors(settings)
     app = Starlette(
         routes=[
-            *_routes(gateway, drain, token),
+            *_routes(settings, gateway, drain, token),
             metrics,
             *gateway.routes,
             *build_event_routes(events.bus, access, gateway),
@@ -205,9 +205,14 @@ def _disable(session_routes: list[Route]) -> list[Route]:
     ]
 
 
-def _routes(gateway: Gateway, drain: Drain, token: TokenCheck | None) -> list[Route]:
+def _routes(
+    settings: ServerSettings, gateway: Gateway, drain: Drain, token: TokenCheck | None
+) -> list[Route]:
     async def index(_: Request) -> Response:
-        return index_page()
+        return index_page(has_channels=settings.has_channels)
+
+    async def report_disabled(_: Request) -> Response:
+        return json_response({"required": True, "disabled": True})
 
     async def healthz(_: Request) -> Response:
         return json_response({"status": "alive"})
@@ -235,6 +240,9 @@ def _routes(gateway: Gateway, drain: Drain, token: TokenCheck | None) -> list[Ro
         Route("/healthz", healthz, methods=["GET"]),
         Route("/readyz", readyz, methods=["GET"]),
     ]
+    if not settings.has_channels:
+        # This precedes the dashboard's own route, whose hint would make the page ask for a token.
+        routes.append(Route("/dashboard/login-hint", report_disabled, methods=["GET"]))
     if token is not None:
         endpoint = by_method({"GET": login_form, "POST": login})
         routes.append(Route("/login", endpoint, methods=["GET", "POST"]))

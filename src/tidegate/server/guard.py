@@ -73,7 +73,7 @@ class Guard:
         # Cached: these properties parse strings, which is too slow for each request.
         self._on_loopback = settings.on_loopback
         self._has_access = settings.access.is_set
-        self._closed = not settings.is_guarded and not settings.dev
+        self._closed = not settings.has_channels
         self._open_paths = OPEN_PATHS | ({METRICS_PATH} if settings.open_metrics else set())
         self._sessions = None
         if access is not None and settings.is_guarded:

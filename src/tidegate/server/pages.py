@@ -27,16 +27,23 @@ code{{font:14px ui-monospace,monospace}}</style>
 
 _INDEX: Final = """<h1>Tidegate</h1>
 <p>This server carries events to clients, in order and resumable.</p>
-<p><a href="dashboard">Open the dashboard</a></p>
 <ul>
 <li><code>POST /session</code> makes a session, <code>GET /session</code> lists them
 <li><code>GET /session/ID/events</code> streams its events,
 <code>POST /session/ID/events</code> publishes one
-<li><code>GET /v1/stream?channel=room:1</code> streams channels,
-<code>POST /v1/publish</code> publishes to them
 <li><code>GET /capabilities</code>, <code>/healthz</code>, <code>/readyz</code>,
 <code>/metrics</code>
 </ul>
+"""
+
+_CHANNELS: Final = """<p><code>GET /v1/stream?channel=room:1</code> streams channels, and
+<code>POST /v1/publish</code> publishes to them.</p>
+<p><a href="dashboard">Open the dashboard</a></p>
+"""
+
+_NO_CHANNELS: Final = """<p>Channels (<code>/v1/stream</code>) and the dashboard are disabled,
+because no authentication is configured. Restart with <code>tidegate serve --dev</code> to allow
+all local clients, or with <code>--token TOKEN</code>.</p>
 """
 
 _LOGIN: Final = """<h1>Tidegate</h1>
@@ -54,9 +61,10 @@ document.forms[0].onsubmit = async (event) => {
 """
 
 
-def index_page() -> Response:
+def index_page(*, has_channels: bool = True) -> Response:
     """Return the page at ``/``."""
-    return HTMLResponse(_PAGE.format(body=_INDEX), headers=_HEADERS)
+    body = _INDEX + (_CHANNELS if has_channels else _NO_CHANNELS)
+    return HTMLResponse(_PAGE.format(body=body), headers=_HEADERS)
 
 
 def login_page() -> Response:

@@ -96,7 +96,8 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
 
         def on_ready() -> None:
             (announce or _print_ready)(f"Tidegate serves {url}")
-            _log.info("dashboard: %s/dashboard", url)
+            advice = "" if settings.has_channels else "use --dev or --token for channels and the "
+            _log.info("%sdashboard: %s/dashboard", advice, url)
 
         if settings.workers == 1:
             return run(on_ready)

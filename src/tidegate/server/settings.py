@@ -127,6 +127,11 @@ class ServerSettings:
         """Whether authentication is configured."""
         return self.token is not None or self.access.is_set
 
+    @property
+    def has_channels(self) -> bool:
+        """Whether any client can use the routes under ``/v1``, which the dashboard needs too."""
+        return self.is_guarded or self.dev
+
     def _check_token(self) -> None:
         if self.token is not None and not (
             self.token

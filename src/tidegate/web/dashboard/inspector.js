@@ -4,6 +4,7 @@ import { getToken, keepDigits, pageQuery, request } from "./api.js";
 import { byId, formatTime, runAction, Table } from "./dom.js";
 
 const MAX_EVENTS = 100;
+const MAX_TIME_MS = Date.UTC(10_000, 0);
 const RENDER_DELAY_MS = 200;
 const form = byId("inspect");
 const table = new Table(
@@ -15,8 +16,16 @@ let historyChannel;
 let stream;
 let renderTimer;
 
+/** A publisher can set the timestamp to any number, such as nanoseconds, which is shown as it is. */
+function formatTimestamp(timestamp) {
+  // `keepDigits` wraps some numbers in objects, which only `stringify` can read.
+  const digits = JSON.stringify(timestamp);
+  const ms = Number(digits);
+  return ms >= 0 && ms < MAX_TIME_MS ? formatTime(ms) : digits;
+}
+
 function toRow(key, { id, type, data, _meta }) {
-  return [key, _meta && formatTime(_meta.serverTimestamp), type, JSON.stringify(data), id];
+  return [key, formatTimestamp(_meta?.serverTimestamp), type, JSON.stringify(data), id];
 }
 
 async function loadHistory(after) {

@@ -141,6 +141,11 @@ function showLogin(error) {
   byId("login").token.focus();
 }
 
+function showDisabled() {
+  byId("disabled").hidden = false;
+  setText(byId("status"), "Disabled");
+}
+
 function start() {
   stream?.close();
   stream = connect("v1/dashboard/stream", {
@@ -178,5 +183,6 @@ addEventListener("hashchange", showView);
 const hint = await fetch("dashboard/login-hint", { signal: AbortSignal.timeout(5000) })
   .then((response) => response.json())
   .catch(() => ({}));
-if (hint.required && !getToken()) showLogin({ status: 401 });
+if (hint.disabled) showDisabled();
+else if (hint.required && !getToken()) showLogin({ status: 401 });
 else start();
