@@ -35,6 +35,9 @@ TEMPLATES = {
         {% for title, lines in rows %}<div style="width: 100px; line-height: 20px">
         <b>{{ title }}</b>{% for n in range(lines) %}<br>{{ n }}{% endfor %}</div>{% endfor %}
         </div>{% endlive %}<script src="/static/masonry-layout/dist/masonry.pkgd.js"></script>""",
+    "chart": """{% live %}<script type="application/json" id="totals">{{ rows|tojson }}</script>
+        {% endlive %}<p id="chart"></p>
+        <script>const drawChart = (totals) => { chart.textContent = totals.join("+") }</script>""",
 }
 
 
@@ -180,3 +183,10 @@ async def test_masonry_recipe(page, site):
     await page.wait_for_function(f"{places} === '0px 0px,100px 0px,0px 20px'")
     await site.write(["Ash", 3], ["Elm", 1], ["Fir", 0], ["Oak", 0])
     await page.wait_for_function(f"{places} === '0px 0px,100px 0px,100px 40px,100px 60px'")
+
+
+async def test_chart_recipe(site):
+    await site.open("chart", 1, 2)
+    await site.shows("#chart", "1+2")
+    await site.write(1, 2, 5)
+    await site.shows("#chart", "1+2+5")
