@@ -1,6 +1,7 @@
 // The script that the {% live %} tag includes. It fetches the page and updates its blocks.
 import { isFromPage, loadBaselines } from "./blocks/baseline.js";
 import { type FetchOptions, requestPage } from "./blocks/fetching.js";
+import { watchClosingEditors } from "./blocks/partials.js";
 import { Refresher } from "./blocks/refresher.js";
 import { watchRejections } from "./blocks/rejections.js";
 import { watchReleases } from "./blocks/releases.js";
@@ -105,6 +106,7 @@ function start(): void {
     readVisit(),
   );
   watchEditors();
+  watchClosingEditors();
   watchSearches(() => refresher.sync());
   checkMarkers();
   prepareBlocks();

@@ -8,27 +8,15 @@
 import { type Block, findBlocks, isInBlock, listContent } from "../merge/blocks.js";
 import { hasNewFields } from "../merge/editors.js";
 import { type Control, listControls } from "../merge/edits.js";
-import { describeControls, getKey } from "../merge/identity.js";
-import { noteLoadedTexts } from "../merge/morph.js";
+import { describeControls } from "../merge/identity.js";
 import { isItem } from "../merge/pairing.js";
 import { dropDigits } from "../merge/successors.js";
-import { contains, IGNORED, readText, readTrees, type Tree, walk } from "../merge/tree.js";
+import { contains, readText, readTrees, type Tree } from "../merge/tree.js";
 import { findLastTrees, isFromPage } from "./baseline.js";
+import { findAgain, onAfterSwap, onBeforeSwap, type SwapDetail } from "./htmx.js";
+import { forgetLoadedRows, listShownTrees, noteLoadedRows, noteReloadedList } from "./partials.js";
 import { getAddress, stripQuery } from "./swaps.js";
 import { warnOnce } from "./warnings.js";
-
-/** The detail of a swap's events. htmx 4 has only `ctx`, and htmx 2 only the rest. */
-interface SwapDetail {
-  ctx?: {
-    sourceElement: Element;
-    target: Element;
-    request: { method: string };
-    response?: { raw?: Response };
-  };
-  target: Element;
-  xhr?: XMLHttpRequest;
-  requestConfig?: { elt?: Element; verb: string };
-}
 
 /** What was known just before a swap of some of a block's content. */
 interface Swap {
@@ -81,8 +69,6 @@ const MIN_LIST_SHARE = 0.5;
 
 /** The search that refreshes follow. */
 let search: Search | undefined;
-/** The rows that htmx has loaded since the last refresh. */
-let loadedRows: Element[] = [];
 
 /** Returns the URL that a refresh requests. */
 export function getRefreshUrl(): string {
@@ -100,19 +86,7 @@ export function abandonSearch(url = getRefreshUrl()): void {
     url,
   );
   search = undefined;
-  loadedRows = [];
-}
-
-/**
- * Call it after a refresh has updated `blocks`. Rows that htmx has loaded are the server's too, so
- * they go if the server no longer sends them.
- */
-export function removeUnsentRows(blocks: Block[], isKept: (row: Node) => boolean): void {
-  for (const row of loadedRows) {
-    const isUpdated = blocks.some((block) => isInBlock(block, row)) && !row.closest(IGNORED);
-    if (isUpdated && !isKept(row)) row.remove();
-  }
-  loadedRows = [];
+  forgetLoadedRows();
 }
 
 /** Returns the share of a block's text that is in `target`, or 0 if that is unrelated or a row. */
@@ -121,11 +95,6 @@ function measureShare(block: Block, target: Element): number {
   if (!isInBlock(block, target) || readTrees([target]).some(isItem)) return 0;
   const measureText = (nodes: Node[]) => readTrees(nodes).map(readText).join("").length + 1;
   return measureText([target]) / measureText(listContent(block));
-}
-
-/** Returns an element that is still in the page, or else the one that now has its id. */
-function findAgain(element: Element): Element | null {
-  return element.isConnected ? element : document.getElementById(element.id);
 }
 
 /** Whether `sender` is in a row, at any depth of `siblings`. `blocks` are those that it fills. */
@@ -148,16 +117,9 @@ function hasTextInput(sender: Element): boolean {
   return controls.some((control) => control.matches("input") && /text|search/.test(control.type));
 }
 
-/** Returns the trees of the baselines whose nodes are `target` or in it. */
-function listShownTrees(target: Element): Tree[] {
-  const baselines = findBlocks(document).flatMap((block) => findLastTrees(block) ?? []);
-  return walk(baselines).filter(({ live }) => contains(target, live ?? null));
-}
-
 /** Returns nothing for a swap that concerns no block, or only one of its rows. */
-function readSwap(detail: SwapDetail): Swap | undefined {
+function readSwap(target: Element, detail: SwapDetail): Swap | undefined {
   const { ctx, requestConfig } = detail;
-  const { target } = ctx ?? detail;
   const sender = ctx?.sourceElement ?? requestConfig?.elt ?? document.body;
   const blocks = findBlocks(document).filter((block) => measureShare(block, target));
   const filled = blocks.filter((block) => measureShare(block, target) >= MIN_LIST_SHARE);
@@ -218,9 +180,7 @@ function noteSwap(swap: Swap): boolean {
   const list = swap.findContent();
   const effect = classify(swap);
   if (effect === "none") return false;
-  // The swap has loaded another version of the list, which the next refresh must correct.
-  for (const row of rows) row.reloaded = true;
-  if (rows.length) noteLoadedTexts(list);
+  noteReloadedList(rows, list);
   if (effect === "undo") {
     abandonSearch(url);
     return true;
@@ -232,9 +192,7 @@ function noteSwap(swap: Swap): boolean {
     if (isSecondList) abandonSearch();
     search = { url: url as string, address, list };
   }
-  loadedRows = walk(readTrees(list?.children ?? []))
-    .filter((tree) => getKey(tree) && isItem(tree))
-    .map(({ source }) => source as Element);
+  noteLoadedRows(list);
   // A change of address has already restarted them.
   return address === getAddress();
 }
@@ -242,32 +200,10 @@ function noteSwap(swap: Swap): boolean {
 /** Calls `onChange` after a swap that may have started, changed or ended a search. */
 export function watchSearches(onChange: () => void): void {
   const swaps = new WeakMap<object, Swap | undefined>();
-  /** The targets that were editors, whose baselines have stood still. */
-  const editors = new WeakMap<object, Element>();
-  const listen = (types: string[], listener: (detail: SwapDetail, request: object) => void) => {
-    for (const type of types) {
-      document.addEventListener(
-        type,
-        (event) => {
-          const { detail } = event as CustomEvent<SwapDetail>;
-          const request = detail?.ctx ?? detail?.xhr;
-          if (request) listener(detail, request);
-        },
-        true,
-      );
-    }
-  };
-  listen(["htmx:beforeSwap", "htmx:before:swap"], (detail, request) => {
-    const { target } = detail.ctx ?? detail;
-    if (!(target instanceof Element)) return;
-    if (listShownTrees(target)[0]?.isEditor) editors.set(request, target);
-    swaps.set(request, readSwap(detail));
-  });
-  listen(["htmx:afterSwap", "htmx:after:swap"], (_, request) => {
+  onBeforeSwap((request, target, detail) => swaps.set(request, readSwap(target, detail)));
+  onAfterSwap((request) => {
     const swap = swaps.get(request);
-    const editor = editors.get(request);
     swaps.delete(request);
-    if (editor) noteLoadedTexts(findAgain(editor));
     if (swap && noteSwap(swap)) onChange();
   });
 }

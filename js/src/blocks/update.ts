@@ -23,6 +23,7 @@ import {
   walk,
 } from "../merge/tree.js";
 import { findLastTrees, getBaseline, isFromPage, readSource, setBaseline } from "./baseline.js";
+import { removeUnsentRows } from "./partials.js";
 import {
   gatherRows,
   noteNewRows,
@@ -30,7 +31,6 @@ import {
   warnAboutForeignRows,
   warnAboutLazyPanels,
 } from "./rows.js";
-import { removeUnsentRows } from "./searches.js";
 import { getAddress } from "./swaps.js";
 import { warnOnce } from "./warnings.js";
 

@@ -1,0 +1,48 @@
+// The events that htmx 2 and htmx 4 fire around a swap.
+
+/** The detail of a swap's events. htmx 4 has only `ctx`, and htmx 2 only the rest. */
+export interface SwapDetail {
+  ctx?: {
+    sourceElement: Element;
+    target: Element;
+    request: { method: string };
+    response?: { raw?: Response };
+  };
+  target: Element;
+  xhr?: XMLHttpRequest;
+  requestConfig?: { elt?: Element; verb: string };
+}
+
+/** `request` is the same object in all events of one request. */
+function listen(types: string[], listener: (request: object, detail: SwapDetail) => void): void {
+  for (const type of types) {
+    document.addEventListener(
+      type,
+      (event) => {
+        const { detail } = event as CustomEvent<SwapDetail>;
+        const request = detail?.ctx ?? detail?.xhr;
+        if (request) listener(request, detail);
+      },
+      true,
+    );
+  }
+}
+
+export function onBeforeSwap(
+  listener: (request: object, target: Element, detail: SwapDetail) => void,
+): void {
+  listen(["htmx:beforeSwap", "htmx:before:swap"], (request, detail) => {
+    const { target } = detail.ctx ?? detail;
+    if (target instanceof Element) listener(request, target, detail);
+  });
+}
+
+/** htmx 2 calls `listener` for each element that a response has swapped in. */
+export function onAfterSwap(listener: (request: object) => void): void {
+  listen(["htmx:afterSwap", "htmx:after:swap"], listener);
+}
+
+/** Returns an element that is still in the page, or else the one that now has its id. */
+export function findAgain(element: Element): Element | null {
+  return element.isConnected ? element : document.getElementById(element.id);
+}
