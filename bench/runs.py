@@ -42,6 +42,11 @@ if TYPE_CHECKING:
 
 RATE: Final = 50
 PLAIN: Final = "plain ASGI"
+FORMATS: Final = {"default": None, "media_type": "text/plain"}
+UVICORN: Final = (
+    *(sys.executable, "-m", "uvicorn", "--factory", "bench.runs:create_app"),
+    *("--port=0", "--no-access-log"),
+)
 
 _TOKEN: Final = re.compile(rb"<(\d+)>")
 
@@ -73,6 +78,9 @@ def create_app() -> Starlette:
         if not broker:
             return StreamingResponse(_encode_plain(request), media_type="text/event-stream")
         tokens = _generate_tokens(request)
+        if run_format := os.environ.get("BENCH_FORMAT"):
+            started = await runs.start(secrets.token_hex(), tokens, user=1)
+            return started.stream(request, media_type=FORMATS[run_format])
         return await ai_sdk.stream(runs, request, secrets.token_hex(), tokens, user=1)
 
     async def cpu(_: Request) -> Response:
@@ -104,8 +112,8 @@ class _Client(asyncio.Protocol):
         """Return each token's delay in milliseconds."""
         delays, rest = [], b""
         for received, data in self.reads:
-            *frames, rest = (rest + data).split(b"\n\n")
-            delays += [received * 1000 - int(due) for due in _TOKEN.findall(b"".join(frames))]
+            whole, end, rest = (rest + data).rpartition(b">")  # a read can end inside a token
+            delays += [received * 1000 - int(due) for due in _TOKEN.findall(whole + end)]
         return delays
 
 
@@ -139,8 +147,6 @@ async def _measure(server: ServedProcess, streams: int, count: int) -> tuple[flo
 def run(options: Options) -> Report:
     """Measure all cases in alternating order, against private Redis and PostgreSQL servers."""
     streams, count = options.size(200, 10), options.size(15 * RATE, 5)
-    command = [sys.executable, "-m", "uvicorn", "--factory", "bench.runs:create_app", "--port=0"]
-    command += ["--no-access-log"]
 
     def measure(server: ServedProcess, tokens: int = count) -> tuple[float, float, float]:
         return uvloop.run(_measure(server, streams, tokens))
@@ -150,7 +156,7 @@ def run(options: Options) -> Report:
         for case, url in {PLAIN: "", "Redis": redis.url, "PostgreSQL": postgres.url}.items():
             http = "--http=tidegate.stream:DetachProtocol" if url else "--http=httptools"
             server = stack.enter_context(
-                serve_command(*command, http, alive="/cpu", env={"BENCH_BROKER": url})
+                serve_command(*UVICORN, http, alive="/cpu", env={"BENCH_BROKER": url})
             )
             measure(server, 5)  # Fills the connection pools.
             cases[case] = partial(measure, server)
@@ -179,6 +185,33 @@ def run(options: Options) -> Report:
     )
 
 
+def run_formats(options: Options) -> Report:
+    """Measure `run.stream` with and without ``media_type``, in alternating order."""
+    streams, count = options.size(100, 10), options.size(5 * RATE, 5)
+
+    def measure(server: ServedProcess, tokens: int = count) -> float:
+        return uvloop.run(_measure(server, streams, tokens))[0]
+
+    with redis_server() as redis, ExitStack() as stack:
+        cases = {}
+        for case in FORMATS:
+            env = {"BENCH_BROKER": redis.url, "BENCH_FORMAT": case}
+            server = stack.enter_context(serve_command(*UVICORN, alive="/cpu", env=env))
+            measure(server, 5)
+            cases[case] = partial(measure, server)
+        samples = interleave(cases, passes=options.passes, warm_up=False)
+    ratio = Summary.of_ratios(samples["media_type"], samples["default"])
+    title = f"{streams} runs of {count} tokens on Redis, {RATE} per second each"
+    rows: list[list[str | Summary]] = [[case, Summary.of(cpu)] for case, cpu in samples.items()]
+    return Report(
+        tables=[Table(title, ["", "CPU µs per token"], rows)],
+        goals=[Goal("CPU with media_type against the default format", ratio.median, 1)],
+    )
+
+
+FORMATS_BENCHMARK = Benchmark(
+    name="runs_formats", about="a run with media_type against the default format", run=run_formats
+)
 BENCHMARK = Benchmark(
     name="runs", about="runs on Redis and PostgreSQL against plain ASGI with no storage", run=run
 )
