@@ -51,7 +51,7 @@ demo: venv-runtime ## start the demo and print its URL
 
 .PHONY: demo-cluster
 demo-cluster:
-	@scripts/bootstrap.sh test databases nginx
+	@scripts/bootstrap.sh demo-cluster databases nginx
 	@$(PY) -m scripts.demo_cluster $(ARGS)
 
 .PHONY: screenshot

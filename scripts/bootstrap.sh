@@ -6,8 +6,10 @@
 # Python packages. Installing one group never removes another.
 #
 #   runtime     only Tidegate and its dependencies
+#   demo-cluster
+#               also the database drivers that `make demo-cluster` needs
 #   test        also what `make test` needs
-#   dev         all other tools too; the default if none of these three is named
+#   dev         all other tools too; the default if none of these is named
 #
 # The manual's tools have an environment of their own, so that a missing dependency shows.
 #
@@ -457,7 +459,7 @@ UWSGI=
 PYTHON_GROUPS=
 for need in "$@"; do
     case "$need" in
-        runtime | test | dev) PYTHON_GROUPS="$PYTHON_GROUPS $need" ;;
+        runtime | demo-cluster | test | dev) PYTHON_GROUPS="$PYTHON_GROUPS $need" ;;
         docs) DOCS=1 ;;
         compiler)
             # Other platforms do not build the extension.
