@@ -22,17 +22,22 @@ from types import SimpleNamespace
 import sqlalchemy as sa
 from flask import Flask, Response, abort, request
 from flask_login import LoginManager, current_user, login_required
-from tests.wsgi_push.site_common import add_middleware
 from tidegate import Live
 
 app = Flask(__name__)
-app.wsgi_app = add_middleware(app.wsgi_app)
 engine, metadata = sa.create_engine("sqlite:///app.db"), sa.MetaData()
 live = Live(engine, metadata=metadata)
 LoginManager(app).request_loader(
     lambda request: SimpleNamespace(id=request.cookies.get("user", "7"), is_authenticated=True)
 )
 app.add_url_rule("/healthz", view_func=lambda: "ok")
+
+@app.after_request
+def read_the_body(response):
+    if "read" in request.args:
+        response.get_data()
+    return response
+
 VIEWS
 PLAIN
 if __name__ == "__main__":

@@ -76,17 +76,18 @@ def test_the_body_is_what_the_generator_yields(tmp_path, framework, server):
         assert HELD not in url.output
 
 
-def test_a_middleware_that_buffers_adds_nothing_and_passes_the_break_on(tmp_path):
+def test_a_hook_that_reads_the_body_gets_no_probe_and_no_partial_answer(tmp_path):
     create_site(tmp_path, "flask")
     headers = {"cookie": build_cookie("text/plain")}
     with (
         serve(tmp_path, "sync") as url,
         httpx.Client(base_url=str(url), headers=headers, timeout=60, trust_env=False) as http,
     ):
-        response = http.post("/chat/c?wsgi=buffer", json=build_question("text/plain"))
+        response = http.post("/chat/c?read", json=build_question("text/plain"))
         assert response.content == encode(ITEMS["text/plain"])
-        with pytest.raises(httpx.TransportError):
-            http.post("/chat/c?wsgi=buffer", json=build_question("text/plain", fails=True))
+        failing = build_question("text/plain", fails=True)
+        for view in "plain", "chat":
+            assert http.post(f"/{view}/c?read", json=failing).status_code == 500
 
 
 # A reload's GET goes to the second server, so it always reaches another worker.
@@ -102,7 +103,9 @@ http {
         listen 127.0.0.1:%d; root .;
         location ~ /answer$ { proxy_pass %s; }
         location /chat/ { proxy_pass %s; }
-        location /plain/ { proxy_pass %s; proxy_buffering off; }
+        location /plain/ {
+            proxy_pass %s; proxy_buffering off; proxy_set_header Accept-Encoding "";
+        }
     }
 }
 """
