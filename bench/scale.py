@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from bench.baseline import measure_streams
-from bench.centrifugo.clients import Clients, Stream, measure_resume, publish
+from bench.centrifugo.clients import Clients, Resume, Stream, measure_resume, publish
 from bench.centrifugo.servers import prepare, serve
 from bench.harness import Benchmark, Figures, Options, Report, compare, measure_cpu_percent
 
@@ -24,7 +24,7 @@ def _deliver(options: Options, count: int) -> Figures:
 
 def _resume(_: Options, count: int) -> Figures:
     with serve("tidegate", "redis") as server:
-        cpu, redis_cpu = measure_resume(server, count, shared=False)
+        cpu, redis_cpu = measure_resume(server, count, Resume("own channel", missed=10))
     return {"µs CPU per resume": cpu, "Redis µs per resume": redis_cpu}
 
 
@@ -32,7 +32,7 @@ def _idle(options: Options, count: int) -> Figures:
     channels = [f"load:{n}" for n in range(count)]
     with serve("tidegate", "redis") as server, Clients(server) as clients:
         publish(server, channels, [0])
-        clients.connect([Stream(channel, 1) for channel in channels], lambda one: one.opening)
+        clients.connect([Stream(channel, 1) for channel in channels], lambda stream: stream.opening)
         clients.settle(options.size(10, 0))  # until the channels count as idle
         percent = measure_cpu_percent(server.redis_pid, options.size(15, 1))
     return {"Redis CPU, % of a core": percent}
