@@ -97,6 +97,7 @@ class Background:
         if self._dispatcher.closed:
             raise BusStopped
         key = frame.envelope.key
+        # The dispatcher also counts inline publishes, which take no space in the queue.
         if self._dispatcher.size - self._direct < self._limit and not self._line:
             self._count(key)
             self._dispatcher.put(_job(frame))
@@ -128,15 +129,17 @@ class Background:
         reason: BaseException = TimeoutError(f"nothing was published for {self._timeout} seconds")
         try:
             since = loop.time()
-            while not (await asyncio.wait([turn], timeout=self._timeout))[0]:
-                if self._published_at < since:
+            while True:
+                done, _ = await asyncio.wait([turn], timeout=self._timeout)
+                is_stalled = self._published_at < since  # a queue that moves is worth waiting for
+                if done or is_stalled:
                     break
                 since = loop.time()
         except asyncio.CancelledError as cancelled:
             reason = cancelled
             raise
         finally:
-            if self._line.pop(turn, None) is not None:
+            if self._line.pop(turn, None) is not None:  # it is still waiting, so it was not queued
                 self._uncount(frame.envelope.key)
                 self._refuse(reason, frame)
 

@@ -248,6 +248,7 @@ class Consumer:
             self._yield_at = monotonic() + _YIELD_INTERVAL
 
     async def _attempt_after_crash(self, frame: Frame, message: Message) -> None:
+        # A crash may have had another cause, so at least `_MIN_CRASHES` attempts are made.
         if message.attempts >= max(self._retry.attempts or math.inf, _MIN_CRASHES):
             message.failure = Permanent("The consumer process died during the last attempt.")
             return
@@ -259,7 +260,10 @@ class Consumer:
 
     async def _attempt(self, frame: Frame, message: Message) -> None:
         attempt = message.attempts + 1
-        if counted := message.reclaimed or attempt > 1:
+        # An attempt is stored before it starts, so that it still counts if it kills the process.
+        # A fresh message's first attempt skips that write. Storing the old count takes it back.
+        counted = message.reclaimed or attempt > 1
+        if counted:
             await message.source.record_attempt(message.id, attempt)
             if self.dispatcher.closed:
                 await message.source.record_attempt(message.id, message.attempts)
@@ -293,7 +297,7 @@ class Consumer:
             return
         if message.recorded is None:
             self._ack(message)
-        else:
+        else:  # the inbox has yet to store the completion, which must precede the acknowledgement
             self._recording.add(message.recorded)
             message.recorded.add_done_callback(lambda _: self._ack(message))
 

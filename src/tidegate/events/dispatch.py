@@ -97,11 +97,13 @@ class Dispatcher:
         # By key, frames blocked behind a running or retrying frame. With one worker, a running
         # frame needs no entry.
         self._held: dict[str, deque[Frame]] = {}
+        # Frames that wait for a retry: the timer, the frame, the failed attempt and its error.
         self._later: dict[int, tuple[asyncio.TimerHandle, Frame, int, BaseException]] = {}
         self._serial = count()
+        # The workers, each with the frame and attempt that it is handling, if any.
         self._running: dict[asyncio.Task[None], tuple[Frame, int] | None] = {}
-        self._changed: asyncio.Future[None] | None = None
-        # No retry is scheduled after this loop time.
+        self._changed: asyncio.Future[None] | None = None  # exists while `change` waits
+        # No retry is scheduled after this loop time. `close` sets it to minus infinity.
         self._deadline = float("inf")
         self._aborted: ShutdownTimeout | None = None
 
@@ -152,6 +154,7 @@ class Dispatcher:
     @contextlib.contextmanager
     def lent(self) -> Iterator[None]:
         """Raise the concurrency by one while a call is only waiting."""
+        # Calls can overlap from now on, so the running frames must block their keys.
         self._alone = False
         for job in self._running.values():
             if job is not None and job[0].envelope.key is not None:

@@ -116,6 +116,8 @@ class BrokerAppender:
         broker = self._broker
         if self._intercepted or not isinstance(broker, CheckpointStore):
             return None
+        # `append` does not call `publish`, so it would bypass a subclass that overrides only
+        # `publish`.
         owner = next(base for base in type(broker).__mro__ if "append" in vars(base))
         return None if overrides(broker, owner, "publish") else broker
 
@@ -214,6 +216,8 @@ class BrokerAppender:
                 PublishError(channel=item.channel, code=UNAVAILABLE, error=problem)
                 for item in append.items
             ]
+        # Any `publish` but the memory broker's may store an event after an earlier event of its
+        # channel has failed.
         if self._intercepted or overrides(self._broker, MemoryBroker, "publish"):
             return await send_in_rounds(append.items, send)
         return await send(append.items)
@@ -261,8 +265,11 @@ class _Progress(Generic[_Item]):
 
     def __init__(self, append: Append[_Item | PublishError] | Append[_Item]) -> None:
         self._append = append
+        # The checkpoint that the next chunk must find. Each stored chunk replaces it.
         self._expected = append.expected
+        # By channel, the first item that failed before any send. Its later items fail with it.
         self._failed: dict[str, PublishError] = {}
+        # It has no items, but a checkpoint to store. Cleared by `record`.
         self.only_checkpoint = not append.items and append.expected is not None
         self.overhead = len(append.value) + len(append.expected.value) if append.expected else 0
         self.errors: list[PublishError | None] = [None] * len(append.items)
@@ -277,7 +284,9 @@ class _Progress(Generic[_Item]):
 
     def build_chunk(self, length: int) -> Append[_Item]:
         value = self._append.value
-        if self._expected is not None and (self._failed or length < len(self.waiting)):
+        # The final checkpoint says that every item is stored, so no other chunk may carry it.
+        completes_append = not self._failed and length >= len(self.waiting)
+        if self._expected is not None and not completes_append:
             value = self._expected.intermediate().value
         items = [item for _, item in self.waiting[:length]]
         return Append(items, self._append.partition, self._expected, value)
@@ -294,10 +303,10 @@ class _Progress(Generic[_Item]):
             self._expected = self._expected and Checkpoint(self._expected.store, sent.value)
             return
         cause = next(iter(failed.values()))
-        # After a failure the checkpoint is unknown, so no further chunk can be linked.
-        stopped = self._expected is not None or all(
-            error and error.code == UNAVAILABLE for error in errors
-        )
+        is_outage = all(error and error.code == UNAVAILABLE for error in errors)
+        # After a failure the checkpoint is unknown, so no further chunk can be linked. Without a
+        # checkpoint, the other channels continue unless the broker is unavailable.
+        stopped = self._expected is not None or is_outage
         for index, item in self.waiting:
             if item.channel in failed:
                 self.errors[index] = failed[item.channel]

@@ -138,6 +138,7 @@ class Chain(Generic[E]):
         """
         if not self.holds(position):
             return False
+        # Events leave at the old end. If ``since`` has left, every position in the chain is newer.
         return not self.holds(since) or self._next_serial(position) >= self._next_serial(since)
 
     def count_after(self, position: str) -> int:
@@ -215,11 +216,11 @@ def find(page: HistoryPage, held: str) -> int | Gap | None:
     """
     publications: Sequence[Linked] = page.publications
     index = bisect_right(publications, held, key=_position)
-    if index < len(publications):
+    if index < len(publications):  # the page has a later event, which must link to `held`
         gap = classify_gap(held, publications[index].prev)
-    elif index and publications[-1].position == held:
+    elif publications and publications[-1].position == held:
         gap = None
-    elif page.complete:
+    elif page.complete:  # the history has no later event, so `held` must be its head
         gap = classify_gap(held, page.head.position)
     else:
         return None

@@ -133,6 +133,7 @@ async def poll_channels(
         raise StreamDenied(denied)
     found = await node.broker.heads([*dict.fromkeys([*allowed, *others])])
     heads = {name: found[name] for name in allowed}
+    # A cursor that equals the heads has missed nothing, so it needs no followers.
     if not (denied or request.tags) and request.cursor == (cursor := _encode_heads(heads)):
         return Polled(_encode_quiet_poll(node, heads, cursor), cursor, cursor, found, complete=True)
     poll = _start_poll(node, request, heads, denied)

@@ -135,6 +135,7 @@ def encode_request(
     tags = None if event.tags is None else checked_tags(event.tags)
     version = None if event.version is None else _checked_version(event.version)
     key = None if event.idempotency_key is None else _checked_key(event.idempotency_key)
+    # A `Publisher` generates such keys for its own retries. The digit says how long they last.
     if key is not None and key[0] == "~" and _RETRY_KEY.fullmatch(key):
         policy = _limit_key_ttl(policy, 2 ** int(key[2]))
     payload = _payload(event.data, event.meta, tags, version, now_ms)

@@ -113,9 +113,10 @@ class StreamSubscription(GatewaySubscription):
         if channels is None:
             return None
         request = self._build_request(cursor, max_queued)
-        live = request.cursor is None and request.tail is None and not request.from_beginning
-        live = live and not request.denied and not request.replay_only
-        if live and (opened := self._join_group(channels, request)) is not None:
+        replays = request.cursor is not None or request.tail is not None or request.from_beginning
+        # A group's streams start at its heads, report no denied channel, and stay open.
+        may_share = not (replays or request.denied or request.replay_only)
+        if may_share and (opened := self._join_group(channels, request)) is not None:
             return opened
         stream = self._node.subscribe(request)
         if stream.undecided or stream.refused:

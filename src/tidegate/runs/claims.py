@@ -124,6 +124,7 @@ class Claim:
                 return previous
             pointer = self.pointer
             if self._thread_channel is None:
+                # With a thread, `_acquire_thread` checks and remembers the approvals instead.
                 if (approved := await self._find_approved(self._channel, latest)) is not None:
                     return approved
                 pointer = self._remember(pointer, latest, self._approvals)
@@ -213,7 +214,7 @@ class Claim:
         """Return the newest run that has one of the approvals."""
         for entry in reversed(latest.remembered):
             if entry.run_id == self._rules.asked_by:
-                break
+                break  # See `StartRules.asked_by`.
             if entry.name not in self._approvals or await self._log.was_withdrawn(entry.locate()):
                 continue
             pointer = latest

@@ -3,6 +3,15 @@
 A flush reorders the application's calls, and may run long after them. So each object is stamped at
 its ``add``, its ``delete`` or its first assignment. The stamp orders the object's events among the
 transaction's others, and tells whether the change was made inside `suppress`.
+
+stamp
+    A number from a counter that only rises, and whether the change is quiet.
+quiet
+    Made inside `suppress`, and so without an event. An object is quiet only if all its unflushed
+    changes are.
+`Numbered`
+    An event with its change's number. An event that no stamp covers, such as an explicit publish,
+    takes the next number. The outbox rows are inserted in the order of these numbers.
 """
 
 from __future__ import annotations
@@ -59,6 +68,8 @@ _last_session: Final[ContextVar[weakref.ref[Session]]] = ContextVar("tidegate se
 
 
 class _Stamp(NamedTuple):
+    """When an object was changed, and whether only inside `suppress`."""
+
     number: int
     is_quiet: bool
 
@@ -76,7 +87,8 @@ class Operation:
     Attributes:
         flush: the flush's unit of work.
         is_suppressed: whether it started inside `suppress`.
-        is_quiet: whether all its changes were made there.
+        is_quiet: whether all its changes were made there, so that it has no events. A flush can
+            run on the other side of the block's boundary, so `_before_flush` corrects this.
     """
 
     def __init__(self, flush: Any = None) -> None:
@@ -190,7 +202,9 @@ def find_operation(connection: sa.Connection) -> Operation | None:
 def group_statements(session: Session, *, is_many: bool) -> Iterator[None]:
     """Publish the statements of the block as if they were one."""
     state = _get_state(session)
-    outer, state.bulk = state.bulk, (operation := Operation())
+    outer = state.bulk
+    operation = Operation()
+    state.bulk = operation
     try:
         yield
     except Exception:
@@ -363,6 +377,7 @@ def _stamp(session: Session, instance: InstanceState[Any], *, is_first: bool) ->
         _stamp_deletes(session)
         state.stamps[instance] = _Stamp(delayed.take_number(()), is_suppressed())
     elif earlier.is_quiet and not is_suppressed():
+        # The flush writes both changes at once, and this second change needs its event.
         state.stamps[instance] = earlier._replace(is_quiet=False)
 
 
@@ -370,6 +385,7 @@ def _stamp_deletes(session: Session) -> None:
     """Stamp what was deleted since the last call. SQLAlchemy has no event for ``delete``."""
     if deleted := internals.get_deleted(session):
         state = _get_state(session)
+        # The session lists them in the order of their deletion, so the new ones are at the end.
         unstamped = takewhile(lambda instance: instance not in state.deleted, reversed(deleted))
         for instance in reversed([*unstamped]):
             earlier = state.stamps.get(instance)
@@ -399,9 +415,12 @@ def _before_flush(session: Session, flush: Any, _objects: object) -> None:
     state = _get_state(session)
     _stamp_deletes(session)
     state.flush = operation = Operation(flush)
-    if state.predates_suppress or not all(stamp.is_quiet for stamp in state.stamps.values()):
+    are_stamps_quiet = all(stamp.is_quiet for stamp in state.stamps.values())
+    if state.predates_suppress or not are_stamps_quiet:
+        # Some change was made outside `suppress`. It keeps its events, wherever the flush runs.
         operation.is_quiet = False
-    elif state.stamps and not operation.is_quiet:
+    elif state.stamps and not operation.is_suppressed:
+        # The flush runs after the block. An object without a stamp may have changed since.
         changed = map(sa.inspect, (*session.new, *session.dirty))
         operation.is_quiet = all(instance in state.stamps for instance in changed)
 
@@ -410,7 +429,10 @@ def _after_flush(session: Session, _flush: object) -> None:
     state = _get_state(session)
     operation = state.flush
     stamps = state.stamps
-    state.flush, state.stamps, state.deleted, state.predates_suppress = None, {}, set(), False
+    state.flush = None
+    state.stamps = {}
+    state.deleted = set()
+    state.predates_suppress = False
     if operation is not None:
         for changes in (*operation.earlier, *operation.changes.values()):
             _add_flushed_events(changes, stamps)
@@ -440,7 +462,8 @@ def _add_flushed_events(changes: Changes, stamps: dict[InstanceState[Any], _Stam
             if watch not in indexes:
                 indexes[watch] = _index_stamps(watch, stamps)
             by_key, default = indexes[watch]
-            if not (stamp := by_key.get(key, default)).is_quiet:
+            stamp = by_key.get(key, default)
+            if not stamp.is_quiet:
                 outbox = watch.declaration.find_outbox(connection)
                 events.append(Numbered(stamp.number, outbox, event, frame))
     add_events(connection, events, by_hand=False)
@@ -462,6 +485,7 @@ def _index_stamps(watch: Watch, stamps: dict[InstanceState[Any], _Stamp]) -> _St
         is_other_model = instance.mapper.base_mapper is not mapper.base_mapper
         if is_other_model and not (stamp.is_quiet or instance.pending):
             causes.append(stamp)
+    # A row without a stamp was affected by another object, so it takes the earliest such change.
     default = min(causes, default=None) or _Stamp(delayed.take_number(()), is_quiet=False)
     if causes and any("." in name for name in watch.events.channel_fields):
         # A quiet change to a row must not hide that its parent has moved or is gone.
@@ -519,4 +543,5 @@ def _after_end(session: Session, transaction: SessionTransaction) -> None:
         state.waiting.pop(transaction, None)
         state.connections.pop(transaction, None)
         # It has either flushed or discarded all changes.
-        state.stamps, state.deleted = {}, set()
+        state.stamps = {}
+        state.deleted = set()

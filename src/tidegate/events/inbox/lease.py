@@ -49,12 +49,13 @@ class LeaseInbox(Middleware):
         self._store = store
         self._max_claim_age = min(_MAX_CLAIM_AGE, store.lease / 3)
         self._claims: dict[str, tuple[Claim, float]] = {}  # not used yet, with their deadlines
-        self._running: set[str] = set()
-        self._wanted: dict[str, asyncio.Future[None]] = {}
-        self._lookahead: set[Callable[[], Iterable[Frame]]] = set()
-        self._completing: dict[str, asyncio.Future[None]] = {}
-        self._releasing: set[str] = set()
-        self._reclaimed: set[str] = set()
+        self._running: set[str] = set()  # from the request for a claim until the handler returns
+        # The rest is work for the next `_flush`, which also resolves the futures.
+        self._wanted: dict[str, asyncio.Future[None]] = {}  # to claim, for a waiting handler
+        self._lookahead: set[Callable[[], Iterable[Frame]]] = set()  # they list events to claim
+        self._completing: dict[str, asyncio.Future[None]] = {}  # handled; kept until written
+        self._releasing: set[str] = set()  # the handler failed, or the claim was not used
+        self._reclaimed: set[str] = set()  # their owner's lease ends if its renewals have stopped
         self._wakeup = asyncio.Event()
         self._closed = False
 
@@ -68,6 +69,7 @@ class LeaseInbox(Middleware):
         receipt = delivery.receipt
         if event_id in self._running:
             raise InboxInProgress(event_id, self.group)
+        # A repeat of an event that was just handled only waits until its completion is written.
         if event_id not in self._completing:
             self._running.add(event_id)
             try:
@@ -111,7 +113,7 @@ class LeaseInbox(Middleware):
 
     async def _acquire(self, event_id: str, receipt: Receipt | None) -> bool:
         claim, deadline = self._claims.pop(event_id, ("busy", 0.0))
-        if monotonic() >= deadline:
+        if monotonic() >= deadline:  # it was not claimed ahead, or that result is too old to trust
             if receipt is not None:
                 self._lookahead.add(receipt.upcoming)
             if _is_reclaimed(receipt):

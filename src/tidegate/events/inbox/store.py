@@ -80,6 +80,8 @@ class InboxStore:
         self._renew = update.where(owned, processing).values(expires_at=expiry)
         self._complete = update.where(owned).values(status="completed", expires_at=now)
         self._release = table.delete().where(chosen, owned, processing)
+        # A renewal sets the expiry to its own time plus ``lease``. So this selects the rows whose
+        # last renewal was at least `ABANDONED_AFTER` seconds ago.
         self._release_abandoned = table.delete().where(
             chosen,
             processing,
@@ -104,6 +106,7 @@ class InboxStore:
             ]
         if connection.execute(self._insert, rows).rowcount == len(ids):
             return dict.fromkeys(ids, "acquired")
+        # Some rows exist already. Take the expired ones, and then read who owns each.
         connection.execute(self._take_over, parameters)
         claims: dict[str, Claim] = dict.fromkeys(ids, "busy")
         for event_id, status, owner in connection.execute(self._read, parameters):

@@ -53,6 +53,12 @@ inserted AS (
 SELECT claimed, set_config('lock_timeout', previous, true)
 FROM saved, (SELECT count(*) AS claimed FROM inserted) AS result
 """
+# PostgreSQL's SQLSTATEs, and the first argument of MySQL's and SQLite's errors.
+_CONTENTION_STATES: Final = ("55P03", "40001")  # lock timeout, serialization failure
+_CONTENTION_ARGS: Final = ((1205,), ("database is locked",))  # lock timeout
+_SHUTDOWN_STATE: Final = "57P01"
+_FULL_STATE: Final = "53100"
+_FULL_ARGS: Final = ((1021,), (1114,))  # disk, table
 _EXCUSED_LOSSES: Final = 3
 _OWNED_BY_INBOX: Final = (
     "A handler must not commit or roll back tx. Return to commit, raise to roll back, "
@@ -77,6 +83,7 @@ class TransactionalInbox:
         self._threads = threads
         self._sync_engine: sa.Engine | None = None
         self._accounts: dict[sa.URL, Database] = {}
+        # The group and event id of each attempt that met a lost connection or a full database.
         self._losses: deque[tuple[str, str]] = deque(maxlen=4096)
 
     async def wrap(self, handler: Handler, group: str) -> Callable[[Envelope], Awaitable[None]]:
@@ -187,7 +194,7 @@ class TransactionalInbox:
         except Exception as error:
             cause = getattr(error, "orig", None) or error
             state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
-            if state in ("55P03", "40001") or cause.args[:1] in ((1205,), ("database is locked",)):
+            if state in _CONTENTION_STATES or cause.args[:1] in _CONTENTION_ARGS:
                 raise InboxInProgress(envelope.id, group) from error
             problem = f"Cannot use the inbox in {self._database}: {describe_failure(cause)}"
             raise InboxUnavailable(problem) from error
@@ -201,8 +208,9 @@ class TransactionalInbox:
             cause = getattr(error, "orig", None)
             reason = describe_failure(error)
             state = getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
-            if reason != SILENT and state != "57P01":
-                full = state == "53100" or (cause and cause.args[:1] in ((1021,), (1114,)))
+            is_certain_outage = reason == SILENT or state == _SHUTDOWN_STATE
+            if not is_certain_outage:
+                full = state == _FULL_STATE or (cause and cause.args[:1] in _FULL_ARGS)
                 if not (full or getattr(error, "connection_invalidated", False)):
                     raise
                 # An outage fails the next claim. Repeated losses are the handler's own doing.

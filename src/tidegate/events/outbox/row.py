@@ -145,6 +145,8 @@ def needs(outbox: sa.Table, target: str) -> sa.ColumnElement[bool]:
 
 def has_status(outbox: sa.Table, target: str, status: str) -> sa.ColumnElement[bool]:
     """Match the rows whose status for ``target`` is ``status``, given that it `needs` them."""
+    # As in `Row.states`, the ``status`` column applies unless the row is mixed and the target has a
+    # state of its own other than pending.
     inherited = outbox.c.blocked_key.is_(None) | (outbox.c.blocked_key < MIXED)
     inherited |= _has(outbox.c.delivered, f"{target}=pending:")
     own = _has(outbox.c.delivered, f"{target}={status}:") & (outbox.c.status != "dead")

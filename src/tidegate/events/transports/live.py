@@ -224,6 +224,7 @@ class LiveTransport(RelayTarget):
         checked = any(append.expected is not None for append in appends)
         if checked or not self._needs_rounds():
             results = await self._append_batch(source, appends)
+            # That request may have revealed a gateway without the relay's route.
             if checked or not self._needs_rounds():
                 return results
         send = partial(self._send_round, source)
@@ -350,7 +351,9 @@ class LiveTransport(RelayTarget):
                     f"relay may retry for {window:.0f} s and would deliver duplicates. Raise "
                     f"namespaces.{namespace.name}.idempotency_ttl or lower outbox.max_retries."
                 )
-        return not routes or window > 0 or len(relays) < len(routes)
+        runs_relay = window > 0
+        has_direct_route = len(relays) < len(routes)
+        return not routes or runs_relay or has_direct_route
 
     async def _send(self, items: list[dict[str, Any]]) -> list[BaseException | None]:
         """Publish items, splitting the request to fit the limits and to isolate a rejected item."""
@@ -430,11 +433,9 @@ def _classify(error: Exception) -> Exception:
     if isinstance(error, UnknownNamespace) or code in ("unknown_namespace", "access_denied"):
         return error
     result: Exception
-    if (
-        isinstance(error, InvalidEvent | InvalidChannelName)
-        or status == 413
-        or (status == 400 and code)
-    ):
+    # The gateway's own errors have a code. A 400 without one, as from a proxy, may be temporary.
+    is_rejected = status == 413 or (status == 400 and code)
+    if isinstance(error, InvalidEvent | InvalidChannelName) or is_rejected:
         result = Permanent(str(error))
     elif isinstance(error, BrokerUnavailable | ClientError | PublishRefused | RuntimeError):
         # RuntimeError: the gateway in this process is not running.

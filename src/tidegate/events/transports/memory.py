@@ -169,6 +169,7 @@ class MemoryTransport:
         meanwhile = waiting or nullcontext
         deadline = float("inf")  # shared by all frames; set at the first wait
         answers: list[BaseException | None] = []
+        # By key. Its later frames are rejected too, or they would overtake the rejected one.
         refused: dict[str, BaseException] = {}
         for frame in frames:
             key = frame.envelope.key

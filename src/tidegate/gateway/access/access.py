@@ -109,6 +109,7 @@ class Access:
         self._cookie = cookie
         self._may_call = is_own_origin if may_call is None else may_call
         self._clock = clock
+        # ``authorize`` or the webhook may accept a bearer token that is no API key.
         self._rejects_unknown_keys = api_keys is not None and authorize is None and webhook is None
         self.revocations = Revocations(clock=clock)
         self.leeway = 0.0 if tokens is None else tokens.leeway
@@ -156,6 +157,7 @@ class Access:
         grant = self.grant_now(scope, channels)
         if grant is not None:
             return grant
+        # `grant_now` needs I/O for one of three sources: a JWT's key, ``authorize`` or the webhook.
         token = None if self._tokens is None else bearer_of(scope) or cookie_of(scope, self._cookie)
         if self._tokens is not None and token is not None:
             return self._validate(scope, await self._tokens.grant(token))
@@ -218,7 +220,7 @@ class Access:
             if scope["method"] not in _READING and header_of(scope, b"cookie") is not None:
                 self._check_origin(scope)
             if self._webhook is None or self._authorize is not None:
-                return None
+                return None  # ``authorize`` takes precedence, and only `grant` can await it
             return None if channels is None else self._webhook.grant_now(scope, channels)
         if self._everyone:
             if self.warn_if_open:

@@ -85,15 +85,15 @@ def matches(pattern: str, name: str, user: str | None) -> bool:
     """Match a name against a `Grant` pattern. ``{sub}`` never matches without a user."""
     if pattern == EVERYTHING:
         return True
-    kind, theirs = _split_pattern(pattern)
-    if not name.startswith(kind):
+    prefix, pattern_segments = _split_pattern(pattern)
+    if not name.startswith(prefix):
         return False
-    ours = name[len(kind) :].split(":")
-    if len(theirs) != len(ours) or "/" in ours[0]:
+    segments = name[len(prefix) :].split(":")
+    # A slash marks a session's name, which a channel pattern such as ``*`` must not match.
+    if len(pattern_segments) != len(segments) or "/" in segments[0]:
         return False
-    return all(
-        _segment_matches(wanted, given, user) for wanted, given in zip(theirs, ours, strict=True)
-    )
+    pairs = zip(pattern_segments, segments, strict=True)
+    return all(_segment_matches(wanted, given, user) for wanted, given in pairs)
 
 
 def _segment_matches(wanted: str, given: str, user: str | None) -> bool:

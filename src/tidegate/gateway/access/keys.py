@@ -291,6 +291,7 @@ class KeySet:
         """See `Keys.find_now`."""
         now = self._now()
         found = self._find(key_id)
+        # Each fetch delays `_bucket_full_at` by one pause, so this tests for one token or more.
         may_fetch = now >= self._bucket_full_at - (_FETCH_BURST - 1) * _PAUSE_SECONDS
         if found:
             if now >= self._fetched + 2 * _FRESH_SECONDS and not self._fetch_failed:
@@ -299,7 +300,7 @@ class KeySet:
                 self._fetch()
             return found
         if may_fetch or self._task is not None:
-            return None
+            return None  # the issuer may have added the key, so `find` waits for a fetch
         raise self._missing(now)
 
     async def find(self, key_id: str | None) -> Sequence[Key]:

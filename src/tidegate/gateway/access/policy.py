@@ -63,8 +63,9 @@ class AccessPolicy:
         if right == "subscribe":
             return options.anonymous
         # Anonymous read access must not imply write access.
-        known = grant.user is not None and options.publish_from_client
-        return known and self.may(grant, "subscribe", name)
+        if grant.user is None or not options.publish_from_client:
+            return False
+        return self.may(grant, "subscribe", name)
 
     def denied(self, grant: Grant, right: Right, names: Iterable[str]) -> dict[str, str]:
         """Map each denied channel to its error code."""

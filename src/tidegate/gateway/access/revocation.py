@@ -75,9 +75,11 @@ class Revocations:
         for entry in entries:
             if entry.until > now:
                 known = self._entries.get(entry[:2])
+                # A known entry that has lapsed counts as absent, although it is not pruned yet.
                 merged = entry.merge(known) if known and known.until > now else entry
                 self._entries[entry[:2]] = merged
-                changed |= merged != known
+                if merged != known:
+                    changed = True
         if len(self._entries) > self._size:
             self._prune(now)
         if (excess := len(self._entries) - self._size) > 0:

@@ -341,6 +341,7 @@ class MemoryStore:
         """
         found = self._used(channel, now)
         stored = found.snapshot
+        # Positions keep rising across epochs, so those up to `since` belong to a removed history.
         reached = position == NONE or found.since < position <= found.position
         if (
             not is_position(position)

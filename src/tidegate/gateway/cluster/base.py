@@ -46,6 +46,7 @@ class Revocation(NamedTuple):
     def merge(self, other: Revocation) -> Revocation:
         """Combine two copies. Of those revoked since the last lift, the later ``until`` wins."""
         lifted_before = max(self.lifted_before, other.lifted_before)
+        # The pairs compare by their flag first, so a copy in force wins over a lifted copy.
         _, until = max(
             (revocation.revoked_at >= lifted_before, revocation.until)
             for revocation in (self, other)

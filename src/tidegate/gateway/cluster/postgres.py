@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 
 _NO_HISTORY: Final = HistoryPolicy(size=0)
+_LOG_START: Final = (0, None)
+"""The number and nonce that stand before the first entry of the revocation log."""
 
 _SIZES: Final = """
 SELECT coalesce((SELECT size FROM @group WHERE id = sha256(grp)), 0)
@@ -100,11 +102,16 @@ class PostgresController:
 
 
 class PostgresRevocations:
-    """A `SharedRevocationStore`. A poll reads the log from the last entry it has seen."""
+    """A `SharedRevocationStore`. A poll reads the log from the last entry it has seen.
+
+    Entries are numbered from 1, and only the newest are kept. A failover or restore can reuse a
+    number, so each entry also has a random nonce.
+    """
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
-        self._seen: tuple[int, object] | None = None  # number and nonce
+        # The number and nonce of the newest entry at the last poll; `None` before the first poll.
+        self._seen: tuple[int, object] | None = None
 
     async def add_revocation(self, revocation: Revocation) -> None:
         """See `RevocationStore.add_revocation`."""
@@ -119,16 +126,28 @@ class PostgresRevocations:
     async def poll_revocations(self) -> list[Revocation] | None:
         """See `SharedRevocationStore.poll_revocations`."""
         seen = self._seen
+        # This reads the entry that was seen again, and those after it. On the first poll, or if the
+        # log now ends before that entry, it reads only the newest.
         rows = await self._pool.fetch(
             "SELECT number, nonce, subject, until, revoked_at, lifted_before FROM @revocation_log "
             "WHERE number >= least($1, (SELECT max(number) FROM @revocation_log)) ORDER BY number",
-            seen and seen[0],
+            None if seen is None else seen[0],
             check=True,
         )
-        if not rows or (seen == (0, None) and rows[0][0] == 1):
-            rows.insert(0, (0, None))  # the start of the log
+        if not rows:
+            self._seen = _LOG_START
+            return [] if seen == _LOG_START else None
         self._seen = rows[-1][:2]
-        return [_parse_revocation(*row[2:]) for row in rows[1:]] if rows[0][:2] == seen else None
+        first_number, first_nonce = rows[0][:2]
+        if seen == (first_number, first_nonce):
+            added = rows[1:]
+        elif seen == _LOG_START and first_number == 1:
+            added = rows  # the log was empty, and no entry has been pruned since
+        else:
+            # This is the first poll, or the entry that was seen has been pruned or lost. The log
+            # cannot show what has changed, so the caller must load all revocations.
+            return None
+        return [_parse_revocation(*row[2:]) for row in added]
 
 
 def _parse_revocation(subject: bytes, until: float, revoked: int, lifted: int) -> Revocation:

@@ -20,7 +20,7 @@ class RevocationSync:
         self._poll = store.poll_revocations if isinstance(store, SharedRevocationStore) else None
         self._local = local
         self._streams = streams
-        self._stale = True
+        self._stale = True  # the next `sync` reloads: set at first, and after any failure
         # Written but not yet seen in a poll, so a failover could lose them unnoticed.
         self._unconfirmed: set[Revocation] = set()
 
@@ -42,6 +42,7 @@ class RevocationSync:
         self._unconfirmed = set()
         try:
             added = [] if self._poll is None else await self._poll()
+            # A poll returns this node's own writes too. If one is missing, it may have been lost.
             if stale or added is None or not expected.issubset(added):
                 await self.reload()
             elif added:
@@ -58,7 +59,8 @@ class RevocationSync:
         copies = {entry[:2]: entry for entry in stored}
         for entry in self._local.entries():
             copy = copies.get(entry[:2])
-            if copy is None or copy.merge(entry) != copy:
+            is_stored = copy is not None and copy.merge(entry) == copy
+            if not is_stored:
                 await self.save(entry)
 
     async def _apply(self, revocations: list[Revocation]) -> None:

@@ -71,7 +71,7 @@ class StreamAdmission:
         requested = self.policy.restrict_stream(requested, grant)
         names = self._gateway.namespaces.unknown(requested.channels)
         unknown = dict.fromkeys(names, "unknown_namespace") if names else {}
-        if tuple(names) == requested.channels:
+        if tuple(names) == requested.channels:  # all are unknown, or the grant has left none
             # Checked before opening the stream, so that HEAD gets the same status.
             raise denial(StreamDenied({**(requested.denied or {}), **unknown}))
         if request.scope["method"] == "HEAD" and not self._gateway.drain.draining:

@@ -72,12 +72,12 @@ class LossMonitor:
         self._clock = clock
         self._monotonic = monotonic
         self._watched: OrderedDict[str, _Watched] = OrderedDict()  # by last publish
-        self._unlinked = 0
-        self._forgotten = 0
+        self._unlinked = 0  # the watched positions beyond each channel's first
+        self._forgotten = 0  # the channels that were dropped to stay within the limits
         self._gaps: dict[str, str] = {}  # the idempotency keys of marks to store
-        self._unchecked: set[str] = set()
-        self._rotation: list[str] = []
-        self._sweeps = 0
+        self._unchecked: set[str] = set()  # their read is running, or failed and is repeated
+        self._rotation: list[str] = []  # the channels that the samples have yet to visit
+        self._sweeps = 0  # how many of the next checks cover all channels
         self._next_check = monotonic() + _INTERVAL
 
     def record(
@@ -89,7 +89,8 @@ class LossMonitor:
         now = self._monotonic()
         for request, result in zip(requests, results, strict=False):
             if isinstance(result, PublishError):
-                self._sweeps = self._sweeps or int(not result.certain)
+                if not result.certain and not self._sweeps:
+                    self._sweeps = 1  # a write with an unknown outcome is a sign of a failover
             # Runs, whose channels start with $, detect losses by their versions.
             elif not result.suppressed and result.channel[0] != "$":
                 self._watch(result, request.policy, now)
@@ -113,7 +114,8 @@ class LossMonitor:
     @property
     def settled(self) -> bool:
         """Whether no mark waits to be stored, and no suspicion to be checked."""
-        return not (self._gaps or (self._watched and (self._sweeps or self._unchecked)))
+        has_checks_left = self._watched and (self._sweeps or self._unchecked)
+        return not (self._gaps or has_checks_left)
 
     @property
     def due(self) -> bool:
@@ -143,6 +145,8 @@ class LossMonitor:
             except TimeoutError:
                 return
             for (name, key), result in zip(batch, results, strict=True):
+                # Another key means that a further loss was found during the publish. That needs its
+                # own mark.
                 if not isinstance(result, PublishError) and self._gaps.get(name) == key:
                     del self._gaps[name]
             self.record(requests, results)
@@ -158,17 +162,27 @@ class LossMonitor:
         self._watched.move_to_end(name)
         watched.published = now
         positions = watched.positions
-        if prev == positions[-1]:
-            positions[-1] = position
-        elif prev < positions[-1] < position and (prev or result.epoch == watched.epoch):
+        newest = positions[-1]
+        if prev == newest:
+            positions[-1] = position  # this event proves its predecessor
+            return
+        is_same_epoch = result.epoch == watched.epoch
+        starts_new_epoch = not prev and not is_same_epoch
+        if prev < newest < position and not starts_new_epoch:
+            # The broker linked this event to one before the watched event, so it has lost that.
             self._report([name])
-        elif result.epoch != watched.epoch:
+        elif not is_same_epoch:
+            # A new epoch makes clients resync by itself. A duplicate has its original's epoch,
+            # which may be the older of the two.
             if not result.duplicate:
                 self._remove(name)
                 self._watch(result, policy, now)
-        elif (at := bisect_left(positions, position)) == len(positions) or positions[
-            at
-        ] != position:
+        else:
+            # Other publishers' events lie between, or the results came out of order. Neither
+            # position proves the other, so both are watched.
+            at = bisect_left(positions, position)
+            if at < len(positions) and positions[at] == position:
+                return
             positions.insert(at, position)
             if len(positions) > policy.size + 2:
                 del positions[0]  # a client that is this far behind has to resync anyway
@@ -253,6 +267,8 @@ class LossMonitor:
 
         # A failed read leaves its channel unchecked.
         await asyncio.gather(*(read() for _ in range(_READS)), return_exceptions=True)
+        # A channel that was reported or changed its epoch during the read has another entry, or
+        # none.
         if lost := [name for name in lost if self._watched.get(name) is copies[name][0]]:
             self._report(lost)
 
@@ -271,6 +287,7 @@ class LossMonitor:
                     # A new epoch makes clients resync, but an older one that was restored does not.
                     return await self._has_older_events(name, watched)
                 found = find(page, position)
+            # ``ring_evicted`` only means that the event has expired.
             if found == "history_rewound":
                 return True
         return False
@@ -280,6 +297,7 @@ class LossMonitor:
         async with asyncio.timeout(CALL_SECONDS):
             page = await self._broker.history(name, limit=1)
         if not page.publications:
-            return bool(page.head.position)
-        stamp = msgspec.json.decode(page.publications[0].payload)["_meta"]["serverTimestamp"]
-        return bool(stamp / 1000 < self._clock() - (self._monotonic() - watched.published))
+            return bool(page.head.position)  # it had events of unknown age, so assume a loss
+        oldest_ms = msgspec.json.decode(page.publications[0].payload)["_meta"]["serverTimestamp"]
+        last_publish = self._clock() - (self._monotonic() - watched.published)
+        return bool(oldest_ms / 1000 < last_publish)

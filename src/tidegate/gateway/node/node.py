@@ -242,7 +242,7 @@ class Node:
         if before is not None:
             self._serving_since = self._monotonic()
         if reason is None or before is not None:
-            return
+            return  # only the start of a standby ends streams
         for stream in list(self._streams):
             if any(is_channel_name(channel.name) for channel in stream.channels):
                 stream.fail_join(BrokerUnavailable(STANDING_BY))
@@ -353,7 +353,7 @@ class Node:
             stream.denied = request.denied
         cursor = None if request.cursor is None else parse_cursor(request.cursor)
         followers: list[ChannelFollower] = []
-        known = 0
+        with_slot = 0  # how many of them the cursor has a position for
         for name in request.channels:
             channel = self._admit_channel(name, stream)
             if channel is None:
@@ -361,11 +361,13 @@ class Node:
             follower, has_slot = self._create_follower(
                 stream, channel, len(followers), request, cursor
             )
-            known += has_slot
+            if has_slot:
+                with_slot += 1
             followers.append(follower)
         if request.cursor is not None and stream.denied:
             stream.carried = _carry_denied_slots(stream.denied, followers, cursor)
-        honoured = cursor is not None and known == len(followers) == cursor.count
+        # The cursor must name exactly the admitted channels: none missing, and none in addition.
+        honoured = cursor is not None and with_slot == len(followers) == cursor.count
         self._streams[stream] = None
         stream.begin(followers, honoured=honoured)
         for follower in followers:
@@ -396,6 +398,7 @@ class Node:
         request: StreamRequest,
         cursor: ParsedCursor | None,
     ) -> tuple[ChannelFollower, bool]:
+        """Also return whether the cursor has the channel. A sent cursor is ``None`` if invalid."""
         if request.cursor is not None:
             if cursor is None:
                 return ChannelFollower(stream, channel, index, StartMode.INVALID), False

@@ -322,12 +322,14 @@ class ChannelReader:
         """
         chain = self._ring.chain
         if page.epoch == chain.epoch and find_page_start(page) >= after:
-            return None
+            return None  # the page links, or events have expired; neither is a rollback
         start = self._find_divergence(page, messages).start
         if page.epoch != chain.epoch:
             return "" if start else None  # all events of a new epoch are new
-        if chain.holds(start) or chain.base >= after:
-            return None
+        if chain.holds(start):
+            return None  # the new events branch off inside the ring
+        if chain.base >= after:
+            return None  # the ring has no older position to read from
         return chain.base
 
     def _find_divergence(self, page: HistoryPage, messages: Sequence[Publication]) -> _Divergence:

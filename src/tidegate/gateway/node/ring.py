@@ -281,6 +281,8 @@ class ChannelRing:
             return "epoch_reset"
         frames = self.build_page_frames(page)
         start = find_page_start(page)
+        # Live messages may have advanced the ring during the read. So a page also links if it
+        # starts at one of those messages.
         if start != after and not chain.reached(start, after):
             if not chain.holds(after):
                 return "uncertain"
@@ -288,6 +290,7 @@ class ChannelRing:
         if len(frames) > BURST:
             self.switch_all_to_pull()
         for frame in frames:
+            # An event that has already left the ring does not link either, but is no gap.
             if self._ingest_frame(frame) is Link.UNLINKED and frame.position > chain.base:
                 return classify_gap(chain.head, frame.prev) or "ring_evicted"
         return None

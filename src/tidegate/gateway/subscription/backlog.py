@@ -120,6 +120,7 @@ class StreamBacklog(Watermarks, Generic[C]):
         assert last is not None  # noqa: S101 - checked by `has_event`
         if last.size != _UNCOUNTED:
             size = len(frame.sse)
+            # As in `overflow`, a single event may exceed the byte limit.
             if self.live_count > 1 and self.live_bytes - last.size + size > self.max_bytes:
                 return "queue_bytes_overflow"
             self.live_bytes += size - last.size

@@ -391,7 +391,7 @@ class BaseSubscription(Generic[_Host]):
                 self._evict(reason, frame)
                 return
             if not backlog.drop_oldest(follower, frame.location):
-                return
+                return  # the channel had no queued event, so this event was dropped instead
             reason = backlog.push(follower, frame)
         if waited:
             self.wake()
@@ -405,6 +405,7 @@ class BaseSubscription(Generic[_Host]):
         subscribers have no socket, and their caps always apply.
         """
         backlog = self.backlog
+        # With this event, it would reach three quarters of a limit.
         nearly_full = (
             4 * (backlog.live_count + 1) >= 3 * backlog.max_frames
             or 4 * (backlog.live_bytes + len(frame.sse)) >= 3 * backlog.max_bytes
@@ -482,14 +483,17 @@ class BaseSubscription(Generic[_Host]):
 
     def put_back(self, entries: Sequence[Any]) -> None:
         """Requeue the unwritten suffix of the last dequeued batch, in order."""
+        # The dict keeps each follower's last entry.
         for follower, entry in {unsent.follower: unsent for unsent in entries}.items():
             if follower is not None and follower.location is not None:
                 # Keep the progress past events that were filtered out since.
                 entry.location = follower.location
+        # Backwards, so that each follower ends at the location before its first entry.
         for entry in reversed(entries):
             if entry.follower is not None and entry.before is not None:
                 self._set_location(entry.follower, entry.before)
-            self._delivered -= isinstance(entry.frame, EventFrame)
+            if isinstance(entry.frame, EventFrame):
+                self._delivered -= 1
         self.backlog.put_back(entries)
 
     def take_entry(self) -> Entry[ChannelFollower] | None:
@@ -518,7 +522,8 @@ class BaseSubscription(Generic[_Host]):
                 self._set_location(follower, entry.location)
         frame = entry.frame
         assert frame is not None  # noqa: S101 - set above
-        self._delivered += type(frame) is EventFrame
+        if type(frame) is EventFrame:
+            self._delivered += 1
         if frame.moves_cursor:
             self._moved = False
         return entry

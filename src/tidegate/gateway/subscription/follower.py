@@ -359,11 +359,13 @@ class ChannelFollower:
                 self.count = 1
                 self._request_read(PendingRead.TAIL)
         elif chain.holds(position) and chain.count_after(position) <= channel.options.history_size:
+            # The ring can hold more than ``history_size`` events, but a resume gets no more.
             self._start_in_ring(self._seen)
         elif position < chain.base and (cached := self._find_cached_replay(position)):
             self._start_in_ring(self._seen)
             self._set_page(*cached)
         elif position < chain.base or chain.holds(position):
+            # It is older than the ring, or beyond that limit, so the broker's history decides.
             self._request_read(PendingRead.PAGE)
         else:
             # This node may be behind, so catch up before rejecting the position.
@@ -454,6 +456,8 @@ class ChannelFollower:
             elif (frame := self._next()) is None:
                 continue
             if frame.publication.type == GAP:
+                # The mark itself is not sent. The resync names the position before it as the
+                # client's last, and continues after the mark.
                 self._seen = self.channel.locate(frame.prev, frame.epoch)
                 self._at_gap = True
                 self._resync("event_lost", frame.location, self._page, self._page_next)
@@ -592,7 +596,7 @@ class ChannelFollower:
             self._resume()
         elif self._decided:  # it was pulling, and got ahead of the ring
             if seen.epoch != chain.epoch:
-                self._request_read(PendingRead.PAGE)
+                self._request_read(PendingRead.PAGE)  # `on_page` reports the reset
             elif not chain.holds(seen.position):
                 self._request_more()
         elif (  # the cursor was ahead of the ring
@@ -601,7 +605,7 @@ class ChannelFollower:
             and chain.count_after(seen.position) <= self.channel.options.history_size
         ):
             self._start_in_ring(seen)
-        else:
+        else:  # even the refreshed ring cannot serve the cursor, so the history decides
             self._request_read(PendingRead.PAGE)
         self.subscription.wake()
 
@@ -628,6 +632,7 @@ class ChannelFollower:
         else:
             self._decide(found)
             if found == "ring_evicted":
+                # Only the next events have expired. The later ones in this page are still valid.
                 index = bisect_right(frames, seen.position, key=_position)
                 prev = frames[index].prev if index < len(frames) else page.head.position
                 self._resync(found, self.channel.locate(prev, page.epoch), frames, index)
@@ -675,6 +680,7 @@ class ChannelFollower:
         frames = frames[len(frames) - wanted :] if wanted <= len(frames) else ()
         prev = prevs[wanted - 1] if wanted else page.head.position
         start = self.channel.locate(prev, page.epoch)
+        # A follower that already has a position reads a tail only for ``recovery="latest"``.
         if self._start_mode is StartMode.RESUME or self._decided:
             self._resume_latest(page, frames, start)
         else:
@@ -694,10 +700,10 @@ class ChannelFollower:
             self._resync(reason, start, frames, 0)
         elif newest == seen.position:
             self._start_at(seen, recovered=True)
-        elif frames:
+        elif frames:  # the newest event replaces all that the client has missed
             self._start_at(start, recovered=True)
             self._set_page(frames, 0)
-        else:
+        else:  # there were newer events, but even the newest has expired
             self._decide("ring_evicted")
             self._resync("ring_evicted", start, frames, 0)
 
@@ -787,6 +793,7 @@ class ChannelFollower:
         )
         self.channel.counts.resyncs["frames_dropped"] += 1
         if self.channel.options.snapshot is not None and self.live:
+            # The snapshot must precede the queued events. Those after it are pulled again.
             self.subscription.backlog.purge(self)
             self._leave_live(location)
             self.subscription.start_pulling(self)
@@ -821,6 +828,7 @@ class ChannelFollower:
             self._seen = self.channel.locate(snapshot.position)
             self._set_page((), 0)
         else:
+            # Neither the page nor the ring has its position. `on_page` learns whether history does.
             self._fallback = (seen, self._page, self._page_next)
             self._snapshot = snapshot
             self._seen = self.channel.locate(snapshot.position, snapshot.epoch)

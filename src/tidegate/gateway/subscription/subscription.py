@@ -217,6 +217,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
         if other._cursor is not None:
             self._cursor = cursor
         followers = dict.fromkeys(other._followers)
+        # A closed subscription has no followers left, but its entries still refer to them.
         followers |= dict.fromkeys(
             entry.follower for entry in waiting if entry.follower is not None
         )
@@ -233,6 +234,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
             follower = None if entry.follower is None else clones[entry.follower]
             if follower is not None and isinstance(entry.frame, EventFrame):
                 self.offer(follower, entry.frame)
+                # `move` has advanced such an entry past filtered events, which `offer` cannot know.
                 if entry.location is not None and entry.location is not entry.frame.location:
                     self.move(follower, entry.location)
             else:

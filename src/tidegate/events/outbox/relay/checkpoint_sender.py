@@ -155,6 +155,8 @@ class CheckpointSender(Sender):
         # Both stay so if anything below raises.
         self._verified = False
         self._verify_at = 0.0
+        # The sender knows the checkpoints that its appends have left. If the target still has
+        # exactly those, it has lost nothing, and the journal need not be read.
         if not was_verified or await self._partitions.read() != self._partitions.checkpoints:
             await self._load(journal)
             if behind := await self._compare(journal):
@@ -228,6 +230,8 @@ class CheckpointSender(Sender):
 
     def drained(self) -> None:
         """Stop listing the entries of rows that were purged, or lost in a restore."""
+        # No row is waiting, so no send will match a doubtful entry. Its id was reused after a
+        # restore.
         if any(self._doubtful & left for left in self._partitions.unrecorded.values()):
             self._report_rewind()
         self._doubtful = set()
@@ -319,7 +323,7 @@ class CheckpointSender(Sender):
             return
         async with asyncio.timeout(self._timeout):
             identity = await self._transport.identify()
-        if identity not in ("", first.store):
+        if identity not in ("", first.store):  # an empty identity is unknown, and proves no switch
             first.absence = 1 + secrets.randbits(31)
             await journal.save(self._lease_id, self._progress)
 
@@ -366,6 +370,7 @@ class CheckpointSender(Sender):
         for index, checkpoint in reachable.items():
             recorded = progress.partitions.get(index)
             position = positions.get(index)
+            # Another store id alone proves no loss: a store with our checkpoint can be compared.
             if recorded is None or (recorded.store != checkpoint.store and position is None):
                 # A new or emptied partition starts at the current batch.
                 if recorded is not None and recorded.batch > recorded.base:
@@ -409,6 +414,7 @@ class CheckpointSender(Sender):
         """
         last = self._progress.batch
         ahead = [position for position in positions if position.batch > last]
+        # Only `Partitions.advance` stores a number without a digest, and only for a recorded batch.
         if any(position.batch > last + 1 or position.digest is None for position in ahead):
             return True
         if not ahead:
@@ -593,6 +599,7 @@ def _decisive(first: BaseException | None, second: BaseException | None) -> Base
     """Combine the results of two channels. One that can still succeed keeps the row alive."""
     if second is None:
         return first
+    # An outage, which costs no attempt, ranks highest. A permanent error ranks lowest.
     if isinstance(second, UNAVAILABLE) or first is None or isinstance(first, Permanent):
         return second
     return first

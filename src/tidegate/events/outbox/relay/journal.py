@@ -233,7 +233,7 @@ class Journal:
         journal = self._tables.journal
         ids = {fingerprint: int.from_bytes(fingerprint[:4]) for fingerprint in fingerprints}
         async with self._database.connect() as connection:
-            # A fingerprint has the low 32 bits of the id.
+            # A fingerprint has only the low 32 bits of the id, so take the newest id with those.
             last = await connection.scalar(sa.select(sa.func.max(outbox.c.id))) or 0
             wanted = {last - (last - low_id) % 2**32 for low_id in ids.values()}
             query = sa.select(*outbox.c["id", "channels", "frame"]).where(outbox.c.id.in_(wanted))

@@ -130,7 +130,8 @@ class Lease:
             rows = await self._database.fetch(self._returning_renewal, urgent=True, lease=lease_id)
             held = len(rows)
         self._extended = False
-        if lease_id == self.id:
+        if lease_id == self.id:  # otherwise `rebalance` has registered again meanwhile
+            # The database may have renewed at any time since the request, so count from then.
             self._usable_until = asked + self.seconds * _USABLE if held else 0.0
 
     @property

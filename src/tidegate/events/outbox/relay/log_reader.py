@@ -206,7 +206,7 @@ class LogReader(Sleeper):
             if self._state is _State.UNKNOWN:
                 continue
             if self._oldest > started:
-                return
+                return  # only rows from after this call are left
             if self._oldest != oldest:
                 oldest = self._oldest
                 stalled_at = monotonic() + _STALL_SECONDS
@@ -438,6 +438,7 @@ class LogReader(Sleeper):
         pending = page.oldest_pending
 
         def is_ready(row: LogRow) -> bool:
+            # A relay has already sent a row without a frame, so that row need not wait.
             return row.frame is None or pending is None or row.created_at < pending
 
         self._overtakers.add(page)
@@ -499,6 +500,8 @@ class LogReader(Sleeper):
             # Errors mean that another process was faster, or that the target refused entries.
             found = build_log_checkpoint(await self._store.read_all_checkpoints(), self._source)
             has_moved = (found.store, found.completed) != (expected.store, expected.completed)
+            # An unfinished append changes only the checkpoint's suffix. Unless the target refused
+            # an entry of this append, that suffix is taken for another process's.
             if has_moved or (found != expected and all(map(_is_outage, errors))):
                 return False
             # The other entries may have been stored. Their idempotency keys drop the repeats.

@@ -65,7 +65,10 @@ class CheckpointValue(NamedTuple):
 
     def includes(self, batch: int, digest: int | None) -> bool:
         """Return whether the partition has a recorded batch whole."""
-        return self.batch > batch or (self.batch == batch and self.digest in (None, digest))
+        if self.batch != batch:
+            return self.batch > batch
+        # A batch is stored in parts, and a crash reuses its number. So the entries must match too.
+        return self.digest in (None, digest)
 
     def listed(self) -> set[bytes]:
         """Return the fingerprints."""
@@ -158,6 +161,8 @@ class Partitions:
             for index in rest:
                 old = before[index]
                 new = found.get(index)
+                # Only if the partition has lost nothing meanwhile. Otherwise it stays unknown, and
+                # `verify` compares it first.
                 if old and new and (old.store, old.completed) == (new.store, new.completed):
                     self.checkpoints[index] = new
             await self._append(rest, entries, records, number, results)

@@ -78,7 +78,8 @@ class PostgresStore(OutboxStore):
             await super().record(items, effect, new_rows)
             return
         staged = effect.staged if effect else None
-        if (kind := (bool(effect), bool(staged))) not in self._complete:
+        kind = bool(effect), bool(staged)
+        if kind not in self._complete:
             self._complete[kind] = self._build_completion(effect)
         statement = self._complete[kind]
         values: dict[str, Any] = {}
@@ -167,6 +168,7 @@ class PostgresStore(OutboxStore):
             # A writer takes its transaction id before its row id. So the writers of ids up to the
             # marker are older than our own transaction, and listed because ours has ended.
             older = [transaction for transaction in running if transaction < marker.transaction_id]
+            # A transaction that was passed earlier keeps its lower id.
             self._open = dict.fromkeys(older, self._settled) | self._open
             self._settled = marker.row_id
         if last - self._settled > SAMPLE_ROWS:

@@ -185,6 +185,7 @@ class OutboxStore:
         query = self._following if sending else self._pending
         found = await self._fetch(query, limit=limit, sending=sending, **self._scope())
         rows = [Row(*row) for row in found]
+        # The floor may pass neither a pending row nor an id that has yet to commit.
         self._floor = min(self._settled, rows[0].id - 1) if rows else self._settled
         if sending:  # those rows stay pending if their send fails
             self._floor = min(self._floor, sending[0] - 1)

@@ -74,6 +74,7 @@ class Survey:
         self._held |= {seq: code for seq, code in response.items() if seq <= self._delivered}
         if len(self._held) != self._pending:
             return {}
+        # In descending order, so that each subject's oldest held message sets its floor.
         floors = {code: seq - 1 for seq, code in sorted(self._held.items(), reverse=True)}
         return {
             subject: floors.get(zlib.crc32(subject.encode()), self._delivered)
@@ -91,11 +92,15 @@ class KeyOrder:
     def __init__(self, stream: Stream, floor: int = 0) -> None:
         self.floor = floor
         self._stream = stream
-        self._passed: dict[str, int] = {}
+        self._passed: dict[str, int] = {}  # by subject, the newest sequence that `mark_passed` got
+        # This worker has received every delivery after `_after`, up to the sequence `_last_seq`.
         self._after = self._last_seq = self._last_serial = 0
 
     def receive(self, seq: int, serial: int, *, redelivered: bool) -> int:
         """Note the consumer's delivery number ``serial``, and return `HeldMessage.after`."""
+        # The consumer numbers its deliveries to all workers. After a skipped number, a redelivery
+        # or a step back, another worker may hold earlier messages, so the unbroken range starts
+        # again.
         if redelivered or serial != self._last_serial + 1 or seq <= self._last_seq:
             self._after = seq - 1
         self._last_seq = seq
@@ -109,6 +114,7 @@ class KeyOrder:
 
     def mark_idle(self) -> None:
         """Note that this worker has acknowledged everything it received."""
+        # If its unbroken range reaches back to the floor, no other worker holds a message between.
         if self._after <= self.floor < self._last_seq:
             self.floor = self._last_seq
 
@@ -120,9 +126,13 @@ class KeyOrder:
     def check(self, delivery: HeldMessage) -> bool | None:
         """Return whether a subject's oldest waiting message is ready; ``None`` needs `look_up`."""
         passed = self._get_passed(delivery)
-        if passed >= delivery.after or delivery.blocker >= delivery.seq:
-            return True
-        return False if passed < delivery.blocker else None
+        if passed >= delivery.after:
+            return True  # any predecessor has passed, or came to this worker and is queued
+        if delivery.blocker >= delivery.seq:
+            return True  # `look_up` has found no predecessor
+        if passed < delivery.blocker:
+            return False
+        return None  # no predecessor is known yet, or the known one has passed
 
     async def look_up(self, delivery: HeldMessage) -> None:
         """Ask the stream for the subject's first message that has not passed."""

@@ -84,7 +84,7 @@ async def _reject_oversized(
         elif size + _HEADER_BYTES > stream.max_message:
             rejected[key] = Permanent(stream.describe_oversize(size + _HEADER_BYTES))
         elif not key or key not in rejected:
-            continue
+            continue  # it fits, and would overtake no rejected event of its key
         results[index] = rejected[key]
     return deque(queued for queued in queue if results[queued[0]] is None)
 

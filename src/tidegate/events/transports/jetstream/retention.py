@@ -46,7 +46,8 @@ class Retention:
         store = self._store
         config = self._config
         now = monotonic()
-        if due := now >= self._trim_at:
+        due = now >= self._trim_at
+        if due:
             self._trim_at = now + _TRIM_INTERVAL
         if config.max_len_approx:
             if store.connection.full or (due and await store.events.is_nearly_full()):
@@ -91,6 +92,8 @@ class Retention:
         ends = [(self._get_filter(c), await self._find_unacknowledged(c, end)) for c in consumers]
         for subject in {consumer["config"].get("filter_subject", "") for consumer in consumers}:
             if subject.startswith(f"{store.events.root}."):
+                # Other groups may need the same events, so the slowest with an overlapping filter
+                # decides.
                 before = min(seq for other, seq in ends if _overlap(subject, other))
                 if (old := await store.events.get(next_by_subj=subject)) and old.seq < before:
                     await store.events.purge(subject, before, generation)

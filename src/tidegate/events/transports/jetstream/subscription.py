@@ -179,7 +179,8 @@ class Subscription(GroupSubscription):
         """Return the attempts so far, and the seconds left of a retry delay."""
         bucket = self._store.attempts
         key = self._build_attempt_key(message_id)
-        attempts = int(found.data) if (found := await bucket.get(last_by_subj=key)) else 0
+        found = await bucket.get(last_by_subj=key)
+        attempts = int(found.data) if found else 0
         if attempts and (found := await bucket.get(last_by_subj=f"{key}.due")):
             failed, due = msgspec.json.decode(found.data)
             if failed == attempts:
@@ -201,9 +202,9 @@ class Subscription(GroupSubscription):
             stored_at = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=stamp // 1000)
             if found and datetime.fromisoformat(found.time) == stored_at:
                 intact.add(message.generation)
-            elif message.data is None:
+            elif message.data is None:  # neither the stream nor this worker has its data
                 del self._held[message.id], self._waiting[message.id]
-            else:
+            else:  # this worker has the only copy, so it is still handled, but not acknowledged
                 message.seq = message.after = 0
         for message in self._waiting.values():
             message.blocker = 0
@@ -283,15 +284,15 @@ class Subscription(GroupSubscription):
         message_id = b"%d-%d" % (seq, stamp)
         subject = message.subject.decode(errors="replace")
         only_for = message.header(ONLY_FOR.encode())
+        is_for_other_group = only_for and only_for != digest(self._group).encode()
         if message_id in self._held:
             self._held[message_id].reply = reply
-        elif not self._pattern.matches(self._store.parse_type(subject)) or (
-            only_for and only_for != digest(self._group).encode()
-        ):
-            await self._connection.send(Outgoing(reply))
+        elif not self._pattern.matches(self._store.parse_type(subject)) or is_for_other_group:
+            await self._connection.send(Outgoing(reply))  # acknowledges it without handling it
         else:
             data = message.data if self._waiting_bytes < _MAX_WAITING_BYTES else None
             self._waiting_bytes += len(data or b"")
+            # An event without a key has no predecessor to wait for.
             after = 0 if subject.startswith(self._store.unkeyed_prefix) else after
             generation = self._store.events.generation
             delivery = HeldMessage(
@@ -360,7 +361,8 @@ class Subscription(GroupSubscription):
         self._store.events.check_generation(self._generation)
         acked: dict[str, int] = {}
         while self._acks:
-            if (delivery := self._held[self._acks[0]]).seq:
+            delivery = self._held[self._acks[0]]
+            if delivery.seq:  # otherwise the stream has lost it, and may have reused its sequence
                 await self._connection.send(Outgoing(delivery.reply))
             del self._held[self._acks.pop(0)]
             if delivery.envelope is not None and delivery.envelope.key:
@@ -421,13 +423,13 @@ class Subscription(GroupSubscription):
         last = stream["state"]["last_seq"]
         floor = self._order.floor
         if not self._stream_created and self._config.start_id == "$":
-            floor = last
+            floor = last  # a new group starts at the end, but a re-created consumer must not
         elif floor and self._floor_generation != self._store.events.generation:
             # Whatever was stored after the floor was read may reuse a sequence below it.
             newer = await self._store.events.get(start_time=self._floor_time, next_by_subj=">")
             floor = min(floor, newer.seq - 1 if newer else last)
         elif stream["created"] != self._stream_created or floor > last:
-            floor = 0
+            floor = 0  # the floor belongs to another stream, so read this stream from its start
         metadata = {"group": self._group, "pattern": self._pattern.text}
         config = {
             "durable_name": self._name,

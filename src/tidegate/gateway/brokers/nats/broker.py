@@ -265,6 +265,7 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
 
 async def _supervise(running: _Running) -> None:
     """Notify the sink when the leader is unreachable, and when events may have been missed."""
+    # The stream's generation at the last probe; `None` if that probe failed.
     confirmed: int | None = running.store.stream.generation
     while True:
         await asyncio.sleep(_PROBE_INTERVAL)

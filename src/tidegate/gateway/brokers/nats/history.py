@@ -29,9 +29,12 @@ async def read_page(
     """See `Broker.history`. A page ends early where records were deleted from the middle."""
     last = await store.load_and_renew(channel)
     head = last.state.head
-    dropped = last.state.count - last.state.count_kept(time.time())
+    kept = last.state.count_kept(time.time())
+    # The epoch's first events have left the history, although their records may still exist.
+    dropped = last.state.count - kept
     page: list[Publication] = []
-    if dropped == last.state.count or (not newest_first and (after or "") >= head.position):
+    starts_at_head = not newest_first and (after or "") >= head.position
+    if not kept or starts_at_head:
         return HistoryPage(publications=page, head=head, complete=True)
     walk = _walk_backward if newest_first else _walk_forward
     size = 0
@@ -39,7 +42,8 @@ async def read_page(
         async for record in records:
             if record.state.epoch != head.epoch or record.state.count <= dropped:
                 continue
-            events = record.decode_events()[dropped - record.state.count :]
+            retained = record.state.count - dropped  # up to this record's last event
+            events = record.decode_events()[-retained:]
             for event in reversed(events) if newest_first else events:
                 if after is not None and (
                     event.position >= after if newest_first else event.position <= after

@@ -106,7 +106,7 @@ class BatchPublisher:
         results = []
         for request in requests:
             results.append(rejected.get(request.channel) or self.submit(request, ordered=True))
-            if results[-1].done():
+            if results[-1].done():  # nothing has been awaited, so only a rejection is done
                 rejected[request.channel] = results[-1]
         return [await result for result in results]
 
@@ -182,6 +182,7 @@ class BatchPublisher:
             batch.orphans = {}
             batch.generation = store.stream.generation
         # Keys are assumed to be new. If the log has not moved, a key caused the conflict.
+        # Other writers' events can hide that, so every fourth attempt reads the keys anyway.
         if state.previous == batch.previous or conflicts % 4 == 3:
             await self._load_keys(channel, batch)
         batch.previous = state.previous
@@ -230,6 +231,8 @@ class BatchPublisher:
         async def verify(seq: int) -> None:
             # A server that fills up during a commit stores the keys without their record.
             record = await self._store.read(channel, seq)
+            # If the next record's predecessor is not before `seq`, the key's record may have
+            # existed and been deleted since. The key then still counts.
             trimmed = record is not None and record.state.previous >= seq
             positions = {event.position for event in record.decode_events()} if record else ()
             for key, result in by_record[seq]:

@@ -178,6 +178,7 @@ class ChannelStore:
                 state.snapshot = None
         headers = {EXPECTED: str(state.previous if expected is None else expected)}
         is_new = state.count == len(events) and state.snapshot is None and not state.reset
+        # If this record holds the whole history, the server can delete the earlier ones with it.
         replaces_log = state.kept <= len(events) and not is_new
         if replaces_log:
             headers |= ROLLUP
@@ -194,7 +195,8 @@ class ChannelStore:
                 self._cache.popitem(last=False)
         dropped = state.count - state.kept
         step = max(_MIN_TRIM, state.kept)
-        if dropped >= step and dropped % step < len(events) and not replaces_log:
+        has_crossed_step = dropped >= step and dropped % step < len(events)
+        if has_crossed_step and not replaces_log:
             self._schedule_trim(channel)
         return seq
 

@@ -475,6 +475,7 @@ class AppendStage(Stage):
     def add(self, events: Sequence[Event], fence: list[str]) -> list[PublishResult]:
         """Keep events, and return results without positions."""
         self._events += events
+        # A fence ends with the new value. Keep what the first append expects, and take that value.
         self._fence = [*(self._fence or fence)[:-1], fence[-1]]
         return [
             PublishResult(channel=event.request.channel, position="", epoch="", prev="")

@@ -44,7 +44,10 @@ class BatchPublisher:
         self._on_stored = on_stored
         self._loop = asyncio.get_running_loop()
         self._queue: deque[tuple[Event, asyncio.Future[_Result]]] = deque()
-        self._queued_bytes = self._in_flight = 0
+        self._queued_bytes = 0
+        # How many events at the front of the queue were sent, and so may have been stored.
+        # `_resolve_first` counts it down, also below zero.
+        self._in_flight = 0
         self._wakeup = asyncio.Event()
         self._closed = False
 

@@ -91,7 +91,8 @@ def prepare_append(
             failed.add(request.channel)
     if (old := append.expected) is None:
         return items, []
-    return items, [source, old.store, old.value, old.value if failed else append.value]
+    new_value = old.value if failed else append.value
+    return items, [source, old.store, old.value, new_value]
 
 
 def encode_policy(policy: HistoryPolicy) -> list[float]:
@@ -130,7 +131,7 @@ def decode_commit(events: Sequence[Event], replies: Sequence[bytes]) -> Commit |
     """Return ``None`` if nothing was stored, or an older SQL function did not say after what."""
     distinct = _drop_repeats(events)
     rows = []
-    if len(replies) <= len(distinct):
+    if len(replies) <= len(distinct):  # `Commit.previous` would follow the events' replies
         return None
     for (request, attributes, _, _), reply in zip(distinct, replies, strict=False):
         if not reply[0]:  # neither suppressed nor a duplicate

@@ -64,7 +64,7 @@ class Tail:
         self._sink = sink
         self._on_burst = getattr(sink, "on_burst", None)
         self._channels: dict[str, Callable[[bytes], None] | None] = {}
-        self._cursor = 0
+        self._cursor = 0  # the number of the last event that was delivered or skipped
         self._hashes: Counter[int] = Counter()  # of the channels
         self._own: deque[Commit] = deque(maxlen=_MAX_OWN_COMMITS)  # a dropped one is read back
         self._must_read = False  # set by `_read_soon`, and cleared when a read starts
@@ -84,7 +84,8 @@ class Tail:
             self._listener.subscribe(self._subscription)
             self._read_soon()
         for channel in channels:
-            self._hashes[hash_channel(channel)] += channel not in self._channels
+            if channel not in self._channels:
+                self._hashes[hash_channel(channel)] += 1
             self._channels[channel] = receive
         self._active_until = monotonic() + _ACTIVE_SECONDS
 
@@ -175,8 +176,10 @@ class Tail:
     async def _advance(self) -> None:
         self._advancing = True
         try:
-            if not await self._deliver_own() or self._must_read or not self._connected:
+            has_passed_own_commits = await self._deliver_own()
+            if not has_passed_own_commits or self._must_read or not self._connected:
                 self._must_read = False
+                # Without a receiver, the read only finds the end of the table.
                 await self._read_page(0 if self._asleep or not self._channels else _PAGE)
         except Exception:
             self._disconnect()
@@ -200,7 +203,9 @@ class Tail:
 
     async def _read_page(self, limit: int) -> None:
         (last, server, *_), *rows = await self._pool.call("tail", self._cursor, limit, check=True)
-        if server != self.server or last < self._cursor:  # a pooler hides reconnects
+        # A pooler hides reconnects. So a failover or restore shows only as another server, or as a
+        # table that ends before the cursor. Reporting a reconnect makes the node check its rings.
+        if server != self.server or last < self._cursor:
             self.server = server
             self._cursor = min(self._cursor, last)
             self._disconnect()
@@ -241,7 +246,7 @@ class Tail:
                 continue  # if it was swept meanwhile, the node detects the gap
             if receive := self._channels[channel]:
                 receive(payload)
-            elif not position:
+            elif not position:  # such a row announces a new epoch
                 self._sink.on_reset(channel, Head(epoch, NONE))
             else:
                 if self._on_burst and channel not in announced:

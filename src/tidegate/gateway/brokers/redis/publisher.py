@@ -130,7 +130,8 @@ class BatchPublisher:
                 continue
             queue = queues[partition] = self._queues[partition]
             queue.events.append(event)
-            queue.sendable += request.channel not in queue.in_flight
+            if request.channel not in queue.in_flight:  # or it must wait for its channel's batch
+                queue.sendable += 1
             self._queued_bytes += event.size
         for partition, queue in queues.items():
             self._send(partition, queue)

@@ -203,6 +203,7 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
         )
         self._cursor = page.cursor
         if page.lost:
+            # Entries were missed. After a reconnect, the node compares each ring with the history.
             sink.on_disconnected()
             sink.on_reconnected()
         if not page.complete:

@@ -93,6 +93,7 @@ def read_log(
     last = min(end.number, after.number + _PAGE_ENTRIES)
     query = "SELECT number, channel FROM log_v1 WHERE number > ? AND number <= ? ORDER BY number"
     rows = connection.execute(query, (after.number, last)).fetchall()
+    # Numbers have no gaps, so a missing row has expired before this process could read it.
     if end.store != after.store or len(rows) != last - after.number:
         return LogPage([], end, complete=True, lost=True)
     entries = []
@@ -155,7 +156,9 @@ class SharedStore(SqliteStore):
         self.flush()
         self._channels.clear()
         tables = ["channels", "events", "keys", "snapshots", "checkpoints_v1", "log_v1"]
-        for table in tables + ["revocations"] * revocations:
+        if revocations:
+            tables.append("revocations")
+        for table in tables:
             self._connection.execute(f"DELETE FROM {table}")  # noqa: S608 - constants only
         self.read_checkpoint("")
 

@@ -222,6 +222,7 @@ class SqliteStore:
     ) -> Snapshot:
         """Store a snapshot; see `Broker.put_snapshot`."""
         found = self._use(channel, now)
+        # Positions keep rising across epochs, so those up to `since` belong to a removed history.
         reached = position == NONE or found.since < position <= found.position
         if not is_position(position) or not reached:
             raise SnapshotAhead(position, found.position)
@@ -510,6 +511,7 @@ class SqliteStore:
         return deleted_keys < rows
 
     def _drop(self, name: str, channel: ChannelRow, unused: float) -> None:
+        # A version or a snapshot keeps a channel for ``snapshot_ttl``, and a key until it expires.
         if unused < channel.snapshot_ttl and (
             channel.version is not None
             or self._row("SELECT 1 FROM snapshots WHERE channel = ?", (channel.id,))

@@ -1,6 +1,23 @@
 """Takes the values of a result apart: mappings, collections, rows and the objects of each library.
 
-Nothing here decides what is private. A `Selection` says which fields to read.
+Nothing here decides what is private. Take a function that is annotated ``-> list[PublicUser]``, and
+returns instances of the pydantic model ``User``:
+
+`Shape`
+    What the annotation says about one value: a list for the result, ``PublicUser`` for each item.
+    `ANY` says nothing.
+model
+    A class with named fields in the annotation, here ``PublicUser``.
+`Selection`
+    Which keys of one value stay, and the shape of each: here the fields of ``PublicUser``.
+`Dumped`
+    A pydantic instance dumps itself, so that its own serializers run. The output is plain data
+    that no longer shows its classes, so `Dumped` pairs each part with the object that it came from.
+owner
+    The object for which a selection is made. For a dumped ``User`` it is the instance, and not its
+    dict. A value that was not dumped is its own owner.
+row
+    An instance of an ORM's model. Reading one of its attributes could run a query.
 """
 
 from __future__ import annotations
@@ -115,6 +132,7 @@ def read_items(value: Any) -> tuple[Sequence[Any], Sequence[str] | None]:
         return value.items, value.names
     if type(value) is Dumped:
         originals = hooks.unwrap_root(value.original)
+        # Items are paired by position, which fails if a serializer has changed their number.
         if not isinstance(originals, _COLLECTIONS) or len(originals) != len(value.output):
             originals = value.output
         pairs = zip(value.output, originals, strict=True)
@@ -136,6 +154,7 @@ def get_owner(value: Any) -> Any:
     if type(value) is not Dumped:
         return value
     original = hooks.unwrap_root(value.original)
+    # A serializer may have changed the keys or the type. Only the output then describes the value.
     if isinstance(original, Mapping):
         return original if len(original) == len(value.output) else value.output
     if classify(type(original)) in (Kind.SCALAR, Kind.COLLECTION):
@@ -302,6 +321,7 @@ def _list_attributes(
 
 
 def _read_dumped(dumped: Dumped, owner: Any, selection: Selection) -> list[Field]:
+    # The output has aliases and JSON keys, but the selection knows the owner's names for them.
     if isinstance(owner, Mapping):
         names = dict(zip(dumped.output, owner, strict=True))
         originals = owner
