@@ -332,6 +332,7 @@ class RunLog:
         if not pointer.id:
             policy = msgspec.structs.replace(policy, size=1)  # Deletes discarded runs' metadata.
         return await self.append(
+            # The broker stores one record per idempotency key, and so one per revision.
             msgspec.structs.replace(request, idempotency_key=revision, policy=policy)
         )
 
@@ -391,6 +392,7 @@ def decode_pointer(record: Publication) -> Pointer:
 
 
 def _is_withdrawal(outcome: dict[str, Any]) -> bool:
+    # A generator can fail with this code too, but only a producer adds ``last``.
     return outcome.get("code") == "refused" and "last" not in outcome
 
 

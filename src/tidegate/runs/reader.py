@@ -61,8 +61,8 @@ class Reader:
     def __init__(
         self, log: RunLog, channel: str, cursor: str | None, readers: set[Reader], *, saves: bool
     ) -> None:
-        self._saves = saves
-        self._final_taken = False
+        self._saves = saves  # Cleared by the mark that follows ``on_end``.
+        self._final_taken = False  # The outcome is known, although `end` may wait for that mark.
         self._log = log
         self.channel = channel
         self._readers = readers
@@ -109,7 +109,7 @@ class Reader:
                 continue
             self._has_joined = True
             record = frame.publication
-            if record.version is None:
+            if record.version is None:  # The mark: ``on_end`` has returned.
                 self._saves = False
                 if self._final_taken:
                     self.end(self.failure)
@@ -117,7 +117,7 @@ class Reader:
                 self._version += 1
                 if record.type != HEARTBEAT:
                     return frame
-            elif record.version != END:
+            elif record.version != END:  # Versions are consecutive, so a record is missing.
                 self.end(history_lost())
             else:
                 self._take_final(decode_data(record))
@@ -139,7 +139,9 @@ class Reader:
         self._final_taken = True
         self._checked_version = self._version
         self._progress_at = asyncio.get_running_loop().time()
-        if not self._saves or data.get("code") == "producer_lost" or data.get("discarded"):
+        # A lost producer may never write its mark, and a discarded run is not saved.
+        expects_mark = self._saves and data.get("code") != "producer_lost"
+        if not expects_mark or data.get("discarded"):
             self.end(self.failure)
 
     def end(self, failure: RunFailed | None) -> None:
@@ -176,8 +178,9 @@ class Reader:
             async with broker_timeout(_PROBE_SECONDS):
                 state = await self._log.read_state(self.channel, verify=False)
                 if state is None or (state.status == "running" and state.version < version):
-                    self.end(history_lost())
+                    self.end(history_lost())  # The broker lacks records that this reader has taken.
                 elif state.status == "running" and state.version == version:
+                    # The broker has nothing newer, so the silence is not this subscription's delay.
                     await self._log.end(self.channel, producer_lost())
         except BrokerUnavailable:
             self.end(interruption())
