@@ -301,9 +301,9 @@ NAMES = [type(error).__name__ for error, _, _ in CASES]
 
 @pytest.mark.parametrize(("error", "text", "facts"), CASES, ids=NAMES)
 def test_an_error_keeps_its_message_and_attributes_through_pickling(error, text, facts):
-    for one in error, pickle.loads(pickle.dumps(error)):
-        assert (type(one), str(one)) == (type(error), text)
-        assert {name: getattr(one, name) for name in facts} == facts
+    for instance in error, pickle.loads(pickle.dumps(error)):
+        assert (type(instance), str(instance)) == (type(error), text)
+        assert {name: getattr(instance, name) for name in facts} == facts
 
 
 def test_user_input_is_escaped_and_truncated():

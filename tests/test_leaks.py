@@ -170,7 +170,7 @@ def errors(tmp_path_factory):
     )
     assert done.returncode == pytest.ExitCode.TESTS_FAILED, done.stdout + done.stderr
     cases = ET.parse(folder / "report.xml").iter("testcase")
-    return {case.get("name"): "".join(one.get("message") for one in case) for case in cases}
+    return {case.get("name"): "".join(failure.get("message") for failure in case) for case in cases}
 
 
 @pytest.mark.parametrize(("sample", "message"), LEAKS.items(), ids=LEAKS)

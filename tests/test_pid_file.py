@@ -42,7 +42,7 @@ def test_servers_are_distinguished_by_port(tmp_path):
         held_pid_file("http://127.0.0.1:9", seconds=1, folders=[tmp_path]),
         held_pid_file("http://[::1]:8", seconds=1, folders=[tmp_path]),
     ):
-        assert [one.port for one in running_servers([tmp_path])] == [8, 9]
+        assert [server.port for server in running_servers([tmp_path])] == [8, 9]
 
 
 @pytest.mark.slow

@@ -92,7 +92,7 @@ def test_the_django_app_migrates_publishes_and_relays(tmp_path):
 
 @on_both
 def test_database_commands_run(database_url):
-    commands = [f"{one} --url {database_url}" for one in ("db upgrade", "outbox status")]
+    commands = [f"{command} --url {database_url}" for command in ("db upgrade", "outbox status")]
     assert run_on_windows(COMMANDS, *commands, "db sql --dialect mysql").stdout.endswith("0 0 0\n")
 
 

@@ -82,8 +82,8 @@ def normalize(value):
     """Number the random ids, and remove times and fields that equal their default."""
     text = json.dumps(value, sort_keys=True).replace('"providerExecuted": false, ', "")
     text = re.sub(r"\d{4}-\d\d-\d\dT[\d:.]+Z?", "time", text)
-    for number, one in enumerate(dict.fromkeys(re.findall(r'"id": ("[^"]{8,}")', text))):
-        text = text.replace(one, f'"{number}"')
+    for number, quoted_id in enumerate(dict.fromkeys(re.findall(r'"id": ("[^"]{8,}")', text))):
+        text = text.replace(quoted_id, f'"{number}"')
     return json.loads(text)
 
 
@@ -140,11 +140,11 @@ async def play_chat(tab, site, api, prompt, action):
 @pytest.mark.parametrize(
     ("producer", "prompt", "action"),
     [
-        *(("pydantic-ai", *one) for one in [*CONTINUATIONS, ("browser", "reload")]),
+        *(("pydantic-ai", *scenario) for scenario in [*CONTINUATIONS, ("browser", "reload")]),
         *(
-            (producer, *one)
+            (producer, *scenario)
             for producer in ("pydantic-ai", "langgraph", "openai", "anthropic")
-            for one in SCENARIOS
+            for scenario in SCENARIOS
         ),
     ],
 )
@@ -205,8 +205,8 @@ def test_ag_ui(site, ag_ui_client, producer, prompt, action):
     state, direct = run_client(ag_ui_client, prompt, action, *urls)
     replay, saved = state.pop("replay"), site.read_saved(state.pop("threadId"))
     status, text = expect(prompt, action)
-    answers = [one for one in state["messages"] if one["role"] == "assistant"]
-    assert "".join(one.get("content", "") for one in answers) == text
+    answers = [message for message in state["messages"] if message["role"] == "assistant"]
+    assert "".join(message.get("content", "") for message in answers) == text
     assert saved == (status, state["messages"])
     assert replay == state | {"toolCalls": []}
     if action == "stop":

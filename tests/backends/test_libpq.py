@@ -196,8 +196,8 @@ async def test_variables_for_another_database(
     database = Database(postgres_url)
     try:
         async with database.connect() as first, database.connect() as second:
-            for one in first, second:
-                assert await one.scalar(sa.select(sa.func.current_schema())) == expected
+            for opened in first, second:
+                assert await opened.scalar(sa.select(sa.func.current_schema())) == expected
     finally:
         await database.close()
 

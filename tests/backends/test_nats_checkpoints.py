@@ -32,9 +32,9 @@ class Target:
         return (await self.store.read_checkpoints(source))[0]
 
     async def append(self, items, expected, value):
-        items = [self.item(one) if isinstance(one, int) else one for one in items]
+        items = [self.item(item) if isinstance(item, int) else item for item in items]
         [self.results] = await self.store.append("s", [Append(items, 0, expected, value)])
-        return [one is None or isinstance(one, PublishResult) for one in self.results]
+        return [result is None or isinstance(result, PublishResult) for result in self.results]
 
     def info(self):
         return self.server.api(f"STREAM.INFO.{self.stream}")
@@ -62,11 +62,17 @@ class Channels(Target):
         )
 
     def is_mismatch(self):
-        return all(one.code == "broker_unavailable" and one.certain for one in self.results)
+        return all(
+            result.code == "broker_unavailable" and result.certain for result in self.results
+        )
 
     async def stored(self):
         pages = await read_all(self.store, "a")
-        return [json.loads(one.payload)["data"][0] for page in pages for one in page.publications]
+        return [
+            json.loads(publication.payload)["data"][0]
+            for page in pages
+            for publication in page.publications
+        ]
 
 
 class Events(Target):
@@ -87,7 +93,7 @@ class Events(Target):
         return Entry(Frame(envelope, json.dumps("x" * size).encode()))
 
     def is_mismatch(self):
-        return all(isinstance(one, TransportUnavailable) for one in self.results)
+        return all(isinstance(result, TransportUnavailable) for result in self.results)
 
     async def stored(self):
         found, query = [], {"next_by_subj": "tidegate.events.*.a"}

@@ -116,11 +116,11 @@ async def test_a_batch_that_fills_the_server_is_neither_lost_nor_left_open(nats)
     batch = [requests_for("a", [n], idempotency_key=str(n))[0] for n in range(100)]
     async with open_broker(nats, seconds=3) as broker:
         await publish(broker, "filler", "x" * 990_000)
-        assert not any(isinstance(one, PublishResult) for one in await broker.publish(batch))
+        assert not any(isinstance(result, PublishResult) for result in await broker.publish(batch))
         assert list_subjects(nats, "channels", "key.>")
         nats.api("STREAM.PURGE.tidegate_channels", filter="tidegate.channels.log.filler")
         stored(await broker.publish(batch))
-        assert all(one.duplicate for one in await broker.publish(batch))
+        assert all(result.duplicate for result in await broker.publish(batch))
         assert len((await broker.history("a")).publications) == 100
 
 
@@ -250,7 +250,7 @@ async def test_a_retry_delay_and_the_attempts_survive_restarts(nats, clock):
             await until(lambda: restart in calls)  # noqa: B023
             if restart == 2:
                 await drained(bus)
-    assert [one for one in calls if one != 2] == ["fails", 0, 1, "fails"]
+    assert [call for call in calls if call != 2] == ["fails", 0, 1, "fails"]
 
 
 async def test_a_retry_in_one_worker_does_not_block_other_keys_in_a_new_one(nats):

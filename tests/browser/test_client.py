@@ -253,7 +253,7 @@ async def test_a_leader_with_a_new_login_stops_reading_for_the_others(page, node
     await publish(api, "login2", "kept")
     await assert_seen(follower, ["kept"])
     streams = (await api.get("/v1/streams")).json()["streams"]
-    assert [one["channels"] for one in streams if one["user"] == "after"] == [["login3"]]
+    assert [stream["channels"] for stream in streams if stream["user"] == "after"] == [["login3"]]
 
 
 async def test_a_leader_with_a_rejected_token_hands_over_and_catches_up(page, node, api):

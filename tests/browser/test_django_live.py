@@ -44,12 +44,15 @@ class Tab:
     def __init__(self, page):
         self.page, self.streams, self.problems = page, [], []
         page.set_default_timeout(TIMEOUT_MS)
-        page.on("response", lambda one: "/live/?" in one.url and self.streams.append(one))
+        page.on(
+            "response", lambda response: "/live/?" in response.url and self.streams.append(response)
+        )
         page.on("pageerror", self.problems.append)
         page.on(
             "console",
-            lambda one: (
-                re.search("Content Security|Trusted", one.text) and self.problems.append(one)
+            lambda message: (
+                re.search("Content Security|Trusted", message.text)
+                and self.problems.append(message)
             ),
         )
 
@@ -119,7 +122,7 @@ async def test_the_page_ends_equal_to_the_database(page, create_project, server,
         await tab.shows("Emma")
         assert [stream.status for stream in tab.streams] == [200]
 
-        async with page.expect_event("requestfailed", lambda one: "/live/?" in one.url):
+        async with page.expect_event("requestfailed", lambda request: "/live/?" in request.url):
             await page.evaluate(SET_HIDDEN, True)
         await lend(bob, "Ivanhoe", "ada")
         await page.evaluate(SET_HIDDEN, False)
@@ -181,7 +184,9 @@ async def test_blocks_keep_input_and_follow_the_session(page, create_project):
 
         # The signatures of the first load expire after two streams.
         count = len(tab.streams)
-        await eventually(lambda: [one.status for one in tab.streams[count:]].count(200) >= 3, 120)
+        await eventually(
+            lambda: [response.status for response in tab.streams[count:]].count(200) >= 3, 120
+        )
         await lend(bob, "Ivanhoe", "ada")
         await tab.shows("Dune", "Emma", "Ivanhoe", selector="th")
         await tab.shows("2", selector="#static")
@@ -248,7 +253,9 @@ async def test_the_page_recovers_from_bad_responses(page, create_project):
         await page.evaluate(SET_HIDDEN, True)
         truncated = html | {"body": whole.partition("<ol>")[0]}
         await page.route(desk, lambda route: route.fulfill(**truncated), times=1)
-        async with page.expect_response(lambda one: one.url == desk and "date" in one.headers):
+        async with page.expect_response(
+            lambda reply: reply.url == desk and "date" in reply.headers
+        ):
             await page.evaluate(SET_HIDDEN, False)
         await tab.shows("Dune", "Emma")
         assert tab.problems == []

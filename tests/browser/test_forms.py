@@ -116,7 +116,10 @@ async def test_text_updates_around_a_held_form(page, html):
 )
 async def test_only_the_edited_row_waits(page, row):
     def render(*names):
-        rows = (row.replace("NAME", one).replace("KEY", str(ord(one[0]))) for one in names)
+        rows = (
+            row.replace("NAME", row_name).replace("KEY", str(ord(row_name[0])))
+            for row_name in names
+        )
         return f"<section>{''.join(rows)}</section>"
 
     await show(page, render("Ash", "Birch"))

@@ -17,7 +17,7 @@ from tests.support.servers import serve_command
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(300)]
 
 TIMEOUT_MS = 60_000
-RECIPES = {one.name: one.text for one in fences(ROOT / "docs/guides/live-pages.md")}
+RECIPES = {fence.name: fence.text for fence in fences(ROOT / "docs/guides/live-pages.md")}
 TEMPLATES = {
     "form": """{% if not hidden %}{% live %}<h1>{{ rows|length }}</h1><form onsubmit="return false">
         {% for row in rows + [""] %}<p><input name="f-{{ loop.index }}-name" value="{{ row }}">
@@ -170,7 +170,7 @@ async def test_datatables_recipe(page, site):
 
     await page.fill(".dt-search input", "ee")
     await site.shows("td", "Beech")
-    async with page.expect_request_finished(lambda one: "/pages/" in one.url):
+    async with page.expect_request_finished(lambda request: "/pages/" in request.url):
         await site.write("Oak", "Beech", "Tree")
     await expect(page.locator(".dt-search input")).to_be_focused()
     await page.click("h1")

@@ -331,7 +331,9 @@ async def test_new_scripts_do_not_run(page):
 
 async def test_controls_follow_the_server_once_input_is_saved(page):
     def render_form(value):
-        options = "".join(f"<option {'selected' * (one == value)}>{one}</option>" for one in "abc")
+        options = "".join(
+            f"<option {'selected' * (option == value)}>{option}</option>" for option in "abc"
+        )
         box = f"<input type=checkbox {'checked' * (value == 'b')}>"
         return f'<form><input value="{value}"><select>{options}</select>{box}</form>'
 

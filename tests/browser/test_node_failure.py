@@ -26,9 +26,15 @@ async def publish_until(publisher, channel, stop):
 @pytest.mark.parametrize("deploy", ONE_PER_BROKER)
 async def test_each_event_arrives_once_when_the_node_is_killed(deploy, page, tmp_path):
     watched = Watched(page, ["tick", "stream_open", "state_resync_required"])
-    with deploy() as broker, serve_node(broker.url) as one, serve_node(broker.url) as two:
-        changes = {"127.0.0.1:8766": two.removeprefix("http://")}
-        with run_proxy("nginx/cluster.conf", tmp_path, one.address, changes=changes) as nginx:
+    with (
+        deploy() as broker,
+        serve_node(broker.url) as first_node,
+        serve_node(broker.url) as second_node,
+    ):
+        changes = {"127.0.0.1:8766": second_node.removeprefix("http://")}
+        with run_proxy(
+            "nginx/cluster.conf", tmp_path, first_node.address, changes=changes
+        ) as nginx:
             await watched.open(nginx.plain, "/v1/stream?channel=" + "&channel=".join(CHANNELS))
             await watched.until_type("stream_open")
             async with Publisher(broker.url) as publisher, http_client() as http:
@@ -37,7 +43,9 @@ async def test_each_event_arrives_once_when_the_node_is_killed(deploy, page, tmp
                 try:
                     await watched.until_tick(200)
                     serving = (
-                        one if "room:1" in (await http.get(f"{one}/v1/channels")).text else two
+                        first_node
+                        if "room:1" in (await http.get(f"{first_node}/v1/channels")).text
+                        else second_node
                     )
                     serving.process.kill()
                     await watched.until_type("stream_open", 2)

@@ -145,7 +145,9 @@ async def test_the_tally_reports_faulty_delivery(page, demo):
     rows = (await (await page.request.get(f"{demo}/orders/after/0")).json())["orders"]
     events = [rows[0], rows[2], rows[2], rows[1] | {"reference": "rolled back"}]
     envelopes = [{"v": 1, "id": "1", "type": "order.created", "data": data} for data in events]
-    body = "retry: 600000\n\n" + "".join(f"data: {json.dumps(one)}\n\n" for one in envelopes)
+    body = "retry: 600000\n\n" + "".join(
+        f"data: {json.dumps(envelope)}\n\n" for envelope in envelopes
+    )
     await page.route(
         "**/live?*", lambda route: route.fulfill(body=body, content_type="text/event-stream")
     )

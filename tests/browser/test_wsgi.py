@@ -126,7 +126,7 @@ async def test_pages_equal_the_database_through_recycling_and_kills(
             stack.push_async_callback(context.close)
             cookies = client.cookies.items()
             await context.add_cookies([{"name": k, "value": v, "url": url} for k, v in cookies])
-            context.on("request", lambda one: requests.append("/live" in one.url))
+            context.on("request", lambda sent: requests.append("/live" in sent.url))
             for _ in range(tabs):
                 pages[await context.new_page()] = number
         for page in pages:

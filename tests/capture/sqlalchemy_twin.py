@@ -105,7 +105,9 @@ def define_models(scenario):
         )
         points: Mapped[int]
 
-    models = {one.__name__: one for one in (Team, Board, Label, Card, Bug, Token, Ticket, Reading)}
+    models = {
+        model.__name__: model for model in (Team, Board, Label, Card, Bug, Token, Ticket, Reading)
+    }
     return SimpleNamespace(**models, metadata=Base.metadata, cards=Card.__table__, links=links)
 
 
@@ -219,7 +221,7 @@ class SqlalchemyTwin(Twin):
     def flush(self, *objects):
         self.session.add_all(objects)
         self.session.flush()
-        return [describe(one) for one in objects]
+        return [describe(instance) for instance in objects]
 
     def returning(self, statement):
         """Add one of the forms of RETURNING, or none."""
@@ -444,7 +446,7 @@ class SqlalchemyTwin(Twin):
     def write_update_lambda(self):
         card, key, lane, points = self.Card, self.key(), self.small(), self.fresh()
         statement = sa.lambda_stmt(lambda: sa.update(card).where(card.id >= key))
-        statement += lambda one: one.values(lane=lane, points=points)
+        statement += lambda base: base.values(lane=lane, points=points)
         return self.execute(statement, **self.synchronize())
 
     def write_update_many_by_key(self):

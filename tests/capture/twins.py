@@ -183,31 +183,31 @@ def record(twin, database):
                 step.events, step.misses = database.take_events(), count_misses() - earlier
                 step.first_misses = step.misses.keys() - reported
                 reported |= step.first_misses
-                step.warnings = [one.getMessage() for one in warnings]
+                step.warnings = [warning.getMessage() for warning in warnings]
     return programs
 
 
-def narrow(one, other):
+def narrow(left, right):
     """Return the first parts in which two results differ."""
-    if isinstance(one, list | tuple) and type(one) is type(other) and len(one) == len(other):
-        return next(narrow(*pair) for pair in zip(one, other, strict=True) if pair[0] != pair[1])
-    return one, other
+    if isinstance(left, list | tuple) and type(left) is type(right) and len(left) == len(right):
+        return next(narrow(*pair) for pair in zip(left, right, strict=True) if pair[0] != pair[1])
+    return left, right
 
 
 def find_differences(plain, watched):
     """Yield the violations of rule 1."""
     if plain.results != watched.results:
-        one, other = narrow(plain.results, watched.results)
+        left, right = narrow(plain.results, watched.results)
         yield (
-            f"results differ\n    unwatched {one!s:.600} {plain.messages}"
-            f"\n    watched   {other!s:.600} {watched.messages}"
+            f"results differ\n    unwatched {left!s:.600} {plain.messages}"
+            f"\n    watched   {right!s:.600} {watched.messages}"
         )
     for table, rows in plain.tables.items():
         if rows != watched.tables[table]:
-            one, other = Counter(rows), Counter(watched.tables[table])
+            left, right = Counter(rows), Counter(watched.tables[table])
             yield (
-                f"{table} differs\n    only unwatched {[*(one - other)][:5]}"
-                f"\n    only watched   {[*(other - one)][:5]}"
+                f"{table} differs\n    only unwatched {[*(left - right)][:5]}"
+                f"\n    only watched   {[*(right - left)][:5]}"
             )
 
 
@@ -234,8 +234,10 @@ def list_faults(plain_programs, watched_programs, job):
     for plain_steps, watched_steps in zip(plain_programs, watched_programs, strict=True):
         for plain, watched in zip(plain_steps, watched_steps, strict=True):
             where = f"{plain.name} ({plain.mode}, seed {plain.seed})"
-            faults += [f"rule 1: {where}: {one}" for one in find_differences(plain, watched)]
-            faults += [f"rule 2: {where}: {one}" for one in find_misses(watched, job)]
+            faults += [
+                f"rule 1: {where}: {difference}" for difference in find_differences(plain, watched)
+            ]
+            faults += [f"rule 2: {where}: {miss}" for miss in find_misses(watched, job)]
             if plain.tables != watched.tables:
                 break  # the rest of this program would differ too
     return faults

@@ -16,7 +16,7 @@ def replay(channel):
     subscription = channel.subscribe(last_event_id=0)
     frames = subscription.take(1000, 10**9)
     subscription.abort()
-    return [one.id or one.type for one in frames]
+    return [frame.id or frame.type for frame in frames]
 
 
 def test_a_busy_channel_does_not_erase_a_quiet_one(caplog):

@@ -198,20 +198,20 @@ def test_the_server_may_publish_under_a_reserved_name():
 def test_an_unserializable_event_is_reported_once_and_others_are_not_affected():
     recorder = Recorder()
     channel = Channel(on_diagnostic=recorder)
-    one, two = channel.subscribe(), channel.subscribe()
+    first, second = channel.subscribe(), channel.subscribe()
     made = channel.publish("t\u00e9"[:1], object())
     channel.publish("t", 2)
     assert recorder.seen == [("event_unserializable", {"id": 1, "type": "t"})]
-    assert one.statistics().queued_frames == 2
+    assert first.statistics().queued_frames == 2
     assert (
-        one.statistics().queued_bytes
-        == two.statistics().queued_bytes
+        first.statistics().queued_bytes
+        == second.statistics().queued_bytes
         == channel.publish("t", 2).size
     )
-    assert one.take()[0] is made
+    assert first.take()[0] is made
     late = channel.subscribe(last_event_id=0)
     assert recorder.kinds == ["event_unserializable"]
-    for subscription in (one, two, late):
+    for subscription in (first, second, late):
         subscription.abort()
 
 
@@ -408,12 +408,12 @@ def test_an_interrupt_in_the_middle_of_a_publish_leaves_no_silent_gap(ring_bytes
         return "made"
 
     channel = Channel(max_ring_bytes=ring_bytes)
-    one, two = channel.subscribe(), channel.subscribe()
+    first, second = channel.subscribe(), channel.subscribe()
     channel.publish("t")
     with pytest.raises(KeyboardInterrupt):
         channel.publish("t", Model(interrupt))
     last = channel.publish("t").id
-    for subscription in (one, two):
+    for subscription in (first, second):
         assert ids(subscription.take()) == [1]
         assert subscription.ended
     late = channel.subscribe(last_event_id=0)
@@ -555,12 +555,12 @@ async def test_a_signal_handler_may_publish_at_any_moment():
 
 def test_every_subscriber_receives_every_event():
     channel = Channel()
-    one, two = channel.subscribe(), channel.subscribe()
+    first, second = channel.subscribe(), channel.subscribe()
     for _ in range(3):
         channel.publish("t")
-    assert ids(one.take()) == ids(two.take()) == [1, 2, 3]
-    one.abort()
-    two.abort()
+    assert ids(first.take()) == ids(second.take()) == [1, 2, 3]
+    first.abort()
+    second.abort()
 
 
 def test_a_slow_subscriber_is_warned_then_evicted_with_exact_fields():
@@ -859,14 +859,14 @@ def test_arguments_are_checked(arguments, error, message, closed):
 
 def test_close_drains_every_backlog_and_removes_the_subscribers():
     channel = Channel()
-    one, two = channel.subscribe(), channel.subscribe(last_event_id=0)
+    first, second = channel.subscribe(), channel.subscribe(last_event_id=0)
     channel.publish("t")
     channel.close()
     assert channel.statistics().subscribers == 0
-    assert ids(one.take()) == ids(two.take()) == [1]
-    assert one.ended
-    assert two.ended
-    assert not one.evicted
+    assert ids(first.take()) == ids(second.take()) == [1]
+    assert first.ended
+    assert second.ended
+    assert not first.evicted
 
 
 def test_statistics_count_everything():

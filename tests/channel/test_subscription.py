@@ -321,16 +321,16 @@ def test_writer_can_evict_with_its_own_reason():
 def test_unencodable_event_is_reported_once():
     seen = []
     channel = Channel(on_diagnostic=lambda kind, data: seen.append((kind, data)))
-    one, two = channel.subscribe(), channel.subscribe()
-    one.arm()
-    two.arm()
+    first, second = channel.subscribe(), channel.subscribe()
+    first.arm()
+    second.arm()
     made = channel.publish("t", object())
     assert seen == []
-    assert json.loads(one.take()[0].to_json())["type"] == "event_unserializable"
-    assert two.take()[0].to_json() is made.to_json()
+    assert json.loads(first.take()[0].to_json())["type"] == "event_unserializable"
+    assert second.take()[0].to_json() is made.to_json()
     assert seen == [("event_unserializable", {"id": 1, "type": "t"})]
-    one.abort()
-    two.abort()
+    first.abort()
+    second.abort()
 
 
 def test_budget_exceeded_flag():

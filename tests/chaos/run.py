@@ -161,7 +161,7 @@ def main():
     ]
     jobs = [leg for leg in legs if leg.name not in SLEEP_SIZE]
     for leg in legs:
-        while len(running := [one.sentinel for one in jobs if one.is_alive()]) >= options.jobs:
+        while len(running := [job.sentinel for job in jobs if job.is_alive()]) >= options.jobs:
             wait(running)
         leg.start()
     for leg in legs:

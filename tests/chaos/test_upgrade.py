@@ -87,8 +87,8 @@ def test_live_applications_that_sleep_work_beside_those_that_do_not(tmp_path):
             """The new nodes fall asleep, while the old ones keep the database busy."""
             with checker.quiet_round(Loss.NONE, [node]):
                 time.sleep(SLEEP_AFTER + 3)
-                for one in killed:
-                    one.kill()
+                for process in killed:
+                    process.kill()
                 faults.write_elsewhere()
                 if killed:
                     faults.resume_on(node)
@@ -119,7 +119,9 @@ def test_workers_on_sqlite_change_to_the_history_file_with_one_resync(tmp_path):
         owner, *others = deployment.nodes
         # Only one of the old workers serves, so direct publishes have to go there.
         deployment.publisher.arguments[-1] = json.dumps({owner.name: deployment.urls[owner.name]})
-        deployment.processes = [one for one in deployment.processes if one not in others]
+        deployment.processes = [
+            process for process in deployment.processes if process not in others
+        ]
         checker = Checker(deployment, rng)
         start(*others)
         deployment.processes += others

@@ -57,7 +57,10 @@ class Served:
     def history(self, channel):
         """Return all events of a channel, in order: type, and what their payload says."""
         page = self.call_gateway(lambda gateway: gateway.history(channel, limit=1000))
-        return [(one.type, msgspec.json.decode(one.payload)) for one in page.publications]
+        return [
+            (publication.type, msgspec.json.decode(publication.payload))
+            for publication in page.publications
+        ]
 
     def channel_pairs(self, channel):
         """Return type and data of all events of a channel."""
@@ -77,7 +80,7 @@ class Served:
         """Return how many streams follow a channel."""
         return self.call_gateway(
             lambda gateway: next(
-                (one.subscribers for one in gateway.channels() if one.channel == channel), 0
+                (info.subscribers for info in gateway.channels() if info.channel == channel), 0
             )
         )
 

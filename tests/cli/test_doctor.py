@@ -26,8 +26,12 @@ def doctor(capfd):
         status = run(["doctor", url, "--json", *defaults, *options])
         findings = [json.loads(line) for line in capfd.readouterr().out.splitlines()]
         assert len(findings) == 7
-        assert status == any(one["status"] == "fail" for one in findings)
-        return {one["check"]: one["fix"] for one in findings if one["status"] in {"warn", "fail"}}
+        assert status == any(finding["status"] == "fail" for finding in findings)
+        return {
+            finding["check"]: finding["fix"]
+            for finding in findings
+            if finding["status"] in {"warn", "fail"}
+        }
 
     return find_problems
 

@@ -24,15 +24,15 @@ def doctor(capfd):
         capfd.readouterr()
         status = run(["doctor", url, "--json", "--idle", "0", "--timeout", "30", *options])
         lines = capfd.readouterr().out.splitlines()
-        findings = {one["check"]: one for one in map(json.loads, lines)}
-        assert status == any(one["status"] == "fail" for one in findings.values())
+        findings = {finding["check"]: finding for finding in map(json.loads, lines)}
+        assert status == any(finding["status"] == "fail" for finding in findings.values())
         return findings
 
     return check
 
 
 def list_checks(findings, status):
-    return [name for name, one in findings.items() if one["status"] == status]
+    return [name for name, finding in findings.items() if finding["status"] == status]
 
 
 def create_app(folder, *, tables=True):
@@ -68,7 +68,7 @@ def test_a_lost_cursor_and_cors_without_credentials_fail(doctor, tmp_path):
     app = CORSMiddleware(create_app(tmp_path), allow_origins=["*"], allow_headers=["*"])
 
     async def drop_cursor(scope, receive, send):
-        headers = [one for one in scope.get("headers", ()) if one[0] != b"last-event-id"]
+        headers = [header for header in scope.get("headers", ()) if header[0] != b"last-event-id"]
         await app(scope | {"headers": headers}, receive, send)
 
     with serve_app(drop_cursor) as url:

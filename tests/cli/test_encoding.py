@@ -25,7 +25,10 @@ TEXT = '{"type":"a","data":"Zoë"}\r\n{"type":"b","data":"€ \\ud83c"}'
 def test_input_is_decoded_however_it_is_split(data, encoding):
     reader = RecordReader(encoding=encoding)
     results = [reader.feed(bytes([byte])) for byte in data] + [reader.close()]
-    assert [one.event["data"] for records, _ in results for one in records] == ["Zoë", "€ \ud83c"]
+    assert [record.event["data"] for records, _ in results for record in records] == [
+        "Zoë",
+        "€ \ud83c",
+    ]
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,7 @@ def test_printed_cursor_resumes_a_later_run(cli, served, channel):
     rest = cli(*arguments, "3", "--last-event-id", cursor_in(done.stderr), url=served.url)
     seen = [json.loads(line) for line in (done.stdout + rest.stdout).splitlines()]
     for name in names:
-        assert [one["data"] for one in seen if one["channel"] == name] == [1, 2, 3]
+        assert [event["data"] for event in seen if event["channel"] == name] == [1, 2, 3]
 
 
 def test_invalid_cursor_is_reported_and_history_follows(cli, served, channel):
@@ -147,7 +147,9 @@ def test_with_data_nothing_is_lost_or_repeated_over_a_restart(port, tmp_path, nu
     names = ["room:1", "room:2"]
     with process("tail", *names, "--from-beginning", "-n", "20", "--json", url=url) as run:
         with serve_process("--dev", "--data", tmp_path, port=port, env=env) as server:
-            epochs = {one["epoch"] for name in names for one in publish(url, name, range(5))}
+            epochs = {
+                published["epoch"] for name in names for published in publish(url, name, range(5))
+            }
             lines = [run.stdout.readline() for _ in range(10)]
             server.process.send_signal(number)
             server.process.wait(20)
@@ -159,8 +161,8 @@ def test_with_data_nothing_is_lost_or_repeated_over_a_restart(port, tmp_path, nu
     assert status == 0
     seen = [json.loads(line) for line in lines]
     for name in names:
-        assert [one["data"] for one in seen if one["channel"] == name] == list(range(10))
-    assert {one["epoch"] for one in seen} == epochs
+        assert [event["data"] for event in seen if event["channel"] == name] == list(range(10))
+    assert {event["epoch"] for event in seen} == epochs
     assert "state_resync_required" not in stderr
 
 

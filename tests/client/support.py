@@ -61,8 +61,8 @@ class Peer:
         """Send the head of a stream and its first frames."""
         headers.setdefault("content_type", "text/event-stream")
         self.head(200, transfer_encoding="chunked", **headers)
-        for one in frames:
-            self.write(one)
+        for chunk in frames:
+            self.write(chunk)
 
     def head(self, status: int, **headers: str) -> None:
         lines = [f"HTTP/1.1 {status} {_REASONS.get(status, 'Whatever')}", "Connection: close"]

@@ -55,7 +55,7 @@ async def test_lost_response_is_retried_and_stored_once():
         assert isinstance(result, Published)
         assert result.duplicate
         assert broker.calls == 3
-        assert [(one.phase, one.attempt) for one in told] == [("waiting", 1), ("waiting", 2)]
+        assert [(state.phase, state.attempt) for state in told] == [("waiting", 1), ("waiting", 2)]
         assert "away" in told[0].cause
         assert len((await broker.history("a")).publications) == 1
     finally:

@@ -210,7 +210,10 @@ async def test_publish_directly_to_a_broker():
         again = await sender.publish("room:1", "x", idempotency_key="k")
         assert (await sender.publish("room:1", "y", idempotency_key="k")).id == again.id
         page = await broker.history("room:1")
-        assert [one.position for one in page.publications] == [results[2].id, again.id]
+        assert [publication.position for publication in page.publications] == [
+            results[2].id,
+            again.id,
+        ]
         assert page.publications[0].tags == {"k": "v"}
         with pytest.raises(InvalidEvent):
             await sender.publish("room:1", "stream_open")

@@ -242,8 +242,8 @@ def test_channels_have_separate_state():
     assert (view.awaiting_resync, view.reopen_at) == (False, None)
     view.apply(stream_open(0, "a", "b"))
     assert view.place is None, "the state is ahead of the stream"
-    for one in (event(1), event(1, "b"), event(2), event(3), event(2, "b")):
-        view.apply(one)
+    for received in (event(1), event(1, "b"), event(2), event(3), event(2, "b")):
+        view.apply(received)
     assert view.state == {"a": [1, 2, 3], "b": [1, 2]}
     assert (view.place.text, view.complete) == ("c.b02", True)
 

@@ -156,7 +156,7 @@ async def test_a_view_follows_a_real_server_through_a_restart():
 
         def publish(service, *data):
             channel = service.sessions.get("a1").channel
-            service.call(lambda: [channel.publish("tick", one) for one in data] and None)
+            service.call(lambda: [channel.publish("tick", value) for value in data] and None)
 
         publish(first, "a", "b")
         async with asyncio.timeout(30), view.follow(follow(url)) as states:

@@ -22,7 +22,7 @@ def serve(*bodies):
 
 OPTIONS = {"url": "http://127.0.0.1/feed", "plain": True, "random": lambda: 0}
 IDS = ["urn:uuid:0b1c", '[{"offset": 31}]', "Zoë/日本", "9", "3", "", "a=="]
-BODIES = [*(f"id: {one}\ndata: x" for one in IDS), "data: without an id"]
+BODIES = [*(f"id: {event_id}\ndata: x" for event_id in IDS), "data: without an id"]
 
 
 def test_the_sync_client_sends_back_the_last_id():

@@ -84,7 +84,7 @@ async def test_on_state_reports_each_wait():
     scripts = [lambda peer: peer.cut(), lambda peer: peer.answer(503, {"error": "later"}), accept]
     with scripted(in_turn(*scripts)) as server:
         assert await post(server, on_state=told.append, random=lambda: 0.01) == {"n": 1}
-    assert [(one.phase, one.attempt, one.delay > 0) for one in told] == [
+    assert [(state.phase, state.attempt, state.delay > 0) for state in told] == [
         ("waiting", 1, True),
         ("waiting", 2, True),
     ]

@@ -19,8 +19,8 @@ HOSTILE = "\x1b[2J\x07\x9b31m\x7f\u202eevil\u2066\u200b\u2028\r\n\ud800 é日"
 
 
 def only(data):
-    (one,) = Decoder().feed(data)
-    return one
+    (event,) = Decoder().feed(data)
+    return event
 
 
 def stream_error(**data):
@@ -37,7 +37,7 @@ def test_escape_text_keeps_only_printable_characters():
 def test_escaped_text_is_safe_and_bounded(text, limit):
     out = escape_text(text, limit)
     assert len(out) <= limit
-    assert not any(unicodedata.category(one) in {"Cc", "Cf", "Cs", "Zl", "Zp"} for one in out)
+    assert not any(unicodedata.category(char) in {"Cc", "Cf", "Cs", "Zl", "Zp"} for char in out)
     if text.isprintable() and len(text) <= limit:
         assert out == text
 

@@ -265,8 +265,8 @@ def refuse_at_once(peer):
 
 def refuse_byte_by_byte(peer):
     peer.stream()
-    for one in b"retry: 0\n\n" + REFUSAL:
-        peer.write(bytes([one]))
+    for byte in b"retry: 0\n\n" + REFUSAL:
+        peer.write(bytes([byte]))
     peer.end()
 
 
@@ -661,7 +661,7 @@ def two_lives():
 
         def publish(service, *data):
             channel = service.sessions.get("a1").channel
-            service.call(lambda: [channel.publish("tick", one) for one in data] and None)
+            service.call(lambda: [channel.publish("tick", value) for value in data] and None)
 
         def restart():
             proxy.target = second.address
@@ -788,7 +788,7 @@ async def test_disconnect_before_first_event_loses_nothing(before):
         channel = service.sessions.get("a1").channel
 
         def publish(*data):
-            service.call(lambda: [channel.publish("tick", one) for one in data] and None)
+            service.call(lambda: [channel.publish("tick", value) for value in data] and None)
 
         publish(*range(before))
         async with follow(f"{proxy.url}/session/a1") as stream:

@@ -29,9 +29,9 @@ SECTIONS = {
     "access": AccessConfig,
     "namespaces.NAME": NamespaceOptions,
     **{
-        name: one
-        for name, one in sections_in("events", EventsConfig).items()
-        if get_field_types(one)
+        name: section
+        for name, section in sections_in("events", EventsConfig).items()
+        if get_field_types(section)
     },
 }
 

@@ -42,7 +42,9 @@ def test_unknown_keys_are_refused(section):
 
 
 def test_namespace_options_have_the_names_and_defaults_of_a_namespace():
-    defaults = {one.name: one.default for one in fields(Namespace) if one.default is not MISSING}
+    defaults = {
+        field.name: field.default for field in fields(Namespace) if field.default is not MISSING
+    }
     del defaults["name"]
     assert msgspec.structs.asdict(NamespaceOptions()) == defaults
 

@@ -78,4 +78,7 @@ def test_notify_off(create_project):
         listener.execute("LISTEN tidegate_outbox")
         project.execute(WRITE)
         query(url, "NOTIFY tidegate_outbox, 'end'")
-        assert [one.payload for one in listener.notifies(timeout=TIMEOUT, stop_after=1)] == ["end"]
+        assert [
+            notification.payload
+            for notification in listener.notifies(timeout=TIMEOUT, stop_after=1)
+        ] == ["end"]

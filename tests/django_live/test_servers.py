@@ -107,11 +107,11 @@ def test_every_worker_streams(create_project, database):
         log_in(first, "ada") as ada,
     ):
         path = find_stream(ada)
-        with connect(first, ada, path) as one, connect(second, ada, path) as other:
-            for stream in (one, other):
+        with connect(first, ada, path) as first_stream, connect(second, ada, path) as other:
+            for stream in (first_stream, other):
                 read_until(stream, b"stream_open", TIMEOUT)
             post(ada, "/lend", title="Emma", to="ada")
-            for stream in (one, other):
+            for stream in (first_stream, other):
                 assert b'{"id":1}' in read_until(stream, b'{"id":1}', TIMEOUT)
 
 
@@ -153,7 +153,9 @@ def test_streams_work_after_runserver_reloads(create_project):
 def test_the_uwsgi_recipes_serve_sqlite(create_project, recipe):
     project, port, stream_port = create_project("sqlite"), free_port(), free_port()
     project.set_up()
-    (text,) = (one.text for one in fences(ROOT / "docs/reference/wsgi.md") if one.name == recipe)
+    (text,) = (
+        fence.text for fence in fences(ROOT / "docs/reference/wsgi.md") if fence.name == recipe
+    )
     Path(recipe).write_text(text.replace(":8000", f":{port}").replace(" 8765", f" {stream_port}"))
     programs = Path(sys.executable).parent
     env = project.env | {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"}

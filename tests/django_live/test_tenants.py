@@ -102,7 +102,9 @@ for invalid in "no.such.function", 7:
 
 def set_up_guide(project, *, limits_calls=False):
     project.configure(f"{SETTINGS}TENANT_LIMIT_SET_CALLS = {limits_calls}")
-    guide = {one.name: one.text for one in fences(ROOT / "docs/guides/tenants.md") if one.name}
+    guide = {
+        fence.name: fence.text for fence in fences(ROOT / "docs/guides/tenants.md") if fence.name
+    }
     for name, text in (FILES | guide).items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         with Path(name).open("a") as file:

@@ -21,7 +21,11 @@ KNOWN_TAGS = {"db_cascade", *VENDORS.values()}
 
 
 def applies(definition, database):
-    calls = [one for one in definition.decorator_list if ast.unparse(one).startswith("tag(")]
+    calls = [
+        decorator
+        for decorator in definition.decorator_list
+        if ast.unparse(decorator).startswith("tag(")
+    ]
     tags = {argument.value for call in calls for argument in call.args}
     assert tags <= KNOWN_TAGS
     return not tags or bool(tags & {VENDORS[database], *FEATURES})

@@ -73,7 +73,7 @@ def test_no_loss_and_key_order_under_load(seed):
     run_simulated(main())
     assert len(published) == 600
     for key in {key for key, _ in published} - {None}:
-        numbers = [number for one, number in published if one == key]
+        numbers = [number for event_key, number in published if event_key == key]
         assert numbers == sorted(numbers)
 
 

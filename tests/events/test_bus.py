@@ -494,9 +494,9 @@ async def test_ready_raises_when_bus_stops():
         far = bus.subscribe(UserCreated, lambda: None)
         await slow.begun.wait()
         near = bus.subscribe("a", lambda: None)
-    for one in (far, near):
+    for subscription in (far, near):
         with pytest.raises(BusStopped):
-            await asyncio.wait_for(one.ready(), 10)
+            await asyncio.wait_for(subscription.ready(), 10)
 
 
 async def test_ready_waits_through_a_failed_start():
@@ -660,7 +660,7 @@ async def test_stop_reports_all_errors():
     await bus.start()
     with pytest.raises(ExceptionGroup) as caught:
         await bus.stop(0.01)
-    assert [type(one) for one in caught.value.exceptions] == [ShutdownTimeout, ConnectionError]
+    assert [type(error) for error in caught.value.exceptions] == [ShutdownTimeout, ConnectionError]
 
 
 async def test_a_handler_that_blocks_the_event_loop_as_it_is_cancelled_is_named():
@@ -679,7 +679,9 @@ async def test_a_handler_that_blocks_the_event_loop_as_it_is_cancelled_is_named(
     await begun.wait()
     with pytest.raises(ShutdownTimeout) as caught:
         await bus.stop(0.01)
-    assert [one.rpartition(".")[2] for one in caught.value.handlers] == ["blocking"]
+    assert [handler_name.rpartition(".")[2] for handler_name in caught.value.handlers] == [
+        "blocking"
+    ]
 
 
 async def test_cancelled_error_from_transport_stop_is_isolated():
@@ -875,7 +877,7 @@ async def test_a_second_stop_waits_for_the_first():
     await bus.publish(UserCreated("7"))
     both = [asyncio.create_task(bus.stop()) for _ in range(2)]
     await asyncio.sleep(0.01)
-    assert not any(one.done() for one in both)
+    assert not any(task.done() for task in both)
     gate.set()
     await asyncio.gather(*both)
 
@@ -891,11 +893,11 @@ async def test_a_dropped_event_leaves_its_neighbours_alone():
     bus = EventBus(middlewares=[Drop()])
     seen = Recorded(bus)
     async with bus:
-        results = await bus.publish_batch([UserCreated(one) for one in "123"])
+        results = await bus.publish_batch([UserCreated(user_id) for user_id in "123"])
         assert await bus.publish(UserCreated("2")) == []
         await bus.publish_batch([UserCreated("2"), UserCreated("4")], background=True)
-    assert [len(one) for one in results] == [1, 0, 1]
-    assert [one.user_id for one in seen] == ["1", "3", "4"]
+    assert [len(event_results) for event_results in results] == [1, 0, 1]
+    assert [received.user_id for received in seen] == ["1", "3", "4"]
 
 
 async def test_publish_returns_each_transport_result_in_order():
@@ -910,7 +912,7 @@ async def test_publish_returns_each_transport_result_in_order():
         with pytest.raises(ConnectionError) as caught:
             await bus.publish(UserCreated("7"))
         results = caught.value.results
-        assert [(one.transport, one.accepted) for one in results] == [
+        assert [(result.transport, result.accepted) for result in results] == [
             ("third", True),
             ("first", False),
             ("second", False),
@@ -919,7 +921,7 @@ async def test_publish_returns_each_transport_result_in_order():
         assert results[1].error is caught.value
         with pytest.raises(ConnectionError) as caught:
             await bus.publish_batch([UserCreated("1"), UserCreated("2")])
-        assert [len(one) for one in caught.value.results] == [4, 4]
+        assert [len(event_results) for event_results in caught.value.results] == [4, 4]
     assert [len(call) for call in third.calls] == [1, 2]
 
 
@@ -978,7 +980,7 @@ async def test_in_the_background_a_slow_subscriber_holds_up_only_its_keys(worker
     assert not sink
     assert quick == list(range(20))
     for rest in range(7):
-        assert [one for one in seen if one % 7 == rest] == list(range(rest, 20, 7))
+        assert [value for value in seen if value % 7 == rest] == list(range(rest, 20, 7))
     assert sorted(both) == sorted([*range(20)] * 2)
 
 
@@ -1031,12 +1033,12 @@ async def test_background_failure_reports_the_full_envelope():
         gate.set()
         assert await late == []
     found = {envelope.payload.user_id: error for error, envelope in sink}
-    assert [type(found[one]) for one in "123"] == [
+    assert [type(found[user_id]) for user_id in "123"] == [
         ConnectionError,
         ConnectionError,
         BackgroundQueueFull,
     ]
-    (whole,) = [one for _, one in sink if one.payload.user_id == "3"]
+    (whole,) = [received for _, received in sink if received.payload.user_id == "3"]
     assert (whole.headers, whole.key) == ({"a": "b"}, "3")
 
 
@@ -1159,7 +1161,7 @@ async def test_each_argument_is_checked():
         with pytest.raises(InvalidEventType):
             await bus.publish(RawEvent("not a type"), background=True)
         with pytest.raises(PayloadTooLarge):
-            await bus.publish(UserCreated("7"), headers={str(one): "" for one in range(33)})
+            await bus.publish(UserCreated("7"), headers={str(number): "" for number in range(33)})
         with pytest.raises(DelayUnsupported):
             await bus.publish(UserCreated("7"), deliver_at=now)
 
@@ -1237,7 +1239,7 @@ async def test_a_thread_may_publish_and_wait():
             await asyncio.to_thread(bus.publish_sync, RawEvent(""))
         with pytest.raises(RuntimeError, match="blocks"):
             bus.publish_sync(UserCreated("7"))
-    assert [one.correlation_id for one in seen.envelopes] == ["r1"]
+    assert [envelope.correlation_id for envelope in seen.envelopes] == ["r1"]
 
 
 def test_publish_sync_rejects_the_idle_loop_thread():
@@ -1303,7 +1305,7 @@ def test_transactional_publish_validates_before_writing(database):
         (UserCreated("7"), {"background": True}, TxBackgroundConflict),
         (UserCreated("7"), {"deliver_at": now}, DelayUnsupported),
         (UserCreated("7"), {"source": ""}, ValueError),
-        (UserCreated("7"), {"headers": {str(one): "" for one in range(33)}}, PayloadTooLarge),
+        (UserCreated("7"), {"headers": {str(number): "" for number in range(33)}}, PayloadTooLarge),
         (RawEvent("user created"), {}, InvalidEventType),
         (RawEvent("user.created", "x" * 1024 * 1024), {}, PayloadTooLarge),
         (RawEvent("user.created", object()), {}, UnknownPayload),
@@ -1344,11 +1346,11 @@ def test_a_shadowed_route_is_logged(caplog):
 async def test_a_handler_is_attached_to_the_most_durable_transport_only():
     stored = Stored(durable=True, at_least_once=True)
     bus = EventBus(transports=[stored], routes=[Route("user.*", ["memory", "stored"])])
-    one, everything = Recorded(bus, group="g"), Recorded(bus, "*", group="all")
+    typed, everything = Recorded(bus, group="g"), Recorded(bus, "*", group="all")
     async with bus:
         await bus.publish(UserCreated("7"))
         await bus.publish(RawEvent("order.paid"))
-    assert one == [UserCreated("7")]
+    assert typed == [UserCreated("7")]
     assert sorted(each.type for each in everything.envelopes) == ["order.paid", "user.created"]
 
 
@@ -1416,7 +1418,7 @@ async def test_dead_letter_subscriber_receives_the_event():
         ({"pattern_or_type": dict}, InvalidEventClass),
         ({"pattern_or_type": UserCreated("7")}, InvalidEventClass),
         ({"pattern_or_type": None}, InvalidEventClass),
-        ({"handler": lambda one, two: None}, TypeError),
+        ({"handler": lambda _first, _second: None}, TypeError),
     ],
 )
 def test_invalid_subscription_arguments_raise(arguments, error):

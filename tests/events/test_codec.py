@@ -229,8 +229,8 @@ def test_naive_time_is_utc(sent, monkeypatch):
 @pytest.mark.parametrize("sent", [PLAIN, FULL])
 def test_empty_key_becomes_none(sent):
     frame = json.dumps(json.loads(encode(sent, b"1")) | {"partitionkey": ""}).encode()
-    for one in (frame, encode(replace(sent, key=""), b"1")):
-        assert decode(one).key is None
+    for encoded in (frame, encode(replace(sent, key=""), b"1")):
+        assert decode(encoded).key is None
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,11 @@ def test_invalid_frame_is_rejected(frame):
         decode(frame)
 
 
-@given(st.binary() | st.text().map(str.encode) | payloads.map(lambda one: json.dumps(one).encode()))
+@given(
+    st.binary()
+    | st.text().map(str.encode)
+    | payloads.map(lambda payload: json.dumps(payload).encode())
+)
 def test_arbitrary_frames_raise_only_unknown_payload(frame):
     with pytest.raises(UnknownPayload):
         decode(frame)

@@ -23,7 +23,7 @@ def events(**settings):
 
 
 def names(middlewares):
-    return [type(one).__name__ for one in middlewares]
+    return [type(middleware).__name__ for middleware in middlewares]
 
 
 def test_config_comes_from_file_mapping_or_environment(tmp_path, monkeypatch):

@@ -21,14 +21,14 @@ def client():
 
 
 async def test_request_id_header_becomes_correlation_id():
-    async with client() as one:
-        assert (await one.get("/", headers={"x-request-id": "r1"})).text == "r1"
+    async with client() as http:
+        assert (await http.get("/", headers={"x-request-id": "r1"})).text == "r1"
     assert correlation_id.get() == ""
 
 
 async def test_missing_request_id_is_generated():
-    async with client() as one:
-        first, second = [(await one.get("/")).text for _ in range(2)]
+    async with client() as http:
+        first, second = [(await http.get("/")).text for _ in range(2)]
     assert len(first) == len(second) == 36
     assert first != second
 

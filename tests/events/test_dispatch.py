@@ -183,7 +183,7 @@ async def test_deadline_cancels_handlers_and_reports_the_rest():
     with pytest.raises(ShutdownTimeout, match="still running: h"):
         await finish([subject], 0.01)
     assert ends == [0]
-    assert sorted(undone, key=lambda one: one[1]) == [
+    assert sorted(undone, key=lambda entry: entry[1]) == [
         ("ShutdownTimeout", 0, 1),
         ("ShutdownTimeout", 1, 0),
         ("ShutdownTimeout", 2, 0),
@@ -242,7 +242,7 @@ async def test_close_abandons_queued_frames():
     subject.put(frame(3))
     subject.close(ValueError())
     assert subject.closed
-    assert sorted(undone, key=lambda one: one[1]) == [
+    assert sorted(undone, key=lambda entry: entry[1]) == [
         ("OSError", 0, 1),
         ("ValueError", 1, 0),
         ("ValueError", 3, 0),
@@ -257,13 +257,13 @@ async def test_externally_held_frame_blocks_only_its_key(concurrency):
     handler = Handled()
     subject, _ = dispatcher(handler, concurrency=concurrency)
     elsewhere = [frame(key="a"), frame(key="b"), frame()]
-    for one in elsewhere:
-        subject.hold(one)
+    for held in elsewhere:
+        subject.hold(held)
     for number, key in enumerate(["a", None, "a", "c"]):
         subject.put(frame(number, key=key))
     await eventually(lambda: handler.data == [1, 3])
-    for one in elsewhere:
-        subject.release(one)
+    for held in elsewhere:
+        subject.release(held)
     await finish([subject], 5)
     assert handler.data == [1, 3, 0, 2]
 
@@ -280,8 +280,8 @@ async def test_drop_oldest_removes_queued_frames():
     await eventually(lambda: handler.running == 1)
     subject.put(frame(3))
     dropped = []
-    while (one := subject.drop_oldest()) is not None:
-        dropped.append((one[0].envelope.payload, one[1]))
+    while (entry := subject.drop_oldest()) is not None:
+        dropped.append((entry[0].envelope.payload, entry[1]))
     assert dropped == [(0, 1), (1, 0), (3, 0)]
     assert subject.size == 1
     handler.gate.set()
@@ -424,7 +424,7 @@ def test_waiting_call_frees_its_slot_in_order(seed, concurrency):
     assert sorted(done) == list(range(200))
     for rest in range(4):
         for order in (begun, done):
-            assert [one for one in order if one % 5 == rest] == list(range(rest, 200, 5))
+            assert [number for number in order if number % 5 == rest] == list(range(rest, 200, 5))
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="such tasks came with Python 3.12")

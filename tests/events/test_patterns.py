@@ -59,7 +59,7 @@ def test_pattern_agrees_with_reference_matcher(glob, event_type):
     ],
 )
 def test_pattern_examples(glob, yes, no):
-    found = {one for one in [*yes, *no] if Pattern(glob).matches(one)}
+    found = {event_type for event_type in [*yes, *no] if Pattern(glob).matches(event_type)}
     assert found == set(yes)
 
 
@@ -100,7 +100,7 @@ def test_arbitrary_text_raises_only_invalid_config(text):
 
 def test_is_pattern_detects_wildcards():
     assert not is_pattern(string.ascii_letters + "._-")
-    assert all(is_pattern(f"user{one}") for one in "*?[\\")
+    assert all(is_pattern(f"user{char}") for char in "*?[\\")
 
 
 # -- events that were given up -----------------------------------------------------------
@@ -125,15 +125,15 @@ def test_without_dlq_strips_the_prefix():
 
 
 @given(globs, globs, types)
-def test_covers_implies_matching(one, other, event_type):
-    wide, narrow = Pattern(one), Pattern(other)
+def test_covers_implies_matching(glob, other, event_type):
+    wide, narrow = Pattern(glob), Pattern(other)
     assume(narrow.matches(event_type))
     assert wide.matches(event_type) or not wide.covers(narrow)
 
 
 @given(globs, globs, types)
-def test_patterns_that_match_the_same_type_overlap(one, other, event_type):
-    mine, theirs = Pattern(one), Pattern(other)
+def test_patterns_that_match_the_same_type_overlap(glob, other, event_type):
+    mine, theirs = Pattern(glob), Pattern(other)
     both = mine.matches(event_type) and theirs.matches(event_type)
     assert mine.overlaps(theirs) or not both
     assert mine.overlaps(theirs) is theirs.overlaps(mine)
@@ -159,11 +159,11 @@ def test_covering_patterns(wide, narrow):
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("glob", "other"),
     [("a*", "b*"), ("a", "aa"), ("?", "??"), ("[ab]", "c"), ("*", "tidegate-dlq.*")],
 )
-def test_disjoint_patterns(one, other):
-    for mine, theirs in ((one, other), (other, one)):
+def test_disjoint_patterns(glob, other):
+    for mine, theirs in ((glob, other), (other, glob)):
         assert not Pattern(mine).covers(Pattern(theirs))
         assert not Pattern(mine).overlaps(Pattern(theirs))
 
@@ -172,10 +172,10 @@ def test_disjoint_patterns(one, other):
 @pytest.mark.parametrize("sign", ["?", "a", "[ab]", "[^x]"])
 def test_longest_patterns_compare_quickly(sign):
     longest = [Pattern("*" + "*".join(sign * size)) for size in range(100, 115)]
-    for one in longest:
+    for long_pattern in longest:
         for other in longest:
-            assert one.covers(other) is (len(one.text) <= len(other.text))
-            assert one.overlaps(other)
+            assert long_pattern.covers(other) is (len(long_pattern.text) <= len(other.text))
+            assert long_pattern.overlaps(other)
 
 
 def test_a_narrow_pattern_does_not_cover_a_wide_one():

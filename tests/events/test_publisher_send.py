@@ -27,7 +27,7 @@ class Slotted(Exception):
 
 
 def senders(*transports):
-    return Senders({one.name: one for one in transports}, [], 5)
+    return Senders({transport.name: transport for transport in transports}, [], 5)
 
 
 @pytest.mark.parametrize(
@@ -50,10 +50,10 @@ async def test_a_batch_asks_each_transport_once_in_the_order_of_the_routes(route
     batch = [(frame(at), list(names)) if names else None for at, names in enumerate(routes)]
     results = await senders(*map(Noted, "abc")).send_all(batch)
     assert seen == asked
-    assert ["".join(one.transport for one in several) for several in results] == routes
+    assert ["".join(result.transport for result in several) for several in results] == routes
 
 
-@pytest.mark.parametrize("answer", [None, [], [None, None], 1, (one for one in [None])])
+@pytest.mark.parametrize("answer", [None, [], [None, None], 1, (nothing for nothing in [None])])
 async def test_wrong_result_count_names_the_transport(answer):
     class Wrong(Transport):
         async def publish(self, frames):

@@ -36,7 +36,10 @@ def test_sink_receives_undecodable_payloads(body):
         Reporter(lambda _, envelope: seen.append(envelope.payload))(
             OSError(), Frame(envelope, body)
         )
-    assert seen == [RawEvent(one, msgspec.Raw(body)) for one in ("user.created", "nobody.knows")]
+    assert seen == [
+        RawEvent(published_type, msgspec.Raw(body))
+        for published_type in ("user.created", "nobody.knows")
+    ]
 
 
 def test_a_sink_that_fails_is_logged(caplog):

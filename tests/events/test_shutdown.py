@@ -26,10 +26,12 @@ class One:
 async def test_stop_all_continues_after_failures():
     error = ConnectionError()
     some = [One("a"), One("b", error), One("c", "hang"), One("d")]
-    late, other = sorted(await stop_all(some, -1), key=lambda one: type(one) is not ShutdownTimeout)
+    late, other = sorted(
+        await stop_all(some, -1), key=lambda failure: type(failure) is not ShutdownTimeout
+    )
     assert other is error
     assert late.handlers == ("c",)
-    assert [one.given for one in some] == [0] * 4
+    assert [part.given for part in some] == [0] * 4
     assert await stop_all([], 1) == []
 
 

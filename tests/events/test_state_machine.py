@@ -146,7 +146,7 @@ class BusMachine(RuleBasedStateMachine):
     def publish(self, key, many, batch):
         async def publish():
             events = [UserCreated(key, str(number)) for number in self.numbers(many)]
-            for some in [events] if batch else [[one] for one in events]:
+            for some in [events] if batch else [[event] for event in events]:
                 try:
                     await self.bus.publish_batch(some)
                 except QueueFull:

@@ -86,8 +86,8 @@ async def test_failed_attach_detaches_the_others():
     with pytest.raises(ConnectionError):
         await subject.start()
     assert transport.left == 1
-    for one in transport.deliveries:
-        one.cancel()
+    for delivery in transport.deliveries:
+        delivery.cancel()
 
 
 async def test_nothing_is_attached_once_it_is_cancelled():
@@ -98,8 +98,8 @@ async def test_nothing_is_attached_once_it_is_cancelled():
     assert subject.pending
     subject.cancel()
     subject.attach_soon(late[1])
-    for one in late:
+    for subscription in late:
         with pytest.raises(BusStopped):
-            await asyncio.wait_for(one.ready(), 10)
+            await asyncio.wait_for(subscription.ready(), 10)
     assert not subject.pending
     assert not transport.specs

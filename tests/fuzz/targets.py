@@ -110,7 +110,9 @@ def check_reuse(first, second):
     if scope is not None and Call(None, first, scope, []).reuse(second):
         parsed = read_request(second, b"POST")
         assert scope[BODY] == parsed[BODY]
-        assert scope["headers"] == [one for one in parsed["headers"] if one[0] != b"content-length"]
+        assert scope["headers"] == [
+            header for header in parsed["headers"] if header[0] != b"content-length"
+        ]
 
 
 EVENT = (

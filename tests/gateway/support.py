@@ -129,9 +129,9 @@ class Hub:
         policy = self.node.namespaces.policy_of(channel)
         batch = [
             PublishRequest(
-                channel=channel, type="m", payload=payload(one), policy=policy, **options
+                channel=channel, type="m", payload=payload(value), policy=policy, **options
             )
-            for one in data
+            for value in data
         ]
         results = await self.broker.publish(batch)
         return [result.position for result in results]

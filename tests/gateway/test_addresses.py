@@ -67,7 +67,7 @@ def test_ipv6_is_limited_per_64_prefix():
 def test_loopback_addresses_are_recognized():
     for name in ("127.0.0.1", "127.9.9.9", "::1", "0:0::1", "::ffff:127.0.0.1"):
         assert is_loopback(PROXIES.client(name, []))
-    assert not any(is_loopback(one) for one in ("128.0.0.1", "::2", "10.0.0.1"))
+    assert not any(is_loopback(address) for address in ("128.0.0.1", "::2", "10.0.0.1"))
 
 
 @given(st.lists(st.binary(max_size=30), max_size=5))

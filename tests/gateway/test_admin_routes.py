@@ -84,16 +84,16 @@ class Client:
 def test_the_open_streams_are_listed(served):
     connect, client = served
     before = time.time()
-    one = connect("User: u", "X-Forwarded-For: 203.0.113.7")
-    two = connect(channel="b&channel=c")
+    first = connect("User: u", "X-Forwarded-For: 203.0.113.7")
+    second = connect(channel="b&channel=c")
     answer = client.get("/v1/streams").json()
     assert (answer["count"], answer["next"]) == (2, None)
     streams = {stream.pop("id"): stream for stream in answer["streams"]}
-    assert before - 1 <= streams[one.id].pop("since") <= time.time()
-    assert streams[one.id] == {"user": "u", "address": "203.0.113.7", "channels": ["a"]}
-    del streams[two.id]["since"]
-    assert streams[two.id] == {"user": None, "address": "127.0.0.1", "channels": ["b", "c"]}
-    one.sock.close()
+    assert before - 1 <= streams[first.id].pop("since") <= time.time()
+    assert streams[first.id] == {"user": "u", "address": "203.0.113.7", "channels": ["a"]}
+    del streams[second.id]["since"]
+    assert streams[second.id] == {"user": None, "address": "127.0.0.1", "channels": ["b", "c"]}
+    first.sock.close()
     wait_until(lambda: client.get("/v1/streams").json()["count"] == 1)
 
 
@@ -105,18 +105,18 @@ def test_paging_lists_each_stream_once(served):
         page = client.get("/v1/streams", params={"limit": 2, "after": after}).json()
         seen += [stream["id"] for stream in page["streams"]]
         after = page["next"]
-    assert seen == sorted(one.id for one in clients)
+    assert seen == sorted(stream.id for stream in clients)
 
 
 def test_disconnected_client_can_reconnect(served):
     connect, client = served
-    one, other = connect(), connect()
-    answer = client.post(f"/v1/streams/{one.id}/disconnect")
+    first, other = connect(), connect()
+    answer = client.post(f"/v1/streams/{first.id}/disconnect")
     assert answer.json() == {"disconnected": 1}
-    rest = one.rest()
+    rest = first.rest()
     assert "retry: " in rest
     assert "stream_error" not in rest
-    assert client.post(f"/v1/streams/{one.id}/disconnect").status_code == 404
+    assert client.post(f"/v1/streams/{first.id}/disconnect").status_code == 404
     assert client.get("/v1/streams").json()["streams"][0]["id"] == other.id
     connect()
 
@@ -127,8 +127,8 @@ def test_all_streams_of_a_user_are_disconnected(served):
     connect("User: v")
     answer = client.post("/v1/users/https://id/u/disconnect")
     assert answer.json() == {"disconnected": 3}
-    for one in theirs:
-        one.rest()
+    for stream in theirs:
+        stream.rest()
     assert client.post("/v1/users/nobody/disconnect").json() == {"disconnected": 0}
     assert client.get("/v1/streams").json()["streams"][0]["user"] == "v"
 

@@ -43,116 +43,116 @@ def counts(backlog):
 
 
 def test_an_event_for_a_waiting_consumer_is_not_counted():
-    backlog, one = StreamBacklog(1, 10), consumer()
+    backlog, subscriber = StreamBacklog(1, 10), consumer()
     backlog.waiting = True
-    assert backlog.push(one, event("x" * 1000)) is None
+    assert backlog.push(subscriber, event("x" * 1000)) is None
     assert not backlog.waiting
     assert counts(backlog) == (0, 0, 1)
 
 
 def test_replace_last_swaps_the_queued_event():
-    backlog, one, other = StreamBacklog(8, 10_000), consumer(), consumer()
+    backlog, subscriber, other = StreamBacklog(8, 10_000), consumer(), consumer()
     first, foreign, second = event(), event(), event("xxxx")
-    assert not backlog.has_event(one)
-    backlog.push(one, first)
+    assert not backlog.has_event(subscriber)
+    backlog.push(subscriber, first)
     backlog.push(other, foreign)
-    assert backlog.has_event(one)
-    assert backlog.replace_last(one, second) is None
+    assert backlog.has_event(subscriber)
+    assert backlog.replace_last(subscriber, second) is None
     assert backlog.live_bytes == 2 * SIZE + 4
-    assert one.last_entry.location is second.location
+    assert subscriber.last_entry.location is second.location
     assert drain(backlog) == [second, foreign]
     assert counts(backlog) == (0, 0, 0)
 
 
 def test_a_control_frame_is_not_replaced_by_an_event():
-    backlog, one = StreamBacklog(8, 10_000), consumer()
-    backlog.force(Entry(one, "control", None))
-    assert not backlog.has_event(one)
+    backlog, subscriber = StreamBacklog(8, 10_000), consumer()
+    backlog.force(Entry(subscriber, "control", None))
+    assert not backlog.has_event(subscriber)
 
 
 def test_oversized_replacement_overflows():
-    backlog, one, other = StreamBacklog(8, 1000), consumer(), consumer()
+    backlog, first, other = StreamBacklog(8, 1000), consumer(), consumer()
     backlog.push(other, event())
-    backlog.push(one, event())
-    assert backlog.replace_last(one, event("x" * 5000)) == "queue_bytes_overflow"
+    backlog.push(first, event())
+    assert backlog.replace_last(first, event("x" * 5000)) == "queue_bytes_overflow"
     alone = StreamBacklog(8, 1000)
-    alone.push(one, event())
-    assert alone.replace_last(one, event("x" * 5000)) is None
+    alone.push(first, event())
+    assert alone.replace_last(first, event("x" * 5000)) is None
 
 
 def test_drop_marker_stays_before_control_frame():
-    backlog, one = StreamBacklog(2, 10_000), consumer()
+    backlog, subscriber = StreamBacklog(2, 10_000), consumer()
     first, second, third = event(), event(), event()
-    backlog.push(one, first)
-    assert backlog.drop_oldest(one, second.location)
-    backlog.force(Entry(one, "resync", None))
-    backlog.push(one, second)
-    backlog.push(one, third)
-    assert backlog.drop_oldest(one, event().location)
+    backlog.push(subscriber, first)
+    assert backlog.drop_oldest(subscriber, second.location)
+    backlog.force(Entry(subscriber, "resync", None))
+    backlog.push(subscriber, second)
+    backlog.push(subscriber, third)
+    assert backlog.drop_oldest(subscriber, event().location)
     entries = [backlog.pop() for _ in range(4)]
     assert [entry.frame for entry in entries] == [None, "resync", None, third]
     assert [entry.location for entry in entries[::2]] == [first.location, second.location]
 
 
 def test_repeated_drops_use_bounded_memory():
-    backlog, one = StreamBacklog(4, 10_000), consumer()
+    backlog, subscriber = StreamBacklog(4, 10_000), consumer()
     for _ in range(10_000):
         frame = event()
-        while backlog.push(one, frame) is not None:
-            assert backlog.drop_oldest(one, frame.location)
+        while backlog.push(subscriber, frame) is not None:
+            assert backlog.drop_oldest(subscriber, frame.location)
     assert len(backlog.queue) <= 16
     assert counts(backlog)[0] == 4
     assert len(drain(backlog)) == 5
 
 
 def test_purge_removes_entries_of_one_channel():
-    backlog, one, other = StreamBacklog(9, 10_000), consumer(), consumer()
+    backlog, first, other = StreamBacklog(9, 10_000), consumer(), consumer()
     mine, theirs = [event(), event()], [event(), event()]
     for pair in zip(mine, theirs, strict=True):
-        backlog.push(one, pair[0])
+        backlog.push(first, pair[0])
         backlog.push(other, pair[1])
-    backlog.purge(one)
+    backlog.purge(first)
     assert counts(backlog) == (2, 2 * SIZE, 2)
-    assert one.queued == 0
+    assert first.queued == 0
     assert backlog.oldest_event() is theirs[0]
     assert drain(backlog) == theirs
 
 
 def test_closed_backlog_rejects_pushes_but_drains():
-    backlog, one = StreamBacklog(9, 10_000), consumer()
+    backlog, subscriber = StreamBacklog(9, 10_000), consumer()
     frame = event()
-    backlog.push(one, frame)
+    backlog.push(subscriber, frame)
     backlog.close()
-    backlog.force(Entry(one, "late", None))
+    backlog.force(Entry(subscriber, "late", None))
     assert drain(backlog) == [frame]
     backlog.abort()
     assert counts(backlog) == (0, 0, 0)
 
 
 def test_put_back_restores_order_and_counts():
-    backlog, one = StreamBacklog(8, 10_000), consumer()
+    backlog, subscriber = StreamBacklog(8, 10_000), consumer()
     events = [event(), event(), event()]
-    backlog.force(Entry(one, "control", None))
+    backlog.force(Entry(subscriber, "control", None))
     for frame in events:
-        backlog.push(one, frame)
+        backlog.push(subscriber, frame)
     taken = [backlog.pop() for _ in range(3)]
     backlog.put_back(taken[:0])
     backlog.put_back(taken)
     assert counts(backlog) == (3, 3 * SIZE, 4)
-    assert one.queued == 4
-    assert one.last_entry.frame is events[-1]
+    assert subscriber.queued == 4
+    assert subscriber.last_entry.frame is events[-1]
     assert drain(backlog) == ["control", *events]
     assert counts(backlog) == (0, 0, 0)
-    assert (one.queued, one.last_entry) == (0, None)
+    assert (subscriber.queued, subscriber.last_entry) == (0, None)
 
 
 def test_only_live_put_back_events_are_replaceable():
-    backlog, one = StreamBacklog(8, 10_000), consumer()
-    backlog.push(one, event())
+    backlog, subscriber = StreamBacklog(8, 10_000), consumer()
+    backlog.push(subscriber, event())
     backlog.put_back([backlog.pop()])
-    assert backlog.has_event(one)
+    assert backlog.has_event(subscriber)
     backlog.pop()
     frame = event()
-    backlog.put_back([ReplayEntry(one, frame, frame.location)])
-    assert not backlog.has_event(one)
-    assert one.last_entry.frame is frame
+    backlog.put_back([ReplayEntry(subscriber, frame, frame.location)])
+    assert not backlog.has_event(subscriber)
+    assert subscriber.last_entry.frame is frame

@@ -255,11 +255,11 @@ async def test_filtered_event_advances_cursor_in_order():
         (second,) = await h.publish("a", 2)
         (third,) = await h.publish("a", 3, tags={"k": "x"})
         taken = reader.stream.take(1)
-        assert [one.id for one in taken] == [first]
+        assert [frame.id for frame in taken] == [first]
         # Behind the first the second has been passed over as well.
         back = await read(h, "a", cursor=taken[0].cursor)
         await back.until_types("replay_complete")
-        assert [one.id for one in back.frames if one.id] == [third]
+        assert [frame.id for frame in back.frames if frame.id] == [third]
         assert second < third
 
 

@@ -46,9 +46,9 @@ def page(events, *, head=None, complete=True, epoch="e"):
 
 def test_duplicate_event_is_known():
     made = chain(4)
-    for one in run(5, 7):
-        made.offer(one)
-    assert [made.offer(one) for one in run(4, 7)] == [Link.KNOWN] * 4
+    for publication in run(5, 7):
+        made.offer(publication)
+    assert [made.offer(publication) for publication in run(4, 7)] == [Link.KNOWN] * 4
 
 
 def test_event_after_a_gap_is_unlinked():
@@ -64,8 +64,8 @@ def test_event_after_a_gap_is_unlinked():
 def test_evicted_position_is_unlinked():
     made = chain(max_events=2)
     events = run(1, 5)
-    for one in events:
-        made.offer(one)
+    for publication in events:
+        made.offer(publication)
     assert made.offer(events[2]) is Link.KNOWN  # the base
     assert made.offer(events[1]) is Link.UNLINKED
 
@@ -93,8 +93,8 @@ def test_linked_event_appends_despite_clock_rollback():
 
 def test_the_ring_is_bounded_in_events_and_bytes_but_keeps_the_newest():
     made = chain(max_events=3)
-    for one in run(1, 10):
-        made.offer(one)
+    for publication in run(1, 10):
+        made.offer(publication)
     assert (len(made), made.base, made.head) == (3, at(7), at(10))
     heavy = chain(max_bytes=500)
     heavy.offer(event(1, "", size=400))
@@ -106,8 +106,8 @@ def test_the_ring_is_bounded_in_events_and_bytes_but_keeps_the_newest():
 
 def test_a_reset_empties_the_ring():
     made = chain()
-    for one in run(1, 5):
-        made.offer(one)
+    for publication in run(1, 5):
+        made.offer(publication)
     made.reset(Head("f", at(9)))
     assert (made.epoch, made.base, made.head, len(made)) == ("f", at(9), at(9), 0)
     assert not made.holds(at(3))
@@ -116,8 +116,8 @@ def test_a_reset_empties_the_ring():
 
 def test_next_after_reads_from_any_position():
     made = chain(2, max_events=4)
-    for one in run(3, 9):
-        made.offer(one)
+    for publication in run(3, 9):
+        made.offer(publication)
     assert made.base == at(5)
     for number in range(5, 9):
         assert made.next_after(at(number)).position == at(number + 1)
@@ -142,9 +142,9 @@ class AgainstAList(RuleBasedStateMachine):
 
     @rule(size=st.sampled_from([200, 400, 900]))
     def append(self, size):
-        one = event(next(self.numbers), self.head, size=size)
-        assert self.chain.offer(one) is Link.APPENDED
-        self.items.append(one)
+        publication = event(next(self.numbers), self.head, size=size)
+        assert self.chain.offer(publication) is Link.APPENDED
+        self.items.append(publication)
         while len(self.items) > 5 or (
             sum(i.size for i in self.items) > 1100 and len(self.items) > 1
         ):
@@ -170,11 +170,11 @@ class AgainstAList(RuleBasedStateMachine):
     def is_one_linked_chain(self):
         place, seen = self.chain.base, []
         assert place == self.base
-        while (one := self.chain.next_after(place)) is not None:
-            assert one.prev == place
+        while (publication := self.chain.next_after(place)) is not None:
+            assert publication.prev == place
             assert self.chain.count_after(place) == len(self.items) - len(seen)
-            seen.append(one)
-            place = one.position
+            seen.append(publication)
+            place = publication.position
         assert seen == self.items
         assert place == self.chain.head
 
@@ -235,7 +235,7 @@ def test_page_links_only_at_chain_positions(first, count, held, salt):
     head = events[-1].position if events else at(first - 1)
     place = at(held, salt) if held else ""
     found = find(page(events, head=head), place)
-    places = [at(first - 1), *(one.position for one in events)]
+    places = [at(first - 1), *(publication.position for publication in events)]
     if place in places:
         assert found == places.index(place)
     elif place > places[-1] or place > places[0]:

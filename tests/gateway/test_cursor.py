@@ -97,11 +97,11 @@ def test_replace_slot_equals_a_new_writer(held, moves):
 def test_writers_with_shared_slots_are_independent():
     rng = random.Random(1)
     shared, moved, own = random_slots(rng, 3)
-    one, two = CursorWriter([shared]), CursorWriter([own, shared])
-    before = two.text()
-    one.replace(0, moved)
-    assert two.text() == before
-    assert slots_in(one.text()) == [moved.text.decode()]
+    first, second = CursorWriter([shared]), CursorWriter([own, shared])
+    before = second.text()
+    first.replace(0, moved)
+    assert second.text() == before
+    assert slots_in(first.text()) == [moved.text.decode()]
 
 
 def test_colliding_channels_keep_both_slots():
@@ -277,10 +277,10 @@ def exchange(rng, text, start, end):
     slots = slots_in(text)
     if len(slots) < 2:
         return text
-    one, two = rng.sample(range(len(slots)), 2)
-    a, b = slots[one], slots[two]
-    slots[one] = a[:start] + b[start:end] + a[end:]
-    slots[two] = b[:start] + a[start:end] + b[end:]
+    first_index, second_index = rng.sample(range(len(slots)), 2)
+    a, b = slots[first_index], slots[second_index]
+    slots[first_index] = a[:start] + b[start:end] + a[end:]
+    slots[second_index] = b[:start] + a[start:end] + b[end:]
     return text[:HEAD] + "".join(slots)
 
 
@@ -380,7 +380,7 @@ def test_any_changed_character_invalidates_cursor():
         if other != character
     ]
     assert parse_cursor(text) is not None
-    assert [one for one in changed if parse_cursor(one) is not None] == []
+    assert [cursor for cursor in changed if parse_cursor(cursor) is not None] == []
 
 
 @pytest.mark.parametrize("cases", [10_000, pytest.param(1_000_000, marks=pytest.mark.long)])

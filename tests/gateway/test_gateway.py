@@ -315,7 +315,9 @@ async def test_publish_many_keeps_order():
         )
         assert [result.channel for result in results] == ["a", "b"] * 100
         page = await gateway.history("b", limit=1000)
-        assert [json.loads(one.payload)["data"] for one in page.publications] == [*range(1, 200, 2)]
+        assert [json.loads(publication.payload)["data"] for publication in page.publications] == [
+            *range(1, 200, 2)
+        ]
         assert await gateway.publish_many([]) == []
 
 
@@ -326,7 +328,9 @@ async def test_concurrent_publishes_keep_the_order_of_the_calls(url, tmp_path):
     async with Gateway(url) as gateway:
         await asyncio.gather(*(gateway.publish("a", "m", number) for number in range(300)))
         page = await gateway.history("a", limit=1000)
-        assert [json.loads(one.payload)["data"] for one in page.publications] == [*range(300)]
+        assert [json.loads(publication.payload)["data"] for publication in page.publications] == [
+            *range(300)
+        ]
 
 
 @pytest.mark.parametrize("gathered", [True, False])
@@ -406,7 +410,7 @@ async def test_in_process_subscription_receives_events():
         await gateway.publish("b", "m", 2)
         async with gateway.subscribe("a", "b", cursor=event.cursor) as events:
             opened = await anext(events)
-            assert all(one["recovered"] for one in opened.data["channels"].values())
+            assert all(status["recovered"] for status in opened.data["channels"].values())
             event = await anext(events)
             while event.id is None:
                 event = await anext(events)
@@ -491,14 +495,14 @@ async def test_channel_reports_position_and_subscribers():
         assert (state.channel, state.position, state.subscribers) == ("a", result.id, 0)
         async with gateway.subscribe("a"):
             assert (await gateway.channel("a")).subscribers == 1
-            assert [one.channel for one in gateway.channels()] == ["a"]
+            assert [info.channel for info in gateway.channels()] == ["a"]
 
 
 async def test_history_reads_after_a_position():
     async with Gateway() as gateway:
         ids = [(await gateway.publish("a", "m", number)).id for number in range(3)]
         page = await gateway.history("a", after=ids[0], limit=1)
-        assert [one.position for one in page.publications] == [ids[1]]
+        assert [publication.position for publication in page.publications] == [ids[1]]
         assert not page.complete
         with pytest.raises(ValueError, match="limit"):
             await gateway.history("a", limit=-1)
@@ -507,14 +511,14 @@ async def test_history_reads_after_a_position():
 async def test_put_snapshot_defaults_to_the_head():
     async with Gateway() as gateway:
         assert await gateway.get_snapshot("a") is None
-        one = await gateway.publish("a", "m")
-        two = await gateway.publish("a", "m")
-        stored = await gateway.put_snapshot("a", {"x": [1]}, one.id)
-        assert (stored.position, stored.epoch) == (one.id, one.epoch)
+        first = await gateway.publish("a", "m")
+        second = await gateway.publish("a", "m")
+        stored = await gateway.put_snapshot("a", {"x": [1]}, first.id)
+        assert (stored.position, stored.epoch) == (first.id, first.epoch)
         assert (await gateway.get_snapshot("a")).decoded() == {"x": [1]}
-        assert (await gateway.put_snapshot("a", 2)).position == two.id
+        assert (await gateway.put_snapshot("a", 2)).position == second.id
         with pytest.raises(SnapshotAhead):
-            await gateway.put_snapshot("a", 3, one.id)
+            await gateway.put_snapshot("a", 3, first.id)
         with pytest.raises(InvalidEvent):
             await gateway.put_snapshot("a", object())
 

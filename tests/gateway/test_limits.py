@@ -51,7 +51,7 @@ def test_anonymous_clients_skip_the_user_limit():
 def test_ipv6_prefix_shares_one_limit():
     counted = limits(per_address=2)
     taken = [counted.take(None, f"2001:db8::{n:x}", 0.0) for n in range(1, 4)]
-    assert [one is None for one in taken] == [True, True, False]
+    assert [refusal is None for refusal in taken] == [True, True, False]
     assert counted.take(None, "2001:db8:0:1::1", 0.0) is None
 
 
@@ -65,7 +65,7 @@ def test_loopback_is_exempt():
 def test_new_streams_are_rate_limited():
     counted = limits(per_second=3)
     taken = [counted.take(None, A, 5.0) for _ in range(4)]
-    assert [one and one.kind for one in taken] == [None, None, None, "rate_limited"]
+    assert [refusal and refusal.kind for refusal in taken] == [None, None, None, "rate_limited"]
     assert counted.take(None, A, 5.3) is not None
     assert counted.take(None, A, 5.4) is None
     assert counted.take(None, A, 5.4) is not None

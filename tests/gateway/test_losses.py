@@ -28,7 +28,7 @@ def create_gateway(broker, **options):
 
 async def marks(gateway, channel):
     page = await gateway.history(channel, limit=1000)
-    return [one.type for one in page.publications].count(RESYNC)
+    return [publication.type for publication in page.publications].count(RESYNC)
 
 
 async def until_marked(gateway, channel):

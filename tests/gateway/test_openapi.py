@@ -31,12 +31,12 @@ def operations():
 
 
 def test_document_is_fresh_json():
-    one, two = document(server="/live"), document()
-    assert json.loads(json.dumps(one)) == one
-    assert one["openapi"].startswith("3.1.")
-    assert one["servers"] == [{"url": "/live"}]
-    one["paths"].clear()
-    assert two["paths"]
+    first, second = document(server="/live"), document()
+    assert json.loads(json.dumps(first)) == first
+    assert first["openapi"].startswith("3.1.")
+    assert first["servers"] == [{"url": "/live"}]
+    first["paths"].clear()
+    assert second["paths"]
     assert document()["paths"]
 
 
@@ -61,9 +61,9 @@ def test_operations_have_unique_ids_and_responses():
 def test_path_parameters_are_declared():
     for path, _, operation, shared in operations():
         parameters = [*shared, *operation.get("parameters", [])]
-        in_path = {one["name"] for one in parameters if one["in"] == "path"}
+        in_path = {parameter["name"] for parameter in parameters if parameter["in"] == "path"}
         assert in_path == set(re.findall(r"{(\w+)}", path))
-        assert all(one["required"] for one in parameters if one["in"] == "path")
+        assert all(parameter["required"] for parameter in parameters if parameter["in"] == "path")
 
 
 def test_patterns_match_the_validators():
@@ -72,7 +72,7 @@ def test_patterns_match_the_validators():
     for name in ["a", "room:1", "x" * 200, "", "a b", "x" * 201, "é"]:
         assert bool(re.search(pattern, name)) is is_channel_name(name)
     get = document()["paths"]["/v1/channels/{channel}/history"]["get"]
-    after = next(one for one in get["parameters"] if one["name"] == "after")
+    after = next(parameter for parameter in get["parameters"] if parameter["name"] == "after")
     for position in ["", "0" * 15 + "1", "x" * 15, "-" * 16]:
         assert bool(re.search(after["schema"]["pattern"], position)) is is_position(position)
 

@@ -16,8 +16,10 @@ pytestmark = simulated
 def group_by_channel(envelopes):
     opening, *others = envelopes
     found = {name: [start] for name, start in opening["data"]["channels"].items()}
-    for one in others:
-        found[one.get("channel") or one["data"]["channel"]].append((one["type"], one["data"]))
+    for event in others:
+        found[event.get("channel") or event["data"]["channel"]].append(
+            (event["type"], event["data"])
+        )
     return found, opening["data"]["denied"]
 
 
@@ -63,7 +65,7 @@ async def test_a_quiet_poll_reads_only_the_heads():
         second = await poll(h, "a", "b", cursor=first.start)
         (opening, *others), cursor = decode(second.frames)
         assert opening["data"]["poll"] is True
-        assert [one["type"] for one in others] == ["replay_complete"] * 2
+        assert [frame["type"] for frame in others] == ["replay_complete"] * 2
         assert cursor == first.start
         assert [name for name, _ in h.broker.calls] == ["heads", "heads"]
         assert (h.node.statistics().streams, h.node.statistics().channels) == (0, 0)
@@ -76,7 +78,7 @@ async def test_a_long_replay_continues_in_the_next_poll():
         await h.publish("a", *sent)
         for complete in False, True:
             polled = await poll(h, "a", cursor=decode(polled.frames)[1])
-            received += [one["data"] for one in decode(polled.frames)[0] if "id" in one]
+            received += [frame["data"] for frame in decode(polled.frames)[0] if "id" in frame]
             assert polled.complete is complete
         assert received == sent
 
@@ -94,7 +96,7 @@ async def test_a_stuck_broker_times_out_and_leaves_no_task(fault):
         with pytest.raises(TimeoutError):
             await poll(h, "a", cursor=cursor)
         await asyncio.sleep(0.01)
-        assert not [one for one in asyncio.all_tasks() - tasks if "reader" in one.get_name()]
+        assert not [task for task in asyncio.all_tasks() - tasks if "reader" in task.get_name()]
 
 
 async def test_a_slow_snapshot_does_not_hold_back_the_resync():

@@ -52,9 +52,9 @@ def test_position_round_trips_its_number(number, part):
 
 
 @given(numbers, random_parts, numbers, random_parts)
-def test_positions_sort_by_number(one, a, other, b):
-    if one != other:
-        assert (make_position(one, a) < make_position(other, b)) == (one < other)
+def test_positions_sort_by_number(first_number, a, other, b):
+    if first_number != other:
+        assert (make_position(first_number, a) < make_position(other, b)) == (first_number < other)
 
 
 @pytest.mark.parametrize("number", [0, -1, 2**64])

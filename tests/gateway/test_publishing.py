@@ -256,9 +256,9 @@ def test_a_bad_channel_is_refused(bad):
 
 def test_each_channel_gets_the_policy_of_its_namespace():
     namespaces = [Namespace(name="a", history_size=1), Namespace(name="b", history_size=2)]
-    one, two = encoded(channels=["a:1", "b:1"], namespaces=namespaces)
-    assert (one.policy.size, two.policy.size) == (1, 2)
-    assert one.payload is two.payload
+    first, second = encoded(channels=["a:1", "b:1"], namespaces=namespaces)
+    assert (first.policy.size, second.policy.size) == (1, 2)
+    assert first.payload is second.payload
     with pytest.raises(UnknownNamespace):
         encoded(channels=["a:1", "c:1"], namespaces=namespaces)
 

@@ -73,9 +73,9 @@ async def test_limit_rejects_only_new_streams():
 
 async def test_disconnect_sends_retry_delay():
     streams = streams_of()
-    one, other = (opened(streams, name) for name in "ab")
+    first, other = (opened(streams, name) for name in "ab")
     assert await streams.disconnect([streams.get("a")]) == 1
-    assert (one.last, other.last) == (b"retry: 3000\n\n", None)
+    assert (first.last, other.last) == (b"retry: 3000\n\n", None)
     assert await streams.disconnect([]) == 0
 
 

@@ -38,7 +38,7 @@ class Served:
         self.client = client
 
     def publish(self, channel, *data, **fields):
-        body = [{"channel": channel, "type": "m", "data": one, **fields} for one in data]
+        body = [{"channel": channel, "type": "m", "data": value, **fields} for value in data]
         answer = self.client.post("/v1/publish", json=body)
         assert answer.status_code == 200, answer.text
         return [result["id"] for result in answer.json()["results"]]
@@ -128,8 +128,8 @@ def test_a_publish_acknowledged_after_stream_open_is_delivered(served):
         (first,) = served.publish("live-a", {"x": 1}, tags={"k": "v"}, version=7, meta={"by": 2})
         stream.until("m")
         (second,) = served.publish("live-b", 2)
-        _, one, two = stream.until("m", "m")
-        envelope = json.loads(one.data)
+        _, first_event, second_event = stream.until("m", "m")
+        envelope = json.loads(first_event.data)
         epoch = envelope.pop("epoch")
         assert epoch
         assert envelope.pop("_meta").keys() == {"by", "serverTimestamp"}
@@ -143,8 +143,8 @@ def test_a_publish_acknowledged_after_stream_open_is_delivered(served):
             "tags": {"k": "v"},
             "version": 7,
         }
-        assert json.loads(two.data)["id"] == second
-        assert opened.id != one.id != two.id
+        assert json.loads(second_event.data)["id"] == second
+        assert opened.id != first_event.id != second_event.id
 
 
 def test_stream_resumes_from_its_cursor(served):
@@ -468,20 +468,20 @@ def test_a_history_is_read_page_by_page(served):
 
 def test_stream_continues_from_stored_snapshot(served):
     refused(served.client.get("/v1/channels/snap/snapshot"), 404, "snapshot_not_found")
-    one, two = served.publish("snap", 1, 2)
+    first, second = served.publish("snap", 1, 2)
     stored = served.client.put(
-        "/v1/channels/snap/snapshot", json={"state": {"sum": 1}, "position": one}
+        "/v1/channels/snap/snapshot", json={"state": {"sum": 1}, "position": first}
     )
     assert stored.status_code == 200
     snapshot = served.client.get("/v1/channels/snap/snapshot").json()
     assert snapshot == {"state": {"sum": 1}, **stored.json()}
-    assert snapshot["position"] == one
+    assert snapshot["position"] == first
     with served.stream("channel=snap", f"Last-Event-ID: {snapshot['cursor']}") as stream:
         events = stream.until("replay_complete")
         assert [json.loads(e.data)["data"] for e in events if e.type == "m"] == [2]
     at_head = served.client.put("/v1/channels/snap/snapshot", json={"state": 3}).json()
-    assert at_head["position"] == two
-    for position in (one, "0" * 15 + "1", "~" * 16):
+    assert at_head["position"] == second
+    for position in (first, "0" * 15 + "1", "~" * 16):
         answer = served.client.put(
             "/v1/channels/snap/snapshot", json={"state": 1, "position": position}
         )
@@ -653,7 +653,9 @@ def test_head_matches_get_for_full_channels(served, accept):
             for method in ("GET", "HEAD")
         ]
         names = ("content-type", "cache-control")
-        got, head = [(one.status_code, *map(one.headers.get, names)) for one in answers]
+        got, head = [
+            (response.status_code, *map(response.headers.get, names)) for response in answers
+        ]
         assert got == head
         assert ("retry-after" in answers[0].headers) == ("retry-after" in answers[1].headers)
         assert answers[1].content == b""
@@ -693,7 +695,7 @@ async def test_head_matches_get_for_unavailable_broker():
         broker.failures.clear()
         gateway.node.on_reconnected()
         assert (await client.head("/v1/stream?channel=there")).status_code == 200
-        assert [one.channel for one in gateway.channels()] == ["here"]
+        assert [info.channel for info in gateway.channels()] == ["here"]
 
 
 def test_partial_publish_returns_result_per_event():

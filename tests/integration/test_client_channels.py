@@ -36,7 +36,7 @@ class Served:
         """Publish events, in one call for each."""
 
         async def run():
-            return [await self.gateway.publish(channel, "add", one) for one in data]
+            return [await self.gateway.publish(channel, "add", value) for value in data]
 
         return self.call(run)
 

@@ -65,7 +65,7 @@ def test_stream_resumes_with_a_new_token(served):
     header = f"Authorization: Bearer {token(tidegate=rights('room:*'))}"
     cursor = f"Last-Event-ID: {opened.id}"
     with Stream(open_stream(url.address, "/v1/stream?channel=room:2", header, cursor)) as stream:
-        types = [one.type for one in stream.until("replay_complete")]
+        types = [received.type for received in stream.until("replay_complete")]
         assert types == ["stream_open", "m", "replay_complete"]
 
 

@@ -68,17 +68,22 @@ async def test_reused_descriptor_gets_no_foreign_events(monkeypatch, write_each,
             channel.publish("n", name)
         groups = {follower.record.group for follower in followers}
         await turns_until(
-            lambda of=groups: any(one.sweeping and 0 < one._at < one._stop for one in of)
+            lambda of=groups: any(
+                stream_group.sweeping and 0 < stream_group._at < stream_group._stop
+                for stream_group in of
+            )
         )
         for at in rng.sample(range(STREAMS), 25):
             left = followers[at]
-            one = left.record.group
-            counts["left in its own sweep"] += one.sweeping
-            counts["left before its turn"] += one.sweeping and one._at <= left.record.at
+            stream_group = left.record.group
+            counts["left in its own sweep"] += stream_group.sweeping
+            counts["left before its turn"] += (
+                stream_group.sweeping and stream_group._at <= left.record.at
+            )
             left.record.disconnect()
             counts["events"] += left.check()
             left.sock.close()
-            assert any(one.sweeping for one in groups)
+            assert any(stream_group.sweeping for stream_group in groups)
             followers[at] = join()
     for name, channel in channels.items():
         channel.publish("n", name)

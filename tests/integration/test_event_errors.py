@@ -78,7 +78,9 @@ async def told(handler=None, **settings):
         for _ in range(3):
             await bus.publish(PAID, background=True)
         await eventually(lambda: len(found) == 3)
-    raise next((one for one in found if isinstance(one, errors.BackgroundQueueFull)), found[0])
+    raise next(
+        (error for error in found if isinstance(error, errors.BackgroundQueueFull)), found[0]
+    )
 
 
 def fail():

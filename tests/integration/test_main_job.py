@@ -208,11 +208,11 @@ def test_a_burst_beyond_the_ring_warns_and_evicts_a_client():
     assert reader.ids == [str(n) for n in range(1, 27)]
     [warning] = reader.of_type("slow_client_warning")
     assert warning["data"]["lastEventId"] == 22
-    queued = [one for one in reader.envelopes if one.get("id", 0) > 10]
+    queued = [envelope for envelope in reader.envelopes if envelope.get("id", 0) > 10]
     assert reader.envelopes[-1]["data"] == {
         "reason": "queue_overflow",
         "queueSize": 16,
-        "queuedBytes": sum(len(json.dumps(one, separators=(",", ":"))) for one in queued),
+        "queuedBytes": sum(len(json.dumps(envelope, separators=(",", ":"))) for envelope in queued),
         "maxQueued": 16,
         "maxQueuedBytes": 2 * 1024 * 1024,
         "firstDroppedId": 27,

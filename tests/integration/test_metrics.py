@@ -21,7 +21,7 @@ history_size = 2
 
 
 def publish(url, channel, *data):
-    items = [{"channel": channel, "type": "m", "data": one} for one in data]
+    items = [{"channel": channel, "type": "m", "data": item} for item in data]
     answer = httpx.post(f"{url}/v1/publish", json=items, trust_env=False)
     assert answer.status_code == 200, answer.text
 

@@ -139,7 +139,7 @@ def open_tls_stream(proxy, path):
 
 
 def publish(client, channel, *data):
-    items = [{"channel": channel, "type": "said", "data": one} for one in data]
+    items = [{"channel": channel, "type": "said", "data": item} for item in data]
     assert client.post("/v1/publish", json=items).status_code == 200
 
 

@@ -24,7 +24,7 @@ def normalized(text):
 
 def read_events(client, start=b""):
     body = unchunked(start + read_until(client, b"event: last"))
-    return [one for one in Decoder().feed(body) if one.type in {"message", "row", "forged"}]
+    return [event for event in Decoder().feed(body) if event.type in {"message", "row", "forged"}]
 
 
 @pytest.fixture(scope="module")
@@ -47,16 +47,16 @@ def test_each_client_gets_its_format_and_resumes(server, path):
         if "session" in path:
             http.post(path, json=events)
         else:
-            http.post("/v1/publish", json=[one | {"channel": "room"} for one in events])
+            http.post("/v1/publish", json=[event | {"channel": "room"} for event in events])
         received = [read_events(*client) for client in clients]
     for frames in received[::2]:
-        assert [json.loads(one.data)["data"] for one in frames] == [FORGERY, {"a": [1]}]
+        assert [json.loads(frame.data)["data"] for frame in frames] == [FORGERY, {"a": [1]}]
     for frames in received[1::2]:
-        assert [one.data for one in frames] == [normalized(FORGERY), '{"a":[1]}']
+        assert [frame.data for frame in frames] == [normalized(FORGERY), '{"a":[1]}']
     for cursor, count in (f"lastEventId={received[1][0].id}", 1), ("from=beginning", 2):
         with open_stream(address, f"{path}format=raw&{cursor}") as client:
-            assert [one.data for one in read_events(client)] == [
-                one.data for one in received[1][-count:]
+            assert [event.data for event in read_events(client)] == [
+                event.data for event in received[1][-count:]
             ]
 
 
@@ -87,14 +87,16 @@ def test_clients_that_fall_behind_their_group_stay_raw(kind):
             url.call(lambda: publish("row", "x" * 50_000))
         url.call(lambda: publish("last"))
         for client, start in zip(clients, starts, strict=True):
-            assert [one.data for one in read_events(client, start)] == ["x" * 50_000] * 20
+            assert [event.data for event in read_events(client, start)] == ["x" * 50_000] * 20
 
 
 @given(st.lists(st.sampled_from(["\n", "\r", "event: x", "id: 1", " "]) | st.text()).map("".join))
 def test_text_is_always_one_frame(text):
     raw = Channel("room").publish("message", text).to_raw()
     assert raw.startswith(b"data: ")
-    assert [(one.type, one.data) for one in Decoder().feed(raw)] == [("message", normalized(text))]
+    assert [(event.type, event.data) for event in Decoder().feed(raw)] == [
+        ("message", normalized(text))
+    ]
 
 
 def test_invalid_embedded_json_is_reported():

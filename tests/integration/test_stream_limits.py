@@ -86,7 +86,7 @@ async def test_a_proxy_that_is_not_trusted_is_itself_the_client():
     async with serving(dev=False, token=TOKEN, gateway=config) as served:
         for _ in range(3):
             await opened(served, CHANNEL, AWAY)
-        assert {one.address for one in served.gateway.open_streams.page()} == {"127.0.0.1"}
+        assert {stream.address for stream in served.gateway.open_streams.page()} == {"127.0.0.1"}
 
 
 async def test_drain_releases_all_slots(served):

@@ -150,7 +150,7 @@ def test_full_plan_covers_the_goals():
         (shape, n) for shape in ("shared", "five", "private") for n in (1000, 10_000, 19_500)
     } < shapes
     assert {load.scenario for load in loads} >= {"heartbeat", "probe", "one-stalled", "evicted"}
-    ends = {tuple(sorted(one.servers)) for one in goals(loads) if isinstance(one.of, Ratio)}
+    ends = {tuple(sorted(goal.servers)) for goal in goals(loads) if isinstance(goal.of, Ratio)}
     assert {
         (other, "tidegate") for other in ("floor", "nchan", "go", "sse-starlette", "fastapi-sse")
     } <= {pair if pair[-1] == "tidegate" else pair[::-1] for pair in ends}
@@ -172,9 +172,9 @@ def test_every_goal_refers_to_a_measurement(quick):
             for of, prefix in measured
         ) or re.search(r"/(memory|connect|idle|woken|asleep)/\w+$", key)
 
-    for one in goals(loads):
-        parts = (one.of.above, one.of.below) if isinstance(one.of, Ratio) else (one.of,)
-        assert all(there(*part) for part in parts), one
+    for goal in goals(loads):
+        parts = (goal.of.above, goal.of.below) if isinstance(goal.of, Ratio) else (goal.of,)
+        assert all(there(*part) for part in parts), goal
 
 
 @pytest.mark.parametrize("quick", [False, True])
@@ -311,11 +311,11 @@ class Unreliable:
                 self.streams.pop().close()
         if self.events == 3 and self.held:
             frames = [frame, self.held]
-        for one in frames:
+        for chunk in frames:
             for stream in self.streams:
                 # In two pieces: a number may be cut.
-                stream.write(one[:30])
-                stream.write(one[30:])
+                stream.write(chunk[:30])
+                stream.write(chunk[30:])
 
 
 async def checked(fault, *words):

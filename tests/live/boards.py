@@ -87,7 +87,7 @@ class Boards:
         for board in boards.values():
             channels[f"org:{board.org_id}"]["board", board.id] = board
         for key, card in read("cards").items():
-            labels = {label for one, label in links if one == key}
+            labels = {label for card_id, label in links if card_id == key}
             values = card._asdict() | {"seen": None}, labels, bugs.get(key)
             if card.user_id is not None:
                 channels[f"user:{card.user_id}"]["card", key] = values

@@ -45,7 +45,9 @@ def engine(database_url):
             if not connection.connection.in_transaction:
                 connection.exec_driver_sql("BEGIN")
 
-        sa.event.listen(engine, "connect", lambda one, _: one.execute("PRAGMA foreign_keys = ON"))
+        sa.event.listen(
+            engine, "connect", lambda connection, _: connection.execute("PRAGMA foreign_keys = ON")
+        )
 
     yield engine
     engine.dispose()

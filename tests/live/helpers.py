@@ -81,7 +81,9 @@ def read_stream(url, **options):
     """Open a stream, and yield an iterator over the envelopes after `stream_open`."""
     with httpx.stream("GET", url, timeout=60, **options) as response:
         assert response.status_code == 200, response.read()
-        frames = (json.loads(one[6:]) for one in response.iter_lines() if one.startswith("data: "))
+        frames = (
+            json.loads(line[6:]) for line in response.iter_lines() if line.startswith("data: ")
+        )
         assert next(frames)["type"] == "stream_open"
         yield frames
 

@@ -35,7 +35,9 @@ def test_bad_parts_are_explained():
 
 @on_postgres
 def test_sql_builds_the_same_names(live, engine):
-    calls = [(one, value) for one in ("user", "{}", "room.{a}", "{a}:b") for value in VALUES]
+    calls = [
+        (template, value) for template in ("user", "{}", "room.{a}", "{a}:b") for value in VALUES
+    ]
     calls += [("notes", *pair) for pair in itertools.product(VALUES[:8], repeat=2)]
     with engine.begin() as connection:
         for call in [*calls, ("all",)]:

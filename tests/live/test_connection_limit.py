@@ -26,7 +26,7 @@ def counts(live):
 
     def on_connect(_, record):
         opened.add(record)
-        counts.append(sum(one.dbapi_connection is not None for one in opened))
+        counts.append(sum(pooled.dbapi_connection is not None for pooled in opened))
 
     sa.event.listen(sa.Pool, "connect", on_connect)
     yield counts

@@ -62,7 +62,9 @@ async def test_search_path(database_url, models, monkeypatch, source, is_async):
     async with app.router.lifespan_context(app), live.gateway.subscribe("user:7") as events:
         await run(partial(add_item, models=models))
         async with asyncio.timeout(60):
-            event = await anext(one async for one in events if one.channel and one.id)
+            event = await anext(
+                received async for received in events if received.channel and received.id
+            )
     assert (event.channel, event.type, event.data) == item("created", 7)
 
 

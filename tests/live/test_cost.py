@@ -61,7 +61,7 @@ async def site(server, request):
     async with (
         site.service.lifespan(),
         site.service.gateway.subscribe("user:1") as subscription,
-        aclosing(one.data async for one in subscription if one.id) as site.events,
+        aclosing(event.data async for event in subscription if event.id) as site.events,
     ):
         yield site
     site.engine.dispose()

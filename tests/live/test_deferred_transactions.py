@@ -21,8 +21,10 @@ pytestmark = [on_sqlite, pytest.mark.slow]
 
 def send_own_begin(engine, statement="BEGIN"):
     """Apply SQLAlchemy's recipe for working savepoints."""
-    sa.event.listen(engine, "connect", lambda one, _: setattr(one, "isolation_level", None))
-    sa.event.listen(engine, "begin", lambda one: one.exec_driver_sql(statement))
+    sa.event.listen(
+        engine, "connect", lambda connection, _: setattr(connection, "isolation_level", None)
+    )
+    sa.event.listen(engine, "begin", lambda connection: connection.exec_driver_sql(statement))
 
 
 def set_journal_mode(engine, mode):
@@ -90,7 +92,9 @@ async def test_back_to_back_transactions_let_events_out(
     live, engine, models, database_url, long_waits
 ):
     set_journal_mode(engine, "WAL")
-    sa.event.listen(engine, "connect", lambda one, _: one.execute("PRAGMA synchronous = OFF"))
+    sa.event.listen(
+        engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous = OFF")
+    )
     send_own_begin(engine)
     engine.connect().begin().connection.close()  # creates the gate before the relay starts
     stop = threading.Event()
@@ -206,7 +210,11 @@ if sys.version_info >= (3, 12):
 
     def test_autocommit_set_by_a_listener(live, engine, models, tmp_path):
         engine.dispose()
-        sa.event.listen(engine, "connect", lambda one, _: setattr(one, "autocommit", False))
+        sa.event.listen(
+            engine,
+            "connect",
+            lambda dbapi_connection, _: setattr(dbapi_connection, "autocommit", False),
+        )
         with engine.begin() as connection:
             connection.execute(sa.select(models.Item)).all()
         assert any(tmp_path.glob("*-tidegate-gate"))

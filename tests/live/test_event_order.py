@@ -145,4 +145,4 @@ for _ in range(4):
 @pytest.mark.slow
 def test_forked_processes_create_different_ids():
     ids = subprocess.check_output([sys.executable, "-c", FORKS], timeout=100).split()
-    assert len({one[-12:] for one in ids}) == 160
+    assert len({event_id[-12:] for event_id in ids}) == 160

@@ -119,7 +119,7 @@ def test_the_stream_in_how_it_works_has_the_fields_of_a_real_one(tmp_path, monke
         data = next(line for line in lines if line.startswith("data: "))
         return json.loads(data[6:])["type"], sorted(re.findall(r'"(\w+)":', data))
 
-    shown = (one for one in fences(ROOT / "docs/how-it-works.md") if one.language == "text")
+    shown = (fence for fence in fences(ROOT / "docs/how-it-works.md") if fence.language == "text")
     documented = iter(next(shown).text.splitlines())
     command, env = follow_tutorial("fastapi", tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -141,7 +141,7 @@ def test_the_documented_handler_runs_after_the_commit(engine, models):
             yield session
 
     guide = ROOT / "docs/guides/events.md"
-    (source,) = (one.text for one in fences(guide) if "live.bus.on" in one.text)
+    (source,) = (fence.text for fence in fences(guide) if "live.bus.on" in fence.text)
     app, sent = FastAPI(), []
     names = {
         "app": app,

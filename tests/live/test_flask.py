@@ -67,12 +67,12 @@ def build_site():
 
 
 def list_events(response):
-    frames = [json.loads(one[6:]) for one in response.text.splitlines() if one[:6] == "data: "]
-    return [(one["channel"], one["type"], one["data"]) for one in frames if "id" in one]
+    frames = [json.loads(line[6:]) for line in response.text.splitlines() if line[:6] == "data: "]
+    return [(frame["channel"], frame["type"], frame["data"]) for frame in frames if "id" in frame]
 
 
 def count_threads():
-    return sum(one.name == "tidegate" for one in threading.enumerate())
+    return sum(thread.name == "tidegate" for thread in threading.enumerate())
 
 
 def test_poll_returns_missed_events(build_site, database_url):
@@ -290,7 +290,7 @@ def test_a_poll_leaves_the_session_alone(live, ending, own_null_session):
         return flask.abort(404) if ending == "abort" else ["news"] if ending == "events" else None
 
     def list_cookies(response):
-        return {one.partition("=")[0] for one in response.headers.getlist("Set-Cookie")}
+        return {cookie.partition("=")[0] for cookie in response.headers.getlist("Set-Cookie")}
 
     client = app.test_client()
     assert list_cookies(client.get("/login")) == {"sid", "remember_token", "theme"}
@@ -308,8 +308,11 @@ def test_a_second_process_with_the_memory_broker_names_another(build_site, datab
     clients = [site.create_app(database_url).test_client() for site in sites]
 
     def is_settled():
-        one, other = sorted((one.get("/ada/live") for one in clients), key=lambda one: one.status)
-        return one.status_code == 200 and "redis://" in other.text
+        accepted, other = sorted(
+            (response.get("/ada/live") for response in clients),
+            key=lambda response: response.status,
+        )
+        return accepted.status_code == 200 and "redis://" in other.text
 
     wait_until(is_settled, TIMEOUT)
 

@@ -189,9 +189,9 @@ async def test_replaced_database_resets_the_history(start, say, database, engine
     assert service.gateway.revocations.is_revoked(Grant(user="1")) == restored
     assert caplog.text.count("1 revocations were lifted") == (0 if restored else 1)
     async with service.gateway.subscribe("user:1", cursor=cursor) as events, asyncio.timeout(60):
-        await anext(one async for one in events if one.type == "state_resync_required")
+        await anext(event async for event in events if event.type == "state_resync_required")
         say("c")
-        assert await anext(one.data async for one in events if one.id) == "c"
+        assert await anext(event.data async for event in events if event.id) == "c"
 
 
 @slow
@@ -217,7 +217,7 @@ async def test_restore_of_one_batch_with_unsent_rows(start, say, database, engin
         return
     async with service.gateway.subscribe("user:1", cursor=cursor) as events, asyncio.timeout(60):
         say("d")
-        first = await anext(one async for one in events if one.id or "resync" in one.type)
+        first = await anext(event async for event in events if event.id or "resync" in event.type)
     assert first.type == "state_resync_required"
 
 
@@ -235,16 +235,21 @@ async def test_sleepers_write_nothing_and_wake_for_a_node_without_a_relay(
 ):
     monkeypatch.setattr("tidegate._internal.activity.SLEEP_AFTER", 0.2)
     await asyncio.gather(start(), start())
-    with closing(sqlite3.connect(history)) as one, closing(sqlite3.connect(database)) as other:
-        await eventually(lambda: not one.execute("SELECT id FROM nodes_v1").fetchall(), 60)
+    with (
+        closing(sqlite3.connect(history)) as history_file,
+        closing(sqlite3.connect(database)) as other,
+    ):
+        await eventually(lambda: not history_file.execute("SELECT id FROM nodes_v1").fetchall(), 60)
         assert count_rows(engine, "outbox_relay") == 0
-        before = [file.execute("PRAGMA data_version").fetchall() for file in (one, other)]
+        before = [file.execute("PRAGMA data_version").fetchall() for file in (history_file, other)]
         await asyncio.sleep(3.5)  # longer than the pause between heartbeats
-        assert [file.execute("PRAGMA data_version").fetchall() for file in (one, other)] == before
+        assert [
+            file.execute("PRAGMA data_version").fetchall() for file in (history_file, other)
+        ] == before
     plain = Gateway(f"sqlite:///{history}?shared=true", drain_seconds=0)
     async with plain, plain.subscribe("user:1") as events, asyncio.timeout(60):
         await write_elsewhere(database_url, "a")
-        assert await anext(one.data async for one in events if one.id) == "a"
+        assert await anext(event.data async for event in events if event.id) == "a"
 
 
 @slow

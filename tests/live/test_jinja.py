@@ -43,7 +43,7 @@ def render(app, source, path="/red/notes/7", **context):
 
 
 def list_routes(html):
-    return [unquote(one) for one in re.findall(r"<!--tidegate \w+ (\S+) route", html)]
+    return [unquote(marker) for marker in re.findall(r"<!--tidegate \w+ (\S+) route", html)]
 
 
 def test_flask_block_follows_the_route_of_its_page(app):

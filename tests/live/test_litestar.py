@@ -58,7 +58,7 @@ def session_app(engine):
 def test_a_stream_holds_no_dependency(live, engine, models, session_app, server):
     @live.channels(session_app, "/{user:int}/live")
     def channels(session: Session, user: int):
-        return (f"user:{session.get(models.User, one).id}" for one in [user])
+        return (f"user:{session.get(models.User, key).id}" for key in [user])
 
     with serve_app(session_app, **server) as url, read_stream(f"{url}/2/live") as frames:
         assert engine.pool.checkedout() == 0

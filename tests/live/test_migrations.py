@@ -271,8 +271,8 @@ def reject_tidegate(_object, name, *_):
     ("combine", "options"),
     [
         (merge, {}),
-        (lambda one: [sa.MetaData(), one], {"include_schemas": True}),
-        (lambda one: one, {"include_object": reject_tidegate}),
+        (lambda metadata: [sa.MetaData(), metadata], {"include_schemas": True}),
+        (lambda metadata: metadata, {"include_object": reject_tidegate}),
     ],
     ids=["merged", "listed", "filtered"],
 )

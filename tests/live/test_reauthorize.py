@@ -41,11 +41,11 @@ def test_the_event_ends_its_streams_once(live, engine, http):
         viewers = [stack.enter_context(read_stream(f"{url}/live")) for _ in range(3)]
         live.gateway.sync.publish("user:1", "said", {"_meta": {"tidegate-reauthorize": True}})
         announce(live, engine)
-        assert [[one["type"] for one in frames] for frames in viewers] == [["said", "left"]] * 3
+        assert [[frame["type"] for frame in frames] for frames in viewers] == [["said", "left"]] * 3
         for cursor in "", start, "invalid":  # neither a replay nor a resync ends it again
             with read_stream(f"{url}/live", headers={"last-event-id": cursor}) as frames:
                 live.gateway.sync.publish("user:1", "later", cursor)
-                assert any(one["data"] == cursor for one in frames)
+                assert any(frame["data"] == cursor for frame in frames)
 
 
 @on_sqlite
@@ -76,7 +76,7 @@ def test_a_gap_ends_its_streams(live):
         ):
             with read_stream(f"{url}/live") as frames:
                 url.call(lose)
-                assert [one["type"] for one in frames] == ["state_resync_required"]
+                assert [frame["type"] for frame in frames] == ["state_resync_required"]
 
 
 @on_sqlite
@@ -85,7 +85,7 @@ def test_the_server_takes_over_from_an_operations_thread(live, engine, models):
         connection.execute(sa.delete(models.User))
         assert live.gateway.sync.revoke(user=1) == 0
     with serve(live) as url:
-        assert "tidegate" not in [one.name for one in threading.enumerate()]
+        assert "tidegate" not in [thread.name for thread in threading.enumerate()]
         assert httpx.get(f"{url}/live", timeout=60).status_code == 403
         assert asyncio.run(live.gateway.unrevoke(user=1))
         with read_stream(f"{url}/live") as frames:

@@ -28,7 +28,10 @@ async def test_relay_leaves_the_new_journal_alone(live, engine, database_url, br
                 live.publish(connection, "user:1", "said", text)
                 await asyncio.sleep(0.5)  # the relay polls while the journal exists
             async with asyncio.timeout(60):
-                assert await anext(one.data async for one in events if one.type == "said") == text
+                assert (
+                    await anext(event.data async for event in events if event.type == "said")
+                    == text
+                )
             if text == "old":
                 await asyncio.sleep(0.5)
                 engine.dispose()
@@ -55,7 +58,7 @@ async def test_file_is_replaced_during_a_relay_transaction(live, engine, databas
         connection.exec_driver_sql(SLOW_RELAY)
     service = LiveService(database_url, broker="memory:")  # whose relay writes
     async with service.lifespan(), service.gateway.subscribe("user:1") as events:
-        said = (one.data async for one in events if one.type == "said")
+        said = (event.data async for event in events if event.type == "said")
         with engine.begin() as connection:
             live.publish(connection, "user:1", "said", "old")
         await asyncio.to_thread(wait_until, Path(f"{database}-journal").exists)

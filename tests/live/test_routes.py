@@ -71,7 +71,7 @@ def test_routers_dependencies_and_the_own_lifespan(engine, models):
 
     @live.channels(router, "/{room}/live")
     async def channels(room: int, session: Session = Depends(database)):  # noqa: B008
-        return (f"room:{session.scalar(sa.select(one))}" for one in [room]) if room else None
+        return (f"room:{session.scalar(sa.select(key))}" for key in [room]) if room else None
 
     app = FastAPI(lifespan=lifespan)
     app.include_router(router, prefix="/api")
@@ -208,7 +208,7 @@ def test_tables_can_be_recreated_while_it_runs(live, engine, models, times):
             publish(live, engine, "user:2")
         with read_stream(f"{url}/live", headers=ADA) as frames:
             publish(live, engine, "user:1")
-            assert ("user:1", "said") in ((one.get("channel"), one["type"]) for one in frames)
+            assert ("user:1", "said") in ((frame.get("channel"), frame["type"]) for frame in frames)
 
 
 @on_postgres

@@ -70,6 +70,6 @@ def test_flask_marks_a_commit_at_teardown_but_no_later_one(live, engine, models,
         queries = (f"SELECT frame FROM {table} ORDER BY id" for table in list_event_sources(engine))
         frames = [frame for query in queries for frame in connection.scalars(sa.text(query))]
     is_marked = [
-        "tidegatesideeffect" in json.dumps(json.loads(one)).replace("-", "") for one in frames
+        "tidegatesideeffect" in json.dumps(json.loads(frame)).replace("-", "") for frame in frames
     ]
     assert is_marked == [True, True, False]

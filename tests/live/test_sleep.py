@@ -58,7 +58,7 @@ async def until_asleep(*services):
         admin, activity = service.bus.transports["outbox"].admin, service.gateway.node.activity
         await eventually(lambda activity=activity: not activity.awake, 60)
     async with asyncio.timeout(60):
-        while any("asleep" not in one.host for one in (await admin.status()).relays):  # noqa: ASYNC110
+        while any("asleep" not in relay.host for relay in (await admin.status()).relays):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
 
@@ -87,7 +87,7 @@ async def test_resume_after_sleep_and_a_dropped_connection(start, database_url, 
     assert query(database_url, SESSIONS) == []
     assert first.gateway.node.health.faults() == []
     assert (await read(second, cursor, 2))[0] == ["a", "b"]
-    assert [one for one in caplog.records if one.levelno >= logging.WARNING] == []
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
 @on_postgres
@@ -129,7 +129,7 @@ async def test_claims_pass_to_the_node_with_streams(start, database_url):
     async with other.gateway.subscribe("user:1") as events, asyncio.timeout(60):
         await eventually(lambda: not owner.gateway.node.activity.awake, 60)
         write_by_sql(database_url, "a")
-        assert await anext(one.data async for one in events if one.id) == "a"
+        assert await anext(event.data async for event in events if event.id) == "a"
 
 
 @on_postgres
@@ -139,7 +139,7 @@ async def test_node_without_a_relay_keeps_others_awake(start, database_url):
         await asyncio.sleep(3)  # the relay would have gone back to sleep
         write_by_sql(database_url, "a")
         async with asyncio.timeout(60):
-            assert await anext(one.data async for one in events if one.id) == "a"
+            assert await anext(event.data async for event in events if event.id) == "a"
 
 
 @on_sqlite
@@ -234,7 +234,7 @@ async def test_relay_wakes_when_its_gateway_restarts(live, database_url, engine)
             await eventually(lambda: not gateway.node.activity.awake, 60)
         async with gateway, gateway.subscribe("user:1") as events, asyncio.timeout(60):
             await write_elsewhere(database_url, "a")
-            assert await anext(one.data async for one in events if one.id) == "a"
+            assert await anext(event.data async for event in events if event.id) == "a"
 
 
 @on_postgres
@@ -259,7 +259,7 @@ async def test_new_stream_does_not_get_the_rows_of_the_sleep(start, database_url
     await write_elsewhere(database_url, "old")
     async with service.gateway.subscribe("user:1") as events, asyncio.timeout(60):
         await service.gateway.publish("user:1", "said", "new")
-        assert await anext(one.data async for one in events if one.id) == "new"
+        assert await anext(event.data async for event in events if event.id) == "new"
 
 
 @on_postgres
@@ -275,4 +275,4 @@ async def test_cleanup_resumes_after_sleep(start, database_url, engine):
         for text in "ab":
             write_by_sql(database_url, text)
         tables = "outbox", "outbox_history", "broker_event"
-        await eventually(lambda: [count_rows(engine, one) for one in tables] == [0, 0, 1], 60)
+        await eventually(lambda: [count_rows(engine, table) for table in tables] == [0, 0, 1], 60)

@@ -62,19 +62,21 @@ async def admin(database, database_url):
 async def read_next(service, cursor, channel="user:1"):
     """Return the data of the next event, or "resync"."""
     async with asyncio.timeout(60), service.gateway.subscribe(channel, cursor=cursor) as events:
-        async for one in events:
-            if one.type == "state_resync_required":
+        async for received in events:
+            if received.type == "state_resync_required":
                 return "resync"
-            if one.id:
-                return one.data
+            if received.id:
+                return received.data
     raise AssertionError("the subscription ended")
 
 
 async def list_history(service, channel):
     page = await service.gateway.history(channel)
     return [
-        "resync" if one.type == "state_resync_required" else json.loads(one.payload)["data"]
-        for one in page.publications
+        "resync"
+        if publication.type == "state_resync_required"
+        else json.loads(publication.payload)["data"]
+        for publication in page.publications
     ]
 
 
@@ -89,7 +91,7 @@ async def stop_after_one_event(start, say, **options):
 
 def is_open(path):
     descriptors = Path("/proc/self/fd").iterdir()
-    return str(path) in {os.path.realpath(one) for one in descriptors}
+    return str(path) in {os.path.realpath(descriptor) for descriptor in descriptors}
 
 
 @pytest.mark.parametrize("journal", ["delete", "wal"])
@@ -303,18 +305,18 @@ async def test_the_admin_shows_and_spares_unread_rows(start, say, admin):
     say("b", "c")
     status = await admin.status()
     assert (status.pending, status.backlog, status.relays) == (2, 2, [])
-    assert [(one.id, one.status) for one in await admin.records()] == [
+    assert [(record.id, record.status) for record in await admin.records()] == [
         (2, "pending"),
         (3, "pending"),
     ]
-    assert [one.id for one in await admin.records("pending", after=2)] == [3]
-    assert [one.id for one in await admin.records("completed")] == [1]
+    assert [record.id for record in await admin.records("pending", after=2)] == [3]
+    assert [record.id for record in await admin.records("completed")] == [1]
     assert await admin.purge(status="completed") == 1
     service = await start()
     assert await list_history(service, "user:1") == [*"abc"]
     await service.gateway.cluster.nodes()  # instead of waiting for the next heartbeat
     status = await admin.status()
-    assert (status.backlog, [one.pid for one in status.relays]) == (0, [os.getpid()])
+    assert (status.backlog, [relay.pid for relay in status.relays]) == (0, [os.getpid()])
 
 
 @slow
@@ -350,9 +352,9 @@ async def test_a_plain_bus_delivers_logged_rows(say, database_url):
     )
     say("a")
     async with gateway, gateway.subscribe("user:1") as events, bus, asyncio.timeout(60):
-        assert await anext(one.data async for one in events if one.id) == "a"
+        assert await anext(received.data async for received in events if received.id) == "a"
         await bus.publish(RawEvent("said", "b"))
-        assert await anext(one.data async for one in events if one.id) == "b"
+        assert await anext(received.data async for received in events if received.id) == "b"
 
 
 @slow

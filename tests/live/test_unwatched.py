@@ -40,7 +40,7 @@ def site():
     live = Live(db, unwatched=[models["Country"]])
     live.watch(models["Card"], "team:{@schema}:{board.team_id}")
     live.channels(app)(list)
-    app.add_url_rule("/", "page", lambda: [one.query.count() for one in models.values()])
+    app.add_url_rule("/", "page", lambda: [model.query.count() for model in models.values()])
     with app.app_context():
         db.create_all()
         yield SimpleNamespace(app=app, live=live, models=models, client=app.test_client())

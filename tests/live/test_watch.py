@@ -73,8 +73,8 @@ def test_a_flush_adds_only_one_insert(live, engine, models):
         session.add_all(items := [models.Item(id=n + 1, owner_id=1) for n in range(rows)])
         session.flush()
         sa.event.listen(engine, "before_cursor_execute", lambda *a: statements.append((a[2], a[5])))
-        for one in items:
-            one.title = "changed"
+        for loaded in items:
+            loaded.title = "changed"
         session.add(models.Item(id=rows + 1))
         live.publish(session, "news", "done")
         session.commit()
@@ -262,7 +262,9 @@ def test_no_two_values_share_a_channel():
 def test_other_kinds_of_transaction(live, engine, models):
     scoped = scoped_session(sessionmaker(binds={models.Base: engine}))
     live.publish(scoped, "news", "scoped")
-    sa.event.listen(scoped(), "before_commit", lambda one: live.publish(one, "news", "hook"))
+    sa.event.listen(
+        scoped(), "before_commit", lambda committing: live.publish(committing, "news", "hook")
+    )
     scoped.commit()
     scoped.remove()
     with engine.begin() as connection, Session(connection) as session:

@@ -38,7 +38,7 @@ def test_exactly_the_changed_rows_publish(engine, seed):
     random.shuffle(writes)
     with engine.connect() as connection:
         before = boards.read_channels(connection)
-    for write in (one for each in writes for one in (boards.replenish, each)):
+    for write in (step for each in writes for step in (boards.replenish, each)):
         with Session(engine) as session, session.begin():
             write(session, random)
         with engine.connect() as connection:
@@ -95,7 +95,11 @@ def test_concurrent_writers_publish_each_change_in_its_transaction(engine, count
     engine.dispose()
     # These publish rows that the trigger on `cards` does not see.
     unaudited = "links", "subclass", "parent_delete"
-    writes = [one for one in boards.list_writes() if not one.__name__.endswith(unaudited)]
+    writes = [
+        candidate
+        for candidate in boards.list_writes()
+        if not candidate.__name__.endswith(unaudited)
+    ]
 
     def write_randomly(seed):
         random = Random(seed)

@@ -14,11 +14,11 @@ def test_streams_and_publishes_of_a_shard_reach_only_its_node(tmp_path):
         event = {"channel": f"room:{shard}", "type": "tick"}
         return http.post(f"/v1/publish?shard={shard}", json=event)
 
-    with serve_node("memory:") as one, serve_node("memory:") as two:
-        changes = {"127.0.0.1:8766": two.removeprefix("http://")}
+    with serve_node("memory:") as first_node, serve_node("memory:") as second_node:
+        changes = {"127.0.0.1:8766": second_node.removeprefix("http://")}
         with (
             run_proxy(
-                "nginx/consistent-hash.conf", tmp_path, one.address, changes=changes
+                "nginx/consistent-hash.conf", tmp_path, first_node.address, changes=changes
             ) as nginx,
             httpx.Client(base_url=nginx.plain, timeout=10, trust_env=False) as http,
         ):
@@ -31,10 +31,10 @@ def test_streams_and_publishes_of_a_shard_reach_only_its_node(tmp_path):
             assert publish("").status_code == publish("a%3Ab").status_code == 400
 
             on_one = [
-                "tick" in http.get(f"{one}/v1/channels/room:{shard}/history").text
+                "tick" in http.get(f"{first_node}/v1/channels/room:{shard}/history").text
                 for shard in range(40)
             ]
             assert set(on_one) == {True, False}
-            two.process.kill()
-            two.process.wait(30)
+            second_node.process.kill()
+            second_node.process.wait(30)
             assert [publish(shard).is_success for shard in range(40)] == on_one

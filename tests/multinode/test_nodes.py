@@ -57,11 +57,11 @@ async def test_dropped_connections_heal_without_the_client_noticing(broker, node
 async def test_burst_from_another_node_does_not_evict_a_slower_reader(broker):
     burst = [Publishable(channel="burst", type="tick", data=n) for n in range(900)]
     async with (
-        Gateway(broker.url) as one,
-        Gateway(broker.url) as two,
-        two.subscribe("burst") as events,
+        Gateway(broker.url) as first_node,
+        Gateway(broker.url) as second_node,
+        second_node.subscribe("burst") as events,
     ):
-        await one.publish_many(burst)
+        await first_node.publish_many(burst)
         received = []
         async for event in events:
             if event.type == "tick":

@@ -16,10 +16,14 @@ pytestmark = [pytest.mark.backends, pytest.mark.timeout(120)]
 @pytest.mark.parametrize("old_primary", ["killed", "still writable"])
 async def test_sentinel_failover_reports_lost_events(old_primary):
     live, quiet, resuming, unaffected = Follower("a"), Follower("b"), Follower("a"), Follower("a")
-    with redis_sentinel() as redis, serve_node(redis.url) as one, serve_node(redis.url) as two:
-        async with live.following(one), quiet.following(one):
-            async with Publisher(redis.url) as publisher, resuming.following(one):
-                async with unaffected.following(one):
+    with (
+        redis_sentinel() as redis,
+        serve_node(redis.url) as first_node,
+        serve_node(redis.url) as second_node,
+    ):
+        async with live.following(first_node), quiet.following(first_node):
+            async with Publisher(redis.url) as publisher, resuming.following(first_node):
+                async with unaffected.following(first_node):
                     await publisher.publish("a", "tick", "kept")
                     await unaffected.wait_for("kept")
                 redis.stop_replication()
@@ -31,7 +35,7 @@ async def test_sentinel_failover_reports_lost_events(old_primary):
             await eventually(lambda: quiet.resyncs)  # No later event is needed to notice.
             async with Publisher(redis.url) as publisher:
                 await publisher.publish("a", "tick", "new")
-            async with resuming.following(two), unaffected.following(one):
+            async with resuming.following(second_node), unaffected.following(first_node):
                 for client in (live, resuming, unaffected):
                     await client.wait_for("new")
     assert live.reasons == quiet.reasons == resuming.reasons == ["history_rewound"]

@@ -59,5 +59,5 @@ def poll(url, cursor=""):
     response = httpx.get(f"{url}?tidegate_poll=1", headers={"last-event-id": cursor}, timeout=60)
     lines = response.text.splitlines()
     frames = [json.loads(line[6:]) for line in lines if line.startswith("data: ")]
-    results = [one["data"]["result"] for one in frames if one["type"] == "query_result"]
+    results = [frame["data"]["result"] for frame in frames if frame["type"] == "query_result"]
     return results, [cursor, *(line[4:] for line in lines if line.startswith("id: "))][-1]

@@ -195,7 +195,7 @@ def test_a_failure_is_logged_and_retried(engine, caplog, value, logged):
 def test_the_logs_headline_has_the_functions_exception(engine, caplog):
     with serve(engine, lambda key: {}["title"]) as site, read_stream(f"{site.url}/1") as frames:
         assert receive(frames) == "query_failed"
-    assert any(one.endswith("is retried: KeyError('title')") for one in caplog.messages)
+    assert any(message.endswith("is retried: KeyError('title')") for message in caplog.messages)
 
 
 @on_sqlite
@@ -240,7 +240,10 @@ def test_a_thread_that_timed_out_keeps_its_slot(engine):
         with read_stream(f"{site.url}/2") as frames:
             assert poll(f"{site.url}/2")[0] == []
             release.set()
-            assert next(one for one in frames if "result" in one["data"])["data"]["result"] is True
+            assert (
+                next(frame for frame in frames if "result" in frame["data"])["data"]["result"]
+                is True
+            )
 
 
 @on_sqlite
@@ -292,7 +295,7 @@ def test_access_rules_apply(engine):
                 assert receive(frames) == 0
                 assert httpx.get(f"{site.url}/1").json()["code"] == "subscriber_limit"
                 end()
-                assert {one["type"] for one in frames} <= {"left", "stream_error"}
+                assert {frame["type"] for frame in frames} <= {"left", "stream_error"}
             wait_until(lambda: not site.gateway.node.statistics().streams, TIMEOUT)
         assert httpx.get(f"{site.url}/1?tidegate_poll=1").status_code == 403
 

@@ -32,25 +32,25 @@ class Queued:
     number: int
 
 
-async def run_job(one: Queued, tx: AsyncSession):
-    await tx.execute(INSERT, {"path": "durable handler", "number": one.number})
+async def run_job(message: Queued, tx: AsyncSession):
+    await tx.execute(INSERT, {"path": "durable handler", "number": message.number})
 
 
-async def relayed(one: Relayed, tx: AsyncSession):
-    await tx.execute(INSERT, {"path": "relay to stream", "number": one.number})
+async def relayed(message: Relayed, tx: AsyncSession):
+    await tx.execute(INSERT, {"path": "relay to stream", "number": message.number})
 
 
-async def consume(one: Streamed, tx: AsyncSession):
-    await tx.execute(INSERT, {"path": "async consumer", "number": one.number})
+async def consume(message: Streamed, tx: AsyncSession):
+    await tx.execute(INSERT, {"path": "async consumer", "number": message.number})
 
 
-def consume_plain(one: Streamed, tx: Session):
-    tx.execute(INSERT, {"path": "plain consumer", "number": one.number})
+def consume_plain(message: Streamed, tx: Session):
+    tx.execute(INSERT, {"path": "plain consumer", "number": message.number})
 
 
-def consume_leased(one: Streamed):
+def consume_leased(message: Streamed):
     with Path(os.environ["CHAOS_RECORDS"]).open("a") as records:
-        records.write(f'["lease consumer", {one.number}]\n')
+        records.write(f'["lease consumer", {message.number}]\n')
 
 
 def build():
@@ -65,7 +65,7 @@ def build_local():
     """An application that has only the database."""
     events = tomllib.loads(Path(os.environ["CHAOS_CONFIG"]).read_text())["events"]
     events["transports"] = {"outbox": {"enabled": True}}
-    events["routing"] = [one for one in events["routing"] if "memory" in one["transports"]]
+    events["routing"] = [route for route in events["routing"] if "memory" in route["transports"]]
     bus = EventBus.from_config({"events": events})
     bus.subscribe(Queued, run_job, group="local")
     return bus

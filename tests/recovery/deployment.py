@@ -124,7 +124,7 @@ class Deployment:
     async def traffic(self):
         async def repeat(paths, send):
             while not done.is_set():
-                if sum(one > self._mark for one in self.accepted[paths[0]]) < BURST:
+                if sum(number > self._mark for number in self.accepted[paths[0]]) < BURST:
                     await attempt(paths, send, next(self.numbers))
                 await asyncio.sleep(0.25)
 

@@ -61,9 +61,9 @@ async def read_until(events, last):
     """Return the numbers and resync reasons up to ``last``, and the cursor after it."""
     seen = []
     async with asyncio.timeout(60):
-        async for one in events:
-            if one.type in ("item", "state_resync_required"):
-                seen.append(one.data.get("reason") or one.data["n"])
+        async for event in events:
+            if event.type in ("item", "state_resync_required"):
+                seen.append(event.data.get("reason") or event.data["n"])
                 if seen[-1] == last:
                     return seen, events.cursor
     raise AssertionError(seen)
@@ -78,7 +78,7 @@ async def visit(gateway, last, cursor=None):
 def read_metric_names(bus):
     """Return the names under which Prometheus sees the outbox's metrics that are above zero."""
     families = Metrics(bus.transports["outbox"].readings).collect()
-    return {one.name for family in families for one in family.samples if one.value > 0}
+    return {sample.name for family in families for sample in family.samples if sample.value > 0}
 
 
 async def until_reported(bus, name):
@@ -124,7 +124,7 @@ async def test_clients_and_handlers_wait_only_for_their_own_server(url, server, 
             failing.command("CONFIG", "SET", "maxmemory", 0)
             await until_history(gateway, [0, 1])
             await eventually(lambda: len(seen) == 2, 60)
-    assert [one["n"] for one in seen] == [0, 1]
+    assert [received["n"] for received in seen] == [0, 1]
 
 
 async def test_a_restored_broker_is_refilled_with_a_warning(url, server, gateway, caplog):
@@ -171,7 +171,7 @@ async def test_after_an_empty_broker_only_handlers_need_the_replay(url, server, 
         await send(bus, 2)
         seen = record(bus)
         await eventually(lambda: len(seen) >= 3)
-    assert [one["n"] for one in seen] == [0, 1, 2]
+    assert [received["n"] for received in seen] == [0, 1, 2]
     async with Gateway(server.url, drain_seconds=0) as node:
         assert (await visit(node, 2, cursor))[0] == ["epoch_reset", 2]
 
@@ -199,7 +199,7 @@ async def test_a_database_restore_that_loses_one_batch_is_reported(url, gateway,
 @pytest.mark.parametrize("channel", ["a", "tenant.a"])
 async def test_an_unrecorded_batch_is_not_taken_for_a_restore(url, gateway, channel, caplog):
     async def redirect(frames, send):
-        results = await send([replace(one, channels=(channel,)) for one in frames])
+        results = await send([replace(frame, channels=(channel,)) for frame in frames])
         if number == 0:
             await asyncio.Event().wait()
         return results

@@ -74,8 +74,10 @@ async def check_reported(system, folder, process, part, reason):
     causes = [cause for cause, name in faults if re.fullmatch(part, name) and cause != "other"]
     assert any(re.search(reason, cause) for cause in causes), (process, part, faults)
     report = await system.get(process, "/v1/health")
-    reasons = [one["reason"] for one in report.json()["faults"] if re.fullmatch(part, one["part"])]
-    assert any(re.search(f"(?i){reason}", one) for one in reasons), report.text
+    reasons = [
+        fault["reason"] for fault in report.json()["faults"] if re.fullmatch(part, fault["part"])
+    ]
+    assert any(re.search(f"(?i){reason}", message) for message in reasons), report.text
     log = (folder / f"{process}.log").read_text()
     assert re.search(f"(?i)WARNING.*{reason}", log)
     assert "hunter2" not in log + report.text

@@ -115,7 +115,7 @@ async def test_the_wait_logs_the_address_and_ends_at_its_deadline(
     monkeypatch.setattr("tidegate.backends.startup.monotonic", lambda: next(ticks))
     with pytest.raises(TidegateError):
         await start_when_reachable(build(url.format(closed_address)).__aenter__, 3)
-    (line,) = (one for one in caplog.messages if one.startswith("Waiting up to"))
+    (line,) = (message for message in caplog.messages if message.startswith("Waiting up to"))
     assert closed_address in line
     assert "hunter2" not in caplog.text
 

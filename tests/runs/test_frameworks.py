@@ -38,7 +38,7 @@ def test_django_views_serve_runs(setup, protocol, tmp_path):
     ):
         for path in "/start/sync", "/start/async":
             events = Decoder().feed(http.post(path).content)
-            assert [one.data for one in events] == ["one", "two", "{}"]
+            assert [event.data for event in events] == ["one", "two", "{}"]
             resumed = http.post(path, headers={"last-event-id": events[0].id})
             assert Decoder().feed(resumed.content) == events[1:]
             assert http.post(path, headers={"last-event-id": events[-1].id}).status_code == 204

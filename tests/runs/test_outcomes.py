@@ -100,7 +100,9 @@ class Forgetful(MemoryBroker):
 
     async def history(self, channel, **options):
         page = await super().history(channel, **options)
-        kept = [one for one in page.publications if one.version != self.lost]
+        kept = [
+            publication for publication in page.publications if publication.version != self.lost
+        ]
         return type(page)(publications=kept, head=page.head, complete=page.complete)
 
 

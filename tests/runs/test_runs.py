@@ -41,7 +41,7 @@ async def test_stop_elsewhere_cancels_a_silent_generator(nodes, key):
 @pytest.mark.slow
 async def test_concurrent_starts_leave_one_active_run(nodes, key, replace):
     started = await asyncio.gather(
-        *[one.start(key, script(600.0), user=1, replace=replace) for one in nodes * 3]
+        *[runs.start(key, script(600.0), user=1, replace=replace) for runs in nodes * 3]
     )
     assert len({run.id for run in started}) == (6 if replace else 1)
     latest = await nodes[0].get(key, user=1)
@@ -95,7 +95,7 @@ async def test_unconfirmed_writes_cause_no_duplicate_or_silent_gap(lost):
             if self.failed or not batch[0].version:
                 return await super().publish(batch)
             self.failed = True
-            await super().publish([one for one in batch if one.version != lost])
+            await super().publish([request for request in batch if request.version != lost])
             return [PublishError(channel="", code="broker_unavailable", error="")] * len(batch)
 
     async with node(Unreliable()) as runs:

@@ -79,7 +79,7 @@ def site(request):
 def test_a_raw_stream_resumes_and_ends(site):
     site.start("a", ("step", {"n": 1}))
     events = site.get("/")
-    assert [one[:2] for one in events] == [
+    assert [event[:2] for event in events] == [
         ("message", "a"),
         ("step", '{"n":1}'),
         ("run_finished", "{}"),
@@ -87,7 +87,7 @@ def test_a_raw_stream_resumes_and_ends(site):
     assert site.get(f"/?lastEventId={events[0].id}") == events[1:]
     assert site.get(f"/?lastEventId={events[-1].id}") == 204
     site.start("another", "run")
-    assert [one.type for one in site.get(f"/?lastEventId={events[0].id}")] == ["run_failed"]
+    assert [event.type for event in site.get(f"/?lastEventId={events[0].id}")] == ["run_failed"]
 
 
 @pytest.mark.slow
@@ -102,7 +102,7 @@ def test_a_slow_client_receives_everything(site):
     run = site.start(0.2, *items)
     with site.open() as client:
         site.url.call(lambda: read(run))
-        assert [one.data for one in Decoder().feed(unchunked(read_to_end(client)))] == [
+        assert [event.data for event in Decoder().feed(unchunked(read_to_end(client)))] == [
             *items,
             "{}",
         ]
@@ -137,9 +137,9 @@ def test_an_evicted_client_never_sees_a_clean_end(site):
 def test_ai_sdk_chunks_pass_through_between_text_parts(site):
     data, finish = {"type": "data-step", "data": 1}, {"type": "finish", "finishReason": "length"}
     response = site.http.post("/chat", json=[{"type": "start"}, "a", data, "b", finish])
-    chunks = [json.loads(one.data) for one in Decoder().feed(response.content)[:-1]]
+    chunks = [json.loads(event.data) for event in Decoder().feed(response.content)[:-1]]
     text = ["text-start", "text-delta", "text-end"]
-    assert [one["type"] for one in chunks] == ["start", *text, "data-step", *text, "finish"]
+    assert [chunk["type"] for chunk in chunks] == ["start", *text, "data-step", *text, "finish"]
     assert (chunks[4], chunks[-1]) == (data, finish)
 
 
@@ -151,7 +151,7 @@ def test_a_session_closes_on_completion_and_stays_readable(site):
             lambda step=step: site.sessions.start("s", script("a", 0.1, step), close=True)
         )
         for _live_then_late in range(2):
-            first, _, last = [one for one in site.get(path) if one.type != "replay_complete"]
+            first, _, last = [event for event in site.get(path) if event.type != "replay_complete"]
             assert (first.data, last.type, json.loads(last.data)) == (
                 "a",
                 "session_closed",

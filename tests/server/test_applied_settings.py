@@ -24,7 +24,7 @@ def test_stream_and_body_settings_apply_to_sessions(tmp_path):
         large = {"type": "a", "data": "x" * 2000}
         assert client.post("/session/a/events", json=large).status_code == 413
         with client.stream("GET", "/session/a/events") as stream:
-            line = next(one for one in stream.iter_lines() if one.startswith("retry:"))
+            line = next(text for text in stream.iter_lines() if text.startswith("retry:"))
         assert int(line.split()[1]) >= 50_000
 
 

@@ -76,7 +76,7 @@ async def test_h2c_body_is_not_parsed_as_request(served):
     async with asyncio.timeout(10):
         assert await reader.readline() == b"HTTP/1.1 400 Bad Request\r\n"
         assert b"alive" in await reader.readuntil(b"alive")
-    assert not [one for one in served.gateway.channels() if one.name == "smuggled"]
+    assert not [info for info in served.gateway.channels() if info.name == "smuggled"]
 
 
 async def test_blank_lines_do_not_keep_connection_alive(served, monkeypatch):
@@ -239,7 +239,9 @@ async def test_pipelined_requests_wait_for_the_publish(served):
 async def test_pipelining_during_publish_pauses_reading(served, many):
     slow, reader, writer = await held_up(served)
     writer.write(request("/healthz") * many)
-    (connection,) = [one for one in served.server.server_state.connections if one._answering]
+    (connection,) = [
+        protocol for protocol in served.server.server_state.connections if protocol._answering
+    ]
     await eventually(lambda: not connection.transport.is_reading())
     assert len(connection._waiting) < 1024 * 1024
     slow.goes_on.set()
@@ -328,7 +330,9 @@ async def test_an_endpoint_that_fails_is_logged_and_answered_with_500(served, ca
 async def test_unread_responses_close_the_connection(served, monkeypatch):
     monkeypatch.setattr("tidegate.stream._uvicorn.fast_protocol._UNREAD_SECONDS", 0.05)
     slow, reader, _ = await held_up(served)
-    (connection,) = [one for one in served.server.server_state.connections if one._answering]
+    (connection,) = [
+        protocol for protocol in served.server.server_state.connections if protocol._answering
+    ]
     # As the transport says when more waits for the client than it should.
     connection.pause_writing()
     slow.goes_on.set()
@@ -353,7 +357,7 @@ async def test_repeated_headers_are_parsed_once_for_any_body_length(served):
     assert await exchange(connection, post(b"{")) == 400
     assert served.fast_path.called == 1
     page = await served.gateway.history("room")
-    assert [json.loads(one.payload)["data"] for one in page.publications] == texts
+    assert [json.loads(publication.payload)["data"] for publication in page.publications] == texts
 
 
 async def test_a_body_that_looks_like_the_previous_request_is_not_published(served):

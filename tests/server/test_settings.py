@@ -84,7 +84,7 @@ def test_flags_override_config():
     assert (settings.idle_seconds, settings.refusal) == (60.0, "status")
     assert settings.gateway.broker_url == "sqlite:///d/tidegate.sqlite"
     assert settings.gateway.node == "n"
-    assert [one.history_size for one in settings.namespaces] == [5]
+    assert [namespace.history_size for namespace in settings.namespaces] == [5]
     assert ServerSettings.from_config(load_config(environ={})) == ServerSettings()
 
 

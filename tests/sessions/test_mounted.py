@@ -96,7 +96,9 @@ async def test_sessions_share_the_memory_budget(monkeypatch):
         sessions.create("quiet").publish("a")
         for number in range(400):
             sessions.create(f"s{number // 50}").publish("a", "x" * 100_000)
-        assert sum(one.channel.statistics().ring_bytes for one in sessions.list()) < 10_000_000
+        assert (
+            sum(session.channel.statistics().ring_bytes for session in sessions.list()) < 10_000_000
+        )
         assert sessions.get("quiet").channel.first_event_id == 1
         async with sessions.get("s0").channel.subscribe(last_event_id=0) as events:
             assert (await anext(events)).data["reason"] == "ring_evicted"

@@ -49,9 +49,9 @@ async def test_create_is_idempotent(sessions):
 
 
 async def test_session_id_is_generated(sessions):
-    one, two = sessions.create(), sessions.create()
-    assert one.id != two.id
-    assert sessions.get(one.id) is one
+    first, second = sessions.create(), sessions.create()
+    assert first.id != second.id
+    assert sessions.get(first.id) is first
 
 
 async def test_custom_id_factory():
@@ -266,11 +266,11 @@ async def test_idle_expiry_can_be_disabled():
 async def test_the_idle_time_begins_when_a_run_ends():
     clock = Clock()
 
-    async def one():
+    async def produce():
         yield 1
 
     async with Sessions(idle_seconds=100, clock=clock) as sessions:
-        run = sessions.start("a", one())
+        run = sessions.start("a", produce())
         clock.now = 500
         await run.wait()
         await eventually(lambda: not sessions.get("a").runs)

@@ -530,9 +530,9 @@ def test_pipelined_request_is_ignored_and_disconnect_detected():
             assert subscribers() == 1
         wait_until(lambda: subscribers() == 0)
         # In one write, so that the second is parsed before the first is answered.
-        one = b"GET /session/a/events HTTP/1.1\r\nHost: x\r\n\r\n"
+        request_bytes = b"GET /session/a/events HTTP/1.1\r\nHost: x\r\n\r\n"
         with open_stream(url.address, "/session/a/events") as client:
-            client.sendall(one + one)
+            client.sendall(request_bytes + request_bytes)
             read_until(client, b"retry:")
         wait_until(lambda: subscribers() == 0)
 

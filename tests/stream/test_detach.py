@@ -83,7 +83,7 @@ def by_fastapi(taker):
         return 1
 
     @app.get("/")
-    async def endpoint(one: int = fastapi.Depends(guarded)) -> fastapi.Response:
+    async def endpoint(dependency: int = fastapi.Depends(guarded)) -> fastapi.Response:
         return TakerResponse(taker)
 
     app.add_middleware(Marking, name="x-one")

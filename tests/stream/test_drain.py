@@ -48,16 +48,16 @@ def signals():
 async def test_closing_frames_have_jittered_retry():
     draws = iter([0.0, 0.5])
     drain = Drain(retry_ms=1000, rng=lambda: next(draws), clock=lambda: 2.0)
-    one, two = Stream(drain), Stream(drain)
+    first, second = Stream(drain), Stream(drain)
     assert drain.open_streams == 2
     await drain.drain()
     assert drain.open_streams == 0
     decoder = Decoder()
-    (event,) = decoder.feed(one.frames[0])
+    (event,) = decoder.feed(first.frames[0])
     assert decoder.retry == 800
     assert json.loads(event.data)["data"]["errorKind"] == "draining"
     assert json.loads(event.data)["_meta"]["serverTimestamp"] == 2000
-    decoder.feed(two.frames[0])
+    decoder.feed(second.frames[0])
     assert decoder.retry == 1100
 
 

@@ -80,9 +80,9 @@ async def test_response_headers(channel):
 
 
 async def test_stream_ids_are_unique(channel):
-    one, two = (EventStream(channel, make_request()) for _ in range(2))
-    assert one.stream_id != two.stream_id
-    assert one.headers["tidegate-stream-id"] == one.stream_id
+    first, second = (EventStream(channel, make_request()) for _ in range(2))
+    assert first.stream_id != second.stream_id
+    assert first.headers["tidegate-stream-id"] == first.stream_id
 
 
 async def test_extra_headers_and_cookies_are_sent(channel):

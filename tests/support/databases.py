@@ -148,7 +148,7 @@ def postgres18_server() -> Iterator[DatabaseServer]:
     if not (prefix / "bin/initdb").exists():
         raise RuntimeError("PostgreSQL 18 was not found. Run scripts/bootstrap.sh postgres18.")
     with _create_directory() as directory:
-        is_closed = any(not one.stat().st_mode & stat.S_IXOTH for one in prefix.parents)
+        is_closed = any(not parent.stat().st_mode & stat.S_IXOTH for parent in prefix.parents)
         if os.geteuid() == 0 and is_closed:  # to `nobody`; the installation is relocatable
             prefix = shutil.copytree(prefix, directory / "copy", symlinks=True)
         with postgres_server(initdb=str(prefix / "bin/initdb")) as server:

@@ -73,13 +73,17 @@ class Process:
 def find_unretrieved():
     """Return the futures whose exception asyncio would report if they were freed now."""
     kinds = (asyncio.Future, asyncio.StreamReaderProtocol)
-    found = [one for one in gc.get_objects() if issubclass(type(one), kinds)]
-    for one in found:
+    found = [candidate for candidate in gc.get_objects() if issubclass(type(candidate), kinds)]
+    for candidate in found:
         # A stream keeps its connection's error for `wait_closed`, which is optional. Its finalizer
         # retrieves the error, but in a reference cycle it runs only after this check.
-        if isinstance(one, asyncio.StreamReaderProtocol):
-            one.__del__()
-    return [one for one in found if isinstance(one, asyncio.Future) and _is_unretrieved(one)]
+        if isinstance(candidate, asyncio.StreamReaderProtocol):
+            candidate.__del__()
+    return [
+        candidate
+        for candidate in found
+        if isinstance(candidate, asyncio.Future) and _is_unretrieved(candidate)
+    ]
 
 
 def _is_unretrieved(future):
@@ -109,11 +113,11 @@ class Detector(logging.Handler):
         names = os.listdir("/proc") if sys.platform == "linux" else []  # noqa: PTH208 - faster
         running = {*threading.enumerate(), *filter(str.isdigit, names)}
         new, self.seen = running - self.seen, running
-        processes = [Process(int(one)) for one in new if isinstance(one, str)]
-        threads = [one for one in new if isinstance(one, threading.Thread)]
+        processes = [Process(int(resource)) for resource in new if isinstance(resource, str)]
+        threads = [thread for thread in new if isinstance(thread, threading.Thread)]
         return [
             *filter(Process.is_started_by_test, processes),
-            *(one for one in threads if not SHARED_THREADS.match(one.name)),
+            *(thread for thread in threads if not SHARED_THREADS.match(thread.name)),
         ]
 
     def pytest_collection_finish(self):
@@ -147,11 +151,11 @@ class Detector(logging.Handler):
 
     def check_futures(self, item):
         # Older objects are frozen, so this visits and collects only those of the current test.
-        for one in find_unretrieved():
+        for future in find_unretrieved():
             # In an open loop, a task may be about to retrieve the exception.
-            if one.get_loop().is_closed():
-                self.messages.append(f"unretrieved exception {one.exception()!r} of {one!r}")
-        one = None
+            if future.get_loop().is_closed():
+                self.messages.append(f"unretrieved exception {future.exception()!r} of {future!r}")
+        future = None
         # Finalizers, such as an open socket's warning, must not run during a later test.
         getattr(item, "funcargs", {}).clear()
         hook, sys.unraisablehook = sys.unraisablehook, self.record_unraisable
@@ -167,7 +171,7 @@ class Detector(logging.Handler):
     def find_owner(self, started):
         """Return the active fixture that a test's thread or process belongs to, if any."""
         if isinstance(started, threading.Thread):
-            fixtures = (one for one in self.owned if one.scope != "session")
+            fixtures = (owner for owner in self.owned if owner.scope != "session")
             return next(fixtures, None) if POOL_THREADS.match(started.name) else None
         # A test may restart a fixture's server: the same program replaces one that has exited.
         for fixture, owned in self.owned.items():
@@ -180,21 +184,21 @@ class Detector(logging.Handler):
 
     def check_threads_and_processes(self):
         started = []
-        for one in self.unowned + self.find_started():
-            self.owned.get(self.find_owner(one), started).append(one)
+        for resource in self.unowned + self.find_started():
+            self.owned.get(self.find_owner(resource), started).append(resource)
         self.unowned = []
         deadline = time.monotonic() + GRACE
-        while (started := [one for one in started if one.is_alive()]) and (
+        while (started := [resource for resource in started if resource.is_alive()]) and (
             time.monotonic() < deadline
         ):
             time.sleep(0.002)
-        for one in started:
-            if isinstance(one, Process):
-                self.messages.append(f"process {one.pid}: {one.read_command()}")
+        for resource in started:
+            if isinstance(resource, Process):
+                self.messages.append(f"process {resource.pid}: {resource.read_command()}")
                 with suppress(ProcessLookupError):
-                    os.kill(one.pid, signal.SIGKILL)
+                    os.kill(resource.pid, signal.SIGKILL)
             else:
-                self.messages.append(f"thread {one.name!r}")
+                self.messages.append(f"thread {resource.name!r}")
 
 
 def pytest_configure(config):
@@ -217,7 +221,7 @@ async def _check_tasks(request):
     yield
     messages = request.config.pluginmanager.get_plugin("leak-detector").messages
     # The task that waits for this teardown is new, too.
-    tasks = {one for one in asyncio.all_tasks() - before if not _is_runner(one)}
+    tasks = {running for running in asyncio.all_tasks() - before if not _is_runner(running)}
     if tasks:
         _, tasks = await asyncio.wait(tasks, timeout=GRACE)
     for task in tasks:

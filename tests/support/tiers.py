@@ -215,7 +215,9 @@ def pytest_collection(session):
     config = session.config
     worker = getattr(config, "workerinput", None)
     if worker and config.args_source == pytest.Config.ArgsSource.TESTPATHS:
-        paths = [one for one in TESTS.rglob("test_*.py") if not pytest_ignore_collect(one, config)]
+        paths = [
+            file for file in TESTS.rglob("test_*.py") if not pytest_ignore_collect(file, config)
+        ]
         share = int(worker["workerid"].removeprefix("gw"))
         for path in sorted(paths)[share :: worker["workercount"]]:
             with suppress(Exception, pytest.skip.Exception):  # the collection reports it
@@ -249,7 +251,7 @@ def pytest_collection_modifyitems(config, items):
             if not ON_LINUX and item.get_closest_marker("linux"):
                 item.add_marker(pytest.mark.skip(reason="needs Linux"))
     missing = (QUICK | LINUX) - collected
-    config.stash[STALE] = {one for one in missing if one.split("::")[0] in collected}
+    config.stash[STALE] = {node_id for node_id in missing if node_id.split("::")[0] in collected}
 
 
 def expand(name):

@@ -37,19 +37,19 @@ def test_takes_clock_inspects_the_factory():
 
 async def test_brokers_use_the_manual_clock():
     clock = ManualClock(1000.0)
-    one = bench(clock=clock)
-    assert one.need_clock() is clock
-    async with one.broker() as (broker, _):
+    subject = bench(clock=clock)
+    assert subject.need_clock() is clock
+    async with subject.broker() as (broker, _):
         await broker.publish(requests_for("a", ["x"], ttl=10.0))
-        await one.pass_time(11.0)
+        await subject.pass_time(11.0)
         assert not (await broker.history("a")).publications
     with pytest.raises(CheckSkipped):
         bench().need_clock()
 
 
 def test_channel_names_are_unique():
-    one, other = bench(), bench()
-    names = [*one.channels(20), *other.channels(20), one.channel()]
+    first, other = bench(), bench()
+    names = [*first.channels(20), *other.channels(20), first.channel()]
     assert len(set(names)) == 41
 
 

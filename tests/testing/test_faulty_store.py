@@ -56,7 +56,9 @@ async def test_store_records_appended_events():
     await publish(broker, "a", 2)
     await publish(broker, "b", 1)
     await publish(broker, "a", 1)
-    assert [(one.serial, one.parent, one.channel) for one in store.appended] == [
+    assert [
+        (appended.serial, appended.parent, appended.channel) for appended in store.appended
+    ] == [
         (0, None, "a"),
         (1, 0, "a"),
         (2, None, "b"),
@@ -235,7 +237,7 @@ def a_bad_day(seed):
         for broker, _ in nodes:
             await broker.stop()
         told = [[event.position for event in sink.of("a")] for _, sink in nodes]
-        return told, store.counts, messages, [one.publication for one in store.appended]
+        return told, store.counts, messages, [appended.publication for appended in store.appended]
 
     return run_simulated(main())
 

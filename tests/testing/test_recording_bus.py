@@ -60,8 +60,8 @@ async def test_retried_handler_exception_fails_the_test(attempts):
 async def test_an_event_is_remembered_as_it_was_published():
     changed, raw = UserCreated("7"), RawEvent("order.paid", {"order_id": 7})
     async with RecordingBus() as bus:
-        for one in (changed, raw):
-            await bus.publish(one, background=True)
+        for outgoing in (changed, raw):
+            await bus.publish(outgoing, background=True)
         changed.user_id = "8"
         raw.data.clear()
     assert bus.events(UserCreated) == [UserCreated("7")]
@@ -79,7 +79,7 @@ async def test_transactional_and_background_publishes_are_recorded():
         await bus.publish(UserCreated("1"), tx=object())
         await bus.publish(RawEvent("order.paid", 2), background=True)
         await bus.settled()
-        assert [one.type for one in bus.published] == ["user.created", "order.paid"]
+        assert [envelope.type for envelope in bus.published] == ["user.created", "order.paid"]
         assert bus.events("order.paid") == [RawEvent("order.paid", 2)]
 
 
@@ -109,7 +109,7 @@ async def test_configured_routes_do_not_affect_recording():
     }
     async with RecordingBus.from_config({"events": events}) as bus:
         await bus.publish(UserCreated("7"))
-    assert [one.source for one in bus.published] == ["shop"]
+    assert [envelope.source for envelope in bus.published] == ["shop"]
 
 
 async def test_a_handler_that_never_ends_fails_the_test():

@@ -30,7 +30,7 @@ def deliver(faults, many=400, seed=0, seconds=10.0):
             sink.on_publication("a", event(number))
             await asyncio.sleep(0.01)
         await asyncio.sleep(seconds)
-        return [int(one.position) for one in recording.of("a")], sink.counts
+        return [int(publication.position) for publication in recording.of("a")], sink.counts
 
     return run_simulated(main())
 

@@ -16,8 +16,8 @@ async def test_a_reader_notes_each_event_once_and_each_attempt():
     async with subject.started() as transport:
         reader = await subject.subscribe(transport, "a")
         reader.failures = {b"1": 1}
-        one = subject.frame("a", 1)
-        await subject.publish(transport, one, one, subject.frame("a", 2))
+        frame = subject.frame("a", 1)
+        await subject.publish(transport, frame, frame, subject.frame("a", 2))
         assert await reader.got(2) == [1, 2]
         await reader.until(lambda: len(reader.attempts) == 4, "4 calls")
 

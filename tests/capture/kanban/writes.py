@@ -17,10 +17,16 @@ def describe(*objects):
     return [
         {
             name: type(value).__name__ if hasattr(value, "resolve_expression") else value
-            for name, value in vars(one).items()
+            for name, value in vars(instance).items()
         }
-        | {"_state": (one._state.adding, one._state.db, sorted(one._state.fields_cache))}
-        for one in objects
+        | {
+            "_state": (
+                instance._state.adding,
+                instance._state.db,
+                sorted(instance._state.fields_cache),
+            )
+        }
+        for instance in objects
     ]
 
 
@@ -136,8 +142,8 @@ class DjangoTwin(Twin):
         return describe(card), is_new
 
     def write_delete_object(self):
-        one = self.choose(Card(pk=self.key()), Bug(pk=11, id=11))
-        return one.delete(), describe(one)
+        instance = self.choose(Card(pk=self.key()), Bug(pk=11, id=11))
+        return instance.delete(), describe(instance)
 
     # Receivers
 
@@ -179,7 +185,9 @@ class DjangoTwin(Twin):
         key = self.choose("id", "code")
         if key == "code":
             self.accept_miss("mysql")
-        cards = [Card(**self.values(), **{key: one}) for one in (*self.keys(2), self.fresh())]
+        cards = [
+            Card(**self.values(), **{key: card_key}) for card_key in (*self.keys(2), self.fresh())
+        ]
         return self.upsert(cards, key, [*self.change()])
 
     def write_bulk_update(self):
@@ -248,7 +256,7 @@ class DjangoTwin(Twin):
 
     def change_uuid_rows(self, model):
         rows = [model(id=self.uuid(), lane=self.small(), points=0) for _ in range(4)]
-        keys = [one.pk for one in rows]
+        keys = [row.pk for row in rows]
         rows[0].save()
         model.objects.bulk_create(rows[1:])
         rows[0].lane, rows[1].lane = 4, 5

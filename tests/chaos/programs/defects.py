@@ -46,7 +46,10 @@ def disable_retry_after_timeout():
     publish = Sender._publish
 
     async def acknowledge_timeouts(*args):
-        return [None if isinstance(one, TimeoutError) else one for one in await publish(*args)]
+        return [
+            None if isinstance(outcome, TimeoutError) else outcome
+            for outcome in await publish(*args)
+        ]
 
     return patch.object(Sender, "_publish", acknowledge_timeouts)
 

@@ -21,7 +21,7 @@ append = LiveTransport.append
 
 def claim_failure(appends):
     """Return the first failure that these events ask for and that no process has injected."""
-    for frame in (entry.frame for one in appends for entry in one.items):
+    for frame in (entry.frame for batch in appends for entry in batch.items):
         if frame is not None and (found := FAILURE.search(frame.body)):
             with suppress(FileExistsError):
                 Path(os.environ["CHAOS_CONFIG"]).with_name(found[1].decode()).touch(exist_ok=False)

@@ -77,7 +77,7 @@ async def run_chaos(backend, url, *, kills, mode, partitions, seed):
         last, deadline = None, time.monotonic() + STALL_SECONDS
         while not await condition():
             if state := await read_progress():
-                delivered = [one["last_delivered_id"] for one in state[1]]
+                delivered = [group["last_delivered_id"] for group in state[1]]
                 if delivered != last:
                     last, deadline = delivered, time.monotonic() + STALL_SECONDS
             assert time.monotonic() < deadline, f"stalled: {state}"
@@ -88,7 +88,7 @@ async def run_chaos(backend, url, *, kills, mode, partitions, seed):
     async def is_finished():
         await count_effects()
         backlog, found = await read_progress() or (None, [])
-        states = [(one["pending"], one["lag"]) for one in found]
+        states = [(group["pending"], group["lag"]) for group in found]
         return backlog == 0 and states == [(0, 0)] * len(GROUPS) * streams
 
     try:
@@ -166,7 +166,7 @@ async def test_only_the_event_that_kills_consumers_becomes_a_dead_letter(backend
         if not process.is_alive():
             kill(process)
             process = spawn(poisoned_consumer, config)
-        return [(one["pending"], one["lag"]) for one in await groups(bus)] == [(0, 0)]
+        return [(group["pending"], group["lag"]) for group in await groups(bus)] == [(0, 0)]
 
     async with make_bus(backend) as bus:
         for data in ("a", "b", "poison", "c", "d", "e"):

@@ -222,7 +222,7 @@ async def test_a_handler_can_publish_during_stop(backend):
         await bus.publish(item(1))
         await started.wait()
     async with make_bus(backend) as other:
-        assert [(one["pending"], one["consumers"]) for one in await groups(other)] == [(0, 0)]
+        assert [(group["pending"], group["consumers"]) for group in await groups(other)] == [(0, 0)]
         seen = record(other, pattern="reply")
         await until(lambda: seen == [2])
 

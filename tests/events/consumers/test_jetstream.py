@@ -46,7 +46,7 @@ async def test_patterns_and_a_group_that_starts_at_the_end(nats):
     async with make_bus(nats) as bus:
         await bus.publish(RawEvent("a.old", "old"))
     bus = make_bus(nats, start_id="$")
-    seen = [record(bus, f"g{n}", one) for n, one in enumerate(["a.*", "a?", "a..b.c", "*"])]
+    seen = [record(bus, f"g{n}", pattern) for n, pattern in enumerate(["a.*", "a?", "a..b.c", "*"])]
     async with bus:
         await bus.publish_batch(RawEvent(name, name) for name in types)
         await drained(bus)

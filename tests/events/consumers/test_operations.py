@@ -36,7 +36,7 @@ async def handler(name):
 
 def to_toml(value):
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{key} = {to_toml(one)}" for key, one in value.items()) + "}"
+        return "{" + ", ".join(f"{key} = {to_toml(member)}" for key, member in value.items()) + "}"
     return f"[{', '.join(map(to_toml, value))}]" if isinstance(value, list) else json.dumps(value)
 
 
@@ -119,7 +119,9 @@ async def test_admin_routes_and_presence_events(backend, config, letters):
             assert (await client.get("streams")).json()["enabled"]
             first = (await client.get("dlq?limit=1")).json()
             rest = (await client.get(f"dlq?after={first['next']}")).json()
-            assert {one["id"] for one in first["letters"] + rest["letters"]} == {*letters.values()}
+            assert {letter["id"] for letter in first["letters"] + rest["letters"]} == {
+                *letters.values()
+            }
             assert (await client.get(f"dlq/{letters['handler']}")).json()["event"]["data"] == 1
             assert (await client.get("dlq/x")).status_code == 404
             assert (await client.post("dlq/purge", json={"ids": []})).status_code == 400

@@ -187,7 +187,7 @@ async def test_trimming_lets_throughput_exceed_maxmemory(redis, megabytes, secon
     async with bus:
         for n in range(rounds):
             numbers = range(20 * n, 20 * n + 20)
-            await bus.publish_batch([item([one, "x" * 10_000]) for one in numbers], key="k")
+            await bus.publish_batch([item([number, "x" * 10_000]) for number in numbers], key="k")
             async with asyncio.timeout(40):
                 assert [await handled.get() for _ in numbers] == list(numbers)
             await asyncio.sleep(started + seconds * n / rounds - time.monotonic())

@@ -126,7 +126,7 @@ async def test_only_orphan_groups_are_swept(redis):
         redis.server.command("XGROUP", "CREATE", STREAM, "new", 0)
         redis.server.command("XACK", STREAM, "orphan", *read_as_peer(redis, "orphan"))
         await until(lambda: len(redis.server.command("XINFO", "GROUPS", STREAM)) < 4)
-        assert [one["name"] for one in await groups(bus)] == ["active", "new", "pending"]
+        assert [group["name"] for group in await groups(bus)] == ["active", "new", "pending"]
 
 
 async def test_start_id_skips_history_but_not_new_types_or_partitions(redis):

@@ -33,7 +33,7 @@ class Noted(Middleware):
 
 def test_middlewares_sort_stably_by_order():
     given = [Noted(name, [], order) for name, order in (("c", 5), ("a", -1), ("d", 5), ("b", 0))]
-    assert [one.name for one in in_order(given)] == ["a", "b", "c", "d"]
+    assert [middleware.name for middleware in in_order(given)] == ["a", "b", "c", "d"]
 
 
 async def test_the_outermost_sees_a_publish_first_and_may_change_it():
@@ -44,7 +44,7 @@ async def test_the_outermost_sees_a_publish_first_and_may_change_it():
         return [None] * len(frames)
 
     chain = [Middleware(), Noted("a", notes), Noted("b", notes)]
-    frames = [frame(one) for one in range(3)]
+    frames = [frame(number) for number in range(3)]
     assert await send_through(chain, "memory", publish)(frames) == [None] * 3
     assert published == [frames[2], *frames[:2]]
     assert notes == ["a before memory", "b before memory", "b after", "a after"]

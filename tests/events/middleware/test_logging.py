@@ -13,7 +13,7 @@ from tidegate.events.middleware import Logging
 @pytest.fixture
 def lines(caplog):
     caplog.set_level(logging.INFO, "tidegate.events")
-    return lambda: [(one.levelname, one.getMessage()) for one in caplog.records]
+    return lambda: [(record.levelname, record.getMessage()) for record in caplog.records]
 
 
 async def test_each_publish_is_logged(lines):
@@ -22,7 +22,7 @@ async def test_each_publish_is_logged(lines):
 
     frames = [frame("secret"), frame("secret")]
     await Logging().around_send("memory", frames, send)
-    first, second = (one.envelope.id for one in frames)
+    first, second = (sent.envelope.id for sent in frames)
     assert lines() == [
         ("INFO", f"published user.created {first} to memory"),
         ("WARNING", f"memory refused user.created {second}: QueueFull('memory', 1)"),

@@ -73,7 +73,7 @@ async def test_a_recorder_that_fails_changes_nothing_and_is_logged_once(caplog):
             (result,) = await bus.publish(UserCreated(name))
             assert result.accepted
     assert handled == [UserCreated("1"), UserCreated("2")]
-    assert [one.exc_info[0] for one in caplog.records] == [OSError]
+    assert [record.exc_info[0] for record in caplog.records] == [OSError]
 
 
 async def test_prometheus_has_true_histograms_and_buses_share_them():

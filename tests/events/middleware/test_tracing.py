@@ -15,7 +15,7 @@ from tidegate.events.middleware import Tracing
 from tidegate.events.middleware.tracing import TraceContext, current_trace, untrusted_trace
 
 FORGED = TraceContext("a" * 32, "b" * 16)
-LONG_STATE = ",".join(f"v{one}={'x' * 200}" for one in range(6))
+LONG_STATE = ",".join(f"v{number}={'x' * 200}" for number in range(6))
 
 
 @pytest.fixture(params=["with the API alone", "without OpenTelemetry"])
@@ -78,9 +78,9 @@ async def test_each_event_of_a_batch_has_its_own_span_in_its_own_headers():
     async with bus:
         await bus.publish_batch([UserCreated("1"), UserCreated("2")], headers=headers)
     assert headers == {"a": "b"}
-    one, two = seen
-    assert one.span_id != two.span_id
-    assert one.trace_id != two.trace_id
+    first, second = seen
+    assert first.span_id != second.span_id
+    assert first.trace_id != second.trace_id
     for envelope in seen:
         assert envelope.headers["traceparent"].split("-")[1:3] == [
             envelope.trace_id,
@@ -155,7 +155,7 @@ async def test_with_an_sdk_a_handlers_span_is_linked_to_the_publishers(spans):
     for span in handled:
         (link,) = span.links
         assert span.parent.span_id == link.context.span_id
-        assert link.context.span_id in {one.context.span_id for one in created}
+        assert link.context.span_id in {created_span.context.span_id for created_span in created}
 
 
 @pytest.mark.parametrize(

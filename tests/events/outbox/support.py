@@ -33,7 +33,7 @@ servers_only = pytest.mark.parametrize("database_url", ["postgresql", MARIADB], 
 def by_default_on(kind):
     """For a test whose SQL other tests cover: the remaining databases run in other tiers."""
     other = {"sqlite": "postgresql", "postgresql": "sqlite"}[kind]
-    long = [pytest.param(one, marks=pytest.mark.long) for one in (other, "mysql")]
+    long = [pytest.param(backend, marks=pytest.mark.long) for backend in (other, "mysql")]
     return pytest.mark.parametrize("database_url", [kind, MARIADB, *long], indirect=True)
 
 
@@ -133,7 +133,7 @@ async def run_program(code, url):
             os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
     assert process.returncode == 0
-    return [int(one) for one in output.split()]
+    return [int(number) for number in output.split()]
 
 
 def pauses(seconds=40):
@@ -161,13 +161,15 @@ def to_channels(n, *channels, text=""):
 
 
 def live_bus(url, live, *others, **settings):
-    route = Route("*", ["outbox", "live", *(one.name for one in others)], ["{first}", "{last}"])
+    route = Route(
+        "*", ["outbox", "live", *(transport.name for transport in others)], ["{first}", "{last}"]
+    )
     return make_bus(url, live, *others, routes=[route], **settings)
 
 
 async def read_history(gateway, channel="a"):
     events = (await gateway.history(channel, limit=1000)).publications
-    return [json.loads(one.payload)["data"].get("n", "gap") for one in events]
+    return [json.loads(publication.payload)["data"].get("n", "gap") for publication in events]
 
 
 async def until_history(gateway, expected, channel="a"):

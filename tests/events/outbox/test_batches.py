@@ -156,7 +156,7 @@ async def test_read_ahead_finds_a_lower_id_that_commits_late(url):
         await bus.publish(item("second"), key="k")
         sink.gate.set()
         await until_status(bus, backlog=0)
-    assert [one for one in sink.data if isinstance(one, str)] == ["first", "second"]
+    assert [payload for payload in sink.data if isinstance(payload, str)] == ["first", "second"]
     assert len(sink.data) == 6
 
 

@@ -55,12 +55,12 @@ async def follow(http, base, shops, received, rng):
         retry=0.1,
         random=lambda: 0.05,
     ) as stream:
-        async for one in stream:
-            assert one.type != "state_resync_required"
-            if one.type == "purchase.placed":
-                received.append(one.data["id"])
+        async for incoming in stream:
+            assert incoming.type != "state_resync_required"
+            if incoming.type == "purchase.placed":
+                received.append(incoming.data["id"])
                 if rng.random() < 0.01:
-                    await stream.reopen(last_event_id=one.cursor)
+                    await stream.reopen(last_event_id=incoming.cursor)
 
 
 @pytest.mark.timeout(900)

@@ -136,4 +136,6 @@ async def test_every_write_of_a_relay_locks_its_registration(url):
     async with gateway, live_bus(url, LiveTransport(gateway)) as bus:
         await bus.publish(to_channels(1))
         await until_history(gateway, [1])
-    assert set(await sql(url, "SELECT * FROM writes")) == {(one, True) for one in RELAY_WRITES}
+    assert set(await sql(url, "SELECT * FROM writes")) == {
+        (relay_write, True) for relay_write in RELAY_WRITES
+    }

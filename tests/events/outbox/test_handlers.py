@@ -126,7 +126,7 @@ async def test_rename_detection_ignores_other_services(url):
     async with other:
         await other.publish(item(1))
         await until(lambda: in_other)
-        assert {one.state for one in (await other.admin.status()).handlers} == {"active"}
+        assert {handler.state for handler in (await other.admin.status()).handlers} == {"active"}
         async with new:
             await until(lambda: in_new)
     assert in_other == in_new == [1]
@@ -171,7 +171,7 @@ async def test_requeueing_a_dead_job_runs_only_its_handler(url):
     async with bus:
         await bus.publish_batch([item(1), item(2)], key="k")
         await until_status(bus, dead=1, backlog=0)
-        [letter] = [one async for one in bus.transports["outbox"].dead_letters.scan(None)]
+        [letter] = [stored async for stored in bus.transports["outbox"].dead_letters.scan(None)]
         assert (letter.kind, letter.group, letter.attempts) == ("handler", "g", 1)
         broken.clear()
         await bus.admin.requeue()

@@ -191,13 +191,16 @@ async def test_target_failures_are_isolated(url):
 
 
 async def test_relay_skips_rows_of_unknown_transport(url):
-    one, two = Sink("sink"), Sink("SINK")
-    async with make_bus(url, one, max_retries=1), make_bus(url, one, two, relay=False) as writer:
+    first, second = Sink("sink"), Sink("SINK")
+    async with (
+        make_bus(url, first, max_retries=1),
+        make_bus(url, first, second, relay=False) as writer,
+    ):
         await writer.publish_batch(map(item, range(20)))
-        await eventually(lambda: len(one.data) == 20)
-        async with make_bus(url, two):
+        await eventually(lambda: len(first.data) == 20)
+        async with make_bus(url, second):
             await until_status(writer, backlog=0, dead=0)
-    assert one.data == two.data == list(range(20))
+    assert first.data == second.data == list(range(20))
 
 
 @sqlite_only
@@ -230,17 +233,25 @@ async def test_a_gateway_with_another_broker_stands_by_until_the_first_stops(
     url, redis_url, kind, caplog
 ):
     brokers = ["memory:" if kind == "memory" else f"{redis_url}?prefix=p{n}" for n in "12"]
-    one, two = (Gateway(broker, allow_unauthenticated=True, drain_seconds=0) for broker in brokers)
-    first, second = live_bus(url, LiveTransport(one)), live_bus(url, LiveTransport(two))
-    async with one, two, first, second:
-        assert (await stream_status(one), await stream_status(two)) == (200, 503)
+    first_gateway, second_gateway = (
+        Gateway(broker, allow_unauthenticated=True, drain_seconds=0) for broker in brokers
+    )
+    first, second = (
+        live_bus(url, LiveTransport(first_gateway)),
+        live_bus(url, LiveTransport(second_gateway)),
+    )
+    async with first_gateway, second_gateway, first, second:
+        assert (await stream_status(first_gateway), await stream_status(second_gateway)) == (
+            200,
+            503,
+        )
         assert "--broker" in caplog.text
         await second.publish_batch(map(to_channels, range(20)))
-        await until_history(one, list(range(20)))
+        await until_history(first_gateway, list(range(20)))
         await first.stop()
         await second.publish(to_channels(20))
-        await until_history(two, [20])
-        assert await stream_status(two) == 200
+        await until_history(second_gateway, [20])
+        assert await stream_status(second_gateway) == 200
 
 
 async def test_rows_that_failed_before_an_upgrade_are_retried_in_their_channels_order(url):

@@ -51,7 +51,7 @@ async def live(connection):
 
         async def history(channel):
             response = await client.get(f"/v1/channels/{channel}/history")
-            return [(one["type"], one["data"]) for one in response.json()["events"]]
+            return [(received["type"], received["data"]) for received in response.json()["events"]]
 
         routes = [{"pattern": "*", "transports": ["live"], "channel": "room:{room}"}]
         async with EventBus(transports=[transport], routes=routes) as bus:

@@ -53,9 +53,9 @@ async def append(live, *entries, expected=None, value=""):
 async def read(events, last):
     seen = []
     async with asyncio.timeout(30):
-        async for one in events:
-            if one.type not in ("stream_open", "replay_complete", "stream_cursor"):
-                seen.append(one.data if one.id else one.type)
+        async for event in events:
+            if event.type not in ("stream_open", "replay_complete", "stream_cursor"):
+                seen.append(event.data if event.id else event.type)
                 if seen[-1] == last:
                     break
     return seen
@@ -132,8 +132,11 @@ async def test_the_partitions_of_a_cluster_advance_over_http():
     with redis_cluster() as cluster, serve_app(create_gateway(cluster.url)) as url:
         async with started(LiveTransport(url=url)) as live:
             before, groups = await live.read_checkpoints("shop"), {}
-            for one in [Entry(None, "a b", "1"), *(entry("x" * 2000, f"c{n}") for n in range(900))]:
-                groups.setdefault(partition_of(one.channel, len(before)), []).append(one)
+            for pending in [
+                Entry(None, "a b", "1"),
+                *(entry("x" * 2000, f"c{n}") for n in range(900)),
+            ]:
+                groups.setdefault(partition_of(pending.channel, len(before)), []).append(pending)
             appends = [Append(items, n, before[n], "1") for n, items in groups.items()]
             assert not any(map(any, await live.append("shop", appends)))
             after = await live.read_checkpoints("shop")
@@ -184,7 +187,10 @@ async def test_overridden_publish_gets_all_events_in_order(where, tmp_path):
     class Broker(SqliteBroker if where == "sqlite" else MemoryBroker):
         async def publish(self, batch):
             send, error = super().publish, PublishError(channel="a", code="no", error="no")
-            return [error if b"bad" in one.payload else (await send([one]))[0] for one in batch]
+            return [
+                error if b"bad" in request.payload else (await send([request]))[0]
+                for request in batch
+            ]
 
     class Custom(Gateway):
         async def publish_many(self, events):
@@ -194,7 +200,7 @@ async def test_overridden_publish_gets_all_events_in_order(where, tmp_path):
     class Transport(LiveTransport):
         async def publish(self, frames):
             send, error = super().publish, TransportUnavailable("no")
-            return [error if b"bad" in one.body else (await send([one]))[0] for one in frames]
+            return [error if b"bad" in sent.body else (await send([sent]))[0] for sent in frames]
 
     gateway = {
         "memory": lambda: Gateway(Broker()),
@@ -322,7 +328,7 @@ async def test_sockets_that_share_a_subscription_each_receive_the_gap():
                 streams.append(aiter(await stack.enter_async_context(connect(url, channels=["a"]))))
                 await anext(streams[-1])
             await append(live, entry(1), GAP, entry(2))
-            assert [await read(one, 2) for one in streams] == [[1, RESYNC, 2]] * 3
+            assert [await read(stream, 2) for stream in streams] == [[1, RESYNC, 2]] * 3
 
 
 async def test_standby_gateway_closes_and_refuses_streams():

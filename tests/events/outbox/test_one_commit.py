@@ -54,8 +54,10 @@ async def test_middleware_runs_and_a_dead_row_leaves_a_gap(url, gateway, caplog)
         async def around_send(self, transport, frames, send):
             if transport != "live":
                 return await send(frames)
-            changed = [replace(one, body=one.body.replace(b'"n":', b'"n":-')) for one in frames]
-            return [error for one in changed for error in await send([one])]
+            changed = [
+                replace(frame, body=frame.body.replace(b'"n":', b'"n":-')) for frame in frames
+            ]
+            return [error for frame in changed for error in await send([frame])]
 
     for sign, channel, middlewares in (1, "a", []), (-1, "b", [Negate()]):
         async with live_bus(url, LiveTransport(gateway), middlewares=middlewares) as bus:

@@ -65,9 +65,18 @@ async def test_bad_arguments_and_missing_privileges_raise(url):
     call = "SELECT tidegate_publish(%s, %s, %s)"
     with psycopg.connect(url, autocommit=True) as tx:
         for *arguments, message in [
-            *((one, "t", "1", "the channel") for one in (None, "", "a b", "a\n", "..", "a" * 201)),
-            *(("a", one, "1", "type .* invalid") for one in (None, "", "a b", "\u00e9")),
-            *(("a", one, "1", "reserved") for one in ("error", "stream_open", "tidegate-dlq.t")),
+            *(
+                (channel, "t", "1", "the channel")
+                for channel in (None, "", "a b", "a\n", "..", "a" * 201)
+            ),
+            *(
+                ("a", event_type, "1", "type .* invalid")
+                for event_type in (None, "", "a b", "\u00e9")
+            ),
+            *(
+                ("a", event_type, "1", "reserved")
+                for event_type in ("error", "stream_open", "tidegate-dlq.t")
+            ),
             ("a", "t", json.dumps("x" * 2**20), "too large"),
             ("a", "t", "{", "json"),
         ]:

@@ -142,5 +142,5 @@ async def test_redis_size_limit_does_not_stall_relay(url, limit, acl):
             await bus.admin.requeue()
             await until_status(bus, backlog=0, dead=0)
         entries = server.command("XRANGE", "tidegate:events:item", "-", "+")
-    numbers = [int(one) for one in re.findall(r'"n":(\d)', str(entries))]
+    numbers = [int(number) for number in re.findall(r'"n":(\d)', str(entries))]
     assert list(dict.fromkeys(numbers)) == [0, 2, 1]  # a stream can have repeats

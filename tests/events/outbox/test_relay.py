@@ -92,7 +92,7 @@ async def test_a_dead_row_frees_its_key_is_announced_and_can_be_requeued(url):
         await until_status(bus, dead=0, backlog=0)
     assert [frame.envelope.id for frame in sink.frames] == ["id2", "id0"]
     assert handled == [0, 1, 2]
-    found = [(one["tidegate.causation_id"], one["tidegate.attempts"]) for one in letters]
+    found = [(letter["tidegate.causation_id"], letter["tidegate.attempts"]) for letter in letters]
     assert found == [("id0", "2"), ("id1", "1")]
 
 
@@ -275,15 +275,15 @@ async def test_a_handler_can_publish_to_the_outbox_during_shutdown(url):
 
 
 async def test_history_is_replayed_and_cleaned_up(url):
-    one, two, start = Sink("one"), Sink("two"), datetime.now(UTC) - timedelta(seconds=1)
-    async with make_bus(url, one, two) as bus:
+    first, second, start = Sink("one"), Sink("two"), datetime.now(UTC) - timedelta(seconds=1)
+    async with make_bus(url, first, second) as bus:
         await bus.publish_batch(map(item, range(1100)), key="k")
         await until_status(bus, backlog=0)
         assert await bus.admin.replay(start + timedelta(hours=1)) == 0
         assert await bus.admin.purge(status="completed", older_than=3600) == 0
         assert await bus.admin.replay(start, transport="two") == 1100
         await until_status(bus, backlog=0)
-    assert (one.data, two.data) == (list(range(1100)), list(range(1100)) * 2)
+    assert (first.data, second.data) == (list(range(1100)), list(range(1100)) * 2)
     async with make_bus(url, completed_ttl="0s") as bus:
         await bus.publish(item(1))
         await until_status(bus, backlog=0)
@@ -292,9 +292,9 @@ async def test_history_is_replayed_and_cleaned_up(url):
 
 
 async def test_a_replay_includes_events_that_are_dead_for_another_transport(url):
-    one, two = Sink("one", {0: Permanent("no")}.get), Sink("two", {1: Permanent("no")}.get)
+    first, second = Sink("one", {0: Permanent("no")}.get), Sink("two", {1: Permanent("no")}.get)
     start = datetime.now(UTC) - timedelta(seconds=1)
-    async with make_bus(url, one, two) as bus:
+    async with make_bus(url, first, second) as bus:
         await bus.publish_batch(map(item, range(3)), key="k")
         await until_status(bus, backlog=0, dead=2)
         assert await bus.admin.replay(start + timedelta(hours=1), transport="two") == 0
@@ -302,7 +302,7 @@ async def test_a_replay_includes_events_that_are_dead_for_another_transport(url)
         assert await bus.admin.replay(start, transport="unknown") == 0
         assert await bus.admin.replay(start, transport="two") == 2
         await until_status(bus, backlog=0, dead=2)
-    assert (one.data, two.data) == ([1, 2], [0, 2, 0, 2])
+    assert (first.data, second.data) == ([1, 2], [0, 2, 0, 2])
 
 
 async def test_a_batch_is_limited_in_bytes(url):

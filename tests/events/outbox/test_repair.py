@@ -230,8 +230,8 @@ async def test_resent_events_pass_through_the_middleware(url, server, gateway):
         async def around_send(self, transport, frames, send):
             if transport != "live":
                 return await send(frames)
-            redacted = [replace(one, body=one.body.replace(b"7", b"0")) for one in frames]
-            return [(await send([one]))[0] for one in redacted]
+            redacted = [replace(frame, body=frame.body.replace(b"7", b"0")) for frame in frames]
+            return [(await send([frame]))[0] for frame in redacted]
 
     server.command("SAVE")
     async with live_bus(url, LiveTransport(gateway), middlewares=[Redact()]) as bus:
@@ -337,7 +337,9 @@ async def test_events_whose_ids_middleware_changes_are_sent_and_resent(url, serv
 @sqlite_only
 async def test_repair_replaces_rewritten_event_with_gap(url, server, gateway):
     async def rewrite(frames, send):
-        return await in_renamed_pairs([replace(one, body=one.body + b" ") for one in frames], send)
+        return await in_renamed_pairs(
+            [replace(frame, body=frame.body + b" ") for frame in frames], send
+        )
 
     server.command("SAVE")
     async with live_bus(url, LiveTransport(gateway), middlewares=[Around(rewrite)]) as bus:
@@ -350,7 +352,7 @@ async def test_repair_replaces_rewritten_event_with_gap(url, server, gateway):
 @sqlite_only
 async def test_retry_with_new_id_skips_accepted_channel(url, server, gateway):
     async def randomize(frames, send):
-        envelopes = [replace(one.envelope, id=uuid4().hex) for one in frames]
+        envelopes = [replace(frame.envelope, id=uuid4().hex) for frame in frames]
         return await send([replace(f, envelope=e) for f, e in zip(frames, envelopes, strict=True)])
 
     def authorize(request, channels):
@@ -379,7 +381,7 @@ async def test_copies_that_middleware_adds_are_sent(url, gateway):
 @sqlite_only
 async def test_gap_follows_middleware_redirect(url, gateway):
     async def redirect(frames, send):
-        return await send([replace(one, channels=("tenant.a",)) for one in frames])
+        return await send([replace(frame, channels=("tenant.a",)) for frame in frames])
 
     async with live_bus(url, LiveTransport(gateway), middlewares=[Around(redirect)]) as bus:
         await bus.publish_batch([to_channels(0), to_channels(1, text="x" * 3000), to_channels(2)])

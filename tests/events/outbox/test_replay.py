@@ -34,21 +34,21 @@ async def replay(bus, sink, since=LONG_AGO, **options):
 
 async def test_replay_keeps_the_order_of_unfinished_dead_and_requeued_rows(url):
     errors = {1: TransportUnavailable("down"), 3: Permanent("no")}
-    one, two = Sink("one"), Sink("two", errors.get)
-    async with make_bus(url, one, two) as bus:
+    first, second = Sink("one"), Sink("two", errors.get)
+    async with make_bus(url, first, second) as bus:
         await bus.publish_batch(map(item, range(5)))
         await until_status(bus, backlog=1, dead=1)
-        await eventually(lambda: len(one.data) == 5)
-        assert await replay(bus, one, transport="one") == [0, 1, 2, 3, 4]
+        await eventually(lambda: len(first.data) == 5)
+        assert await replay(bus, first, transport="one") == [0, 1, 2, 3, 4]
         errors.clear()
         await bus.admin.requeue(status="failed")
         await until_status(bus, backlog=0)
         await bus.admin.requeue()
         await until_status(bus, backlog=0, dead=0)
-        assert await replay(bus, one, transport="one") == [0, 1, 2, 3, 4]
-        assert await replay(bus, two) == [0, 1, 2, 4, 3]  # a requeued event joins the end
+        assert await replay(bus, first, transport="one") == [0, 1, 2, 3, 4]
+        assert await replay(bus, second) == [0, 1, 2, 4, 3]  # a requeued event joins the end
         await until_status(bus, backlog=0)
-    assert (one.data, len(two.data)) == ([0, 1, 2, 3, 4] * 4, 10)
+    assert (first.data, len(second.data)) == ([0, 1, 2, 3, 4] * 4, 10)
 
 
 @sqlite_only
@@ -80,7 +80,7 @@ async def test_replay_keeps_reused_ids_and_the_order_of_delayed_rows(url):
 @sqlite_only
 async def test_replay_orders_concurrently_completed_row(url, monkeypatch):
     errors = {0: TransportUnavailable("down")}
-    one, select = Sink("one"), ReplaySelector.select
+    first, select = Sink("one"), ReplaySelector.select
 
     async def select_and_wait(self, *arguments):
         await select(self, *arguments)
@@ -88,10 +88,10 @@ async def test_replay_orders_concurrently_completed_row(url, monkeypatch):
         await until_status(bus, backlog=0)
 
     monkeypatch.setattr(ReplaySelector, "select", select_and_wait)
-    async with make_bus(url, one, Sink("two", errors.get)) as bus:
+    async with make_bus(url, first, Sink("two", errors.get)) as bus:
         await bus.publish_batch(map(item, range(2)))
         await until_status(bus, backlog=1)
-        assert await replay(bus, one, transport="one") == [0, 1]
+        assert await replay(bus, first, transport="one") == [0, 1]
 
 
 @sqlite_only
@@ -126,8 +126,8 @@ async def share_one_statement(url):
 @sqlite_only
 async def test_the_order_of_requeues_does_not_reorder_another_transport(url):
     errors = dict.fromkeys(range(2), Permanent("no"))
-    one = Sink("one")
-    async with make_bus(url, one, Sink("two", errors.get)) as bus:
+    first = Sink("one")
+    async with make_bus(url, first, Sink("two", errors.get)) as bus:
         await bus.publish_batch(map(item, range(2)), key="k")
         await until_status(bus, backlog=0, dead=2)
         await share_one_statement(url)
@@ -135,33 +135,33 @@ async def test_the_order_of_requeues_does_not_reorder_another_transport(url):
         for row in reversed(await bus.admin.records("dead")):
             await bus.admin.requeue([row.id])
         await until_status(bus, backlog=0)
-        assert await replay(bus, one, transport="one") == [0, 1]
+        assert await replay(bus, first, transport="one") == [0, 1]
 
 
 @sqlite_only
 async def test_replay_keeps_key_order_after_overtaking(url):
     errors = {0: TransportUnavailable("down")}
-    one = Sink("one", errors.get)
+    first = Sink("one", errors.get)
     routes = [Route("item", ["outbox", "one"]), Route("both", ["outbox", "one", "two"])]
-    async with make_bus(url, one, Sink("two"), routes=routes) as bus:
+    async with make_bus(url, first, Sink("two"), routes=routes) as bus:
         for event, key in (item(0), "k"), (RawEvent("both", 1), "k"), (item(2), "other"):
             await bus.publish(event, key=key)
-        await eventually(lambda: one.data == [2], 60)
+        await eventually(lambda: first.data == [2], 60)
         errors.clear()
         await bus.admin.requeue(status="failed")
         await until_status(bus, backlog=0)
         await share_one_statement(url)
-        assert [n for n in await replay(bus, one, transport="one") if n != 2] == [0, 1]
+        assert [n for n in await replay(bus, first, transport="one") if n != 2] == [0, 1]
 
 
 @pytest.mark.slow
 @sqlite_only
 async def test_unfinished_delayed_rows_keep_their_order_across_pages(url):
-    one, due = Sink("one"), datetime.now(UTC) + timedelta(hours=1)
-    async with make_bus(url, one, Sink("two", lambda _: Permanent("no"))) as bus:
+    first, due = Sink("one"), datetime.now(UTC) + timedelta(hours=1)
+    async with make_bus(url, first, Sink("two", lambda _: Permanent("no"))) as bus:
         for number in 1, 0:
             batch = map(item, range(60 * number, 60 * number + 60))
             await bus.publish_batch(batch, key="k", deliver_at=due + timedelta(seconds=number))
         await sql(url, "UPDATE tidegate_outbox SET due_at = datetime(due_at, '-2 hours')")
         await until_status(bus, backlog=0, dead=120)
-        assert await replay(bus, one) == list(range(120))
+        assert await replay(bus, first) == list(range(120))

@@ -30,7 +30,7 @@ class HangingLive(LiveTransport):
     stores = False  # whether that append reaches the gateway
 
     async def append(self, source, appends):
-        entries = [entry for one in appends for entry in one.items]
+        entries = [entry for append in appends for entry in append.items]
         if self.hangs_on is None or not any(map(self.hangs_on, entries)):
             return await super().append(source, appends)
         self.hangs_on = None
@@ -64,7 +64,10 @@ async def test_a_timed_out_append_is_stored_once(url, broker, entry, stores, req
     broker = brokers.get(broker) or request.getfixturevalue("redis_url")
     gateway = Gateway(broker, drain_seconds=0, max_event_bytes=2000)
     live = HangingLive(gateway)
-    live.hangs_on, live.stores = lambda one: (one.frame is None) == (entry == "gap"), stores
+    live.hangs_on, live.stores = (
+        lambda appended: (appended.frame is None) == (entry == "gap"),
+        stores,
+    )
     async with gateway, live_bus(url, LiveTransport(), relay=False) as writer:
         await writer.publish_batch(to_channels(n, text="x" * 3000 * (n == 1)) for n in range(3))
         async with live_bus(url, live, **IMPATIENT):

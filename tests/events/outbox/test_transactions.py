@@ -32,8 +32,8 @@ from tidegate.events import SchemaMismatch, TxRequired
 async def test_async_sessions_and_connections_with_savepoints(url):
     urls = [with_driver(url, ASYNC_DRIVERS)] + [with_driver(url)] * url.startswith("postgres")
     async with make_bus(url, relay=False) as bus:
-        for one in urls:
-            engine = create_async_engine(one, poolclass=sa.NullPool)
+        for engine_url in urls:
+            engine = create_async_engine(engine_url, poolclass=sa.NullPool)
             for opened in (AsyncSession(engine), engine.connect()):
                 async with opened as tx:
                     await bus.publish(item("rolled back"), tx=tx)

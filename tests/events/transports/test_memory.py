@@ -20,7 +20,7 @@ async def subscribed(transport, pattern="user.*", **options):
 
 
 async def publish(transport, *data, **fields):
-    return await transport.publish([frame(one, **fields) for one in data])
+    return await transport.publish([frame(value, **fields) for value in data])
 
 
 async def test_each_subscription_gets_each_event_that_matches():
@@ -110,12 +110,14 @@ async def test_each_subscriber_receives_publish_order():
         (await subscribed(transport, pattern))[0] for pattern in ("user.[ab]", "user.[bc]", "*")
     ]
     types = ["user.a", "user.b", "user.c", "user.b", "user.c", "user.a"] * 20
-    publishes = (publish(transport, (one, at), type=one) for at, one in enumerate(types))
+    publishes = (
+        publish(transport, (event_type, at), type=event_type) for at, event_type in enumerate(types)
+    )
     await asyncio.gather(*publishes)
     await transport.stop(5)
     everything = list(map(tuple, zip(types, range(len(types)), strict=True)))
-    assert handlers[0].data == [one for one in everything if one[0] != "user.c"]
-    assert handlers[1].data == [one for one in everything if one[0] != "user.a"]
+    assert handlers[0].data == [received for received in everything if received[0] != "user.c"]
+    assert handlers[1].data == [received for received in everything if received[0] != "user.a"]
     assert handlers[2].data == everything
 
 
@@ -128,12 +130,12 @@ async def test_cancelled_publisher_blocks_no_others():
     await publish(transport, 1, 2)
     waiting = [asyncio.create_task(publish(transport, number)) for number in range(3, 9)]
     await asyncio.sleep(0)
-    for one in waiting[:4:2]:
-        one.cancel()
+    for task in waiting[:4:2]:
+        task.cancel()
     await subscription.unsubscribe()
     handler.gate.set()
     answers = await asyncio.gather(*waiting, return_exceptions=True)
-    assert [type(one) for one in answers[:4]] == [asyncio.CancelledError, list] * 2
+    assert [type(outcome) for outcome in answers[:4]] == [asyncio.CancelledError, list] * 2
     # Nobody is left: the quick way is open again.
     assert transport.put(frame(9))
     ended.gate.set()
@@ -153,7 +155,7 @@ def test_all_events_of_a_call_wait_for_room_until_one_deadline():
         began = time()
         batch = [frame(number, type="user.slow") for number in range(3, 20)]
         *refused, accepted = await transport.publish([*batch, frame(20, type="user.quick")])
-        assert {(type(one), one.transport, one.limit) for one in refused} == {
+        assert {(type(error), error.transport, error.limit) for error in refused} == {
             (QueueFull, "memory", 1)
         }
         assert accepted is None
@@ -205,9 +207,9 @@ async def test_drop_oldest_drops_in_the_order_of_the_publishes(concurrency):
     await eventually(lambda: handler.running)
     await publish(transport, *range(5, 14))
     running = {3} if concurrency == 1 else {3, 5}
-    assert [number for _, number, _ in undone] == [one for one in range(8) if one not in running][
-        :6
-    ]
+    assert [number for _, number, _ in undone] == [
+        index for index in range(8) if index not in running
+    ][:6]
     handler.gate.set()
     await transport.stop(5)
 

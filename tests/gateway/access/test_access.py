@@ -77,14 +77,14 @@ def serving(access=None, **options):
 @pytest.fixture(scope="module")
 def served():
     access = AccessConfig(jwt_key=SECRET, api_keys=(KEY,), issuer="me", audience="live")
-    with serving(access) as one:
-        yield one
+    with serving(access) as server:
+        yield server
 
 
 @pytest.fixture(scope="module")
 def public():
-    with serving(AccessConfig(jwt_key=public_pem(private_key()))) as one:
-        yield one
+    with serving(AccessConfig(jwt_key=public_pem(private_key()))) as server:
+        yield server
 
 
 @pytest.fixture(autouse=True)
@@ -146,7 +146,7 @@ def forged(algorithm, key):
 
     claims = {"sub": "eve", "tidegate": rights("**", admin=True)}
     text = ".".join(
-        part(json.dumps(one).encode()) for one in ({"alg": algorithm, "typ": "JWT"}, claims)
+        part(json.dumps(section).encode()) for section in ({"alg": algorithm, "typ": "JWT"}, claims)
     )
     return f"{text}.{part(hmac.digest(key.encode(), text.encode(), 'sha256') if key else b'')}"
 
@@ -261,18 +261,23 @@ def test_publish_is_authorized_per_event(served):
     own = bearer(mine(tidegate={"publish": ["room:*"]}))
     answer = served.client.post("/v1/publish", json=body, headers=own)
     assert answer.status_code == 200
-    codes = [(one["channel"], one.get("code")) for one in answer.json()["results"]]
+    codes = [(result["channel"], result.get("code")) for result in answer.json()["results"]]
     assert codes == [("room:1", None), ("x", "access_denied"), ("room:2", None)]
     answer = served.client.post("/v1/publish", json=body[0], headers=bearer(mine()))
     assert answer.json()["results"][0]["code"] == "access_denied"
 
 
 def test_generated_session_id_needs_wildcard_permission(served):
-    one = bearer(mine(tidegate={"publish": ["session/b"]}))
+    single_session = bearer(mine(tidegate={"publish": ["session/b"]}))
     every = bearer(mine(tidegate={"publish": ["session/*"]}))
-    refused(served.client.post("/session", headers=one), 403, "access_denied")
-    refused(served.client.post("/session", content=b"{", headers=one), 403, "access_denied")
-    assert served.client.post("/session", json={"sessionId": "b"}, headers=one).status_code == 201
+    refused(served.client.post("/session", headers=single_session), 403, "access_denied")
+    refused(
+        served.client.post("/session", content=b"{", headers=single_session), 403, "access_denied"
+    )
+    assert (
+        served.client.post("/session", json={"sessionId": "b"}, headers=single_session).status_code
+        == 201
+    )
     assert served.client.post("/session", headers=every).status_code == 201
     refused(served.client.post("/session", content=b"{", headers=every), 400, "invalid_json")
 
@@ -283,7 +288,7 @@ def test_session_list_is_filtered_by_permission(served):
 
     def listed(**claims):
         answer = served.client.get("/session", headers=bearer(mine(tidegate=claims)))
-        return {one["sessionId"] for one in answer.json()["sessions"]}
+        return {session["sessionId"] for session in answer.json()["sessions"]}
 
     assert listed(subscribe=["session/mine"]) == {"mine"}
     assert listed() == set()
@@ -299,8 +304,8 @@ def test_the_tags_of_a_grant_are_enforced(served):
         for team in ("blue", "red"):
             body = {"channel": "tagged", "type": "m", "data": team, "tags": {"team": team}}
             served.client.post("/v1/publish", json=body, headers=bearer(KEY)).raise_for_status()
-        events = [one for one in stream.until("m") if one.type == "m"]
-        assert [json.loads(one.data)["data"] for one in events] == ["red"]
+        events = [event for event in stream.until("m") if event.type == "m"]
+        assert [json.loads(event.data)["data"] for event in events] == ["red"]
     for query, code in (("tags=team:blue", 403), ("", 200)):
         with served.stream(f"channel=tagged&{query}", headers) as stream:
             stream.received = stream.sock.recv(65536)

@@ -38,9 +38,9 @@ def test_configured_credentials_are_required():
     assert who(access, cookie=f"tidegate_token={token(aud='live')}") == "ada"
 
 
-def signed_alike(one, other):
+def signed_alike(signer, other):
     """Whether a ticket of one is valid for another."""
-    ticket, _ = one.make_ticket(Grant(user="ada"), ["a"], 60)
+    ticket, _ = signer.make_ticket(Grant(user="ada"), ["a"], 60)
     try:
         return other.grant_now(scope(f"ticket={ticket}")).user == "ada"
     except AccessDenied:

@@ -57,7 +57,9 @@ async def awaited(request, channels):
     return Grant(user=7, subscribe=("user:{sub}",))
 
 
-@pytest.mark.parametrize("authorize", [plain, partial(awaited), lambda one, _: awaited(one, ())])
+@pytest.mark.parametrize(
+    "authorize", [plain, partial(awaited), lambda incoming, _: awaited(incoming, ())]
+)
 async def test_any_callable_authorizes(authorize):
     assert await read_statuses(Gateway(authorize=authorize)) == [200, 403]
 

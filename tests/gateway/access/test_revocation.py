@@ -43,7 +43,11 @@ def test_full_store_evicts_earliest_expiry():
     revocations.revoke(token_id="1", until=float("inf"))
     revocations.revoke(token_id="2", until=200)
     revocations.revoke(token_id="3", until=300)
-    assert [revocations.is_revoked(Grant(token_id=one)) for one in "123"] == [True, False, True]
+    assert [revocations.is_revoked(Grant(token_id=token_id)) for token_id in "123"] == [
+        True,
+        False,
+        True,
+    ]
     clock.now = 300.0
     revocations.revoke(token_id="4", until=400)
     revocations.revoke(token_id="1", until=400)

@@ -30,9 +30,9 @@ def nats():
 async def brokers(nats):
     async with AsyncExitStack() as stack:
         running = [NatsBroker(nats.url, timeout=20) for _ in range(3)]
-        for one in running:
-            stack.push_async_callback(one.stop)
-            await one.start(RecordingSink())
+        for member in running:
+            stack.push_async_callback(member.stop)
+            await member.start(RecordingSink())
         yield running
 
 
@@ -70,7 +70,11 @@ async def test_expiry_counts_from_the_last_publish_and_frees_storage(nats, broke
     snapshot = await broker.put_snapshot("a", b"1", results[-1].position)
     now += 86_400
     page = await broker.history("a")
-    assert [find(page, one.position) for one in results] == ["ring_evicted", "ring_evicted", 0]
+    assert [find(page, result.position) for result in results] == [
+        "ring_evicted",
+        "ring_evicted",
+        0,
+    ]
     assert read_state(nats)["bytes"] < 5000
     assert await broker.get_snapshot("a") == snapshot
     assert (await publish(broker)).prev == results[-1].position
@@ -100,7 +104,9 @@ async def test_competing_nodes_store_each_key_once(brokers):
     async def publish_all(broker, channel):
         return [await publish(broker, n, channel, idempotency_key=str(n)) for n in range(10)]
 
-    runs = await asyncio.gather(*(publish_all(one, name) for one in brokers for name in "abc"))
+    runs = await asyncio.gather(
+        *(publish_all(member, name) for member in brokers for name in "abc")
+    )
     assert sum(not result.duplicate for run in runs for result in run) == 30
     for name in "abc":
         events = (await brokers[0].history(name)).publications

@@ -78,8 +78,10 @@ class Faults(BrokerFaults):
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("pooled", [False, pytest.param(True, marks=pytest.mark.backends)])
 async def test_the_contract(pooled):
-    with postgres_broker(pooled=pooled) as one:
-        await check_broker(lambda: PostgresBroker(one.url), faults=Faults(one), patience=40)
+    with postgres_broker(pooled=pooled) as database:
+        await check_broker(
+            lambda: PostgresBroker(database.url), faults=Faults(database), patience=40
+        )
 
 
 async def test_errors_name_the_fix(url, postgres_url):
@@ -174,7 +176,7 @@ async def test_a_blocked_publish_times_out_and_reads_continue(url):
             await asyncio.to_thread(other.execute, "LOCK tidegate_broker_event IN SHARE MODE")
             blocked = asyncio.create_task(broker.publish(requests_for("a", [2])))
             assert len((await broker.history("a")).publications) == 1
-            assert [(one.code, one.certain) for one in await blocked] == [
+            assert [(result.code, result.certain) for result in await blocked] == [
                 ("broker_unavailable", False)
             ]
         stored(await broker.publish(requests_for("a", [3])))
@@ -261,7 +263,7 @@ async def test_all_workers_deliver_and_a_client_resumes_after_a_kill(url, count)
         workers = [
             stack.enter_context(serve_process("--dev", "--broker", url)) for _ in range(count)
         ]
-        streams = [stack.enter_context(open_stream(one.address, path)) for one in workers]
+        streams = [stack.enter_context(open_stream(worker.address, path)) for worker in workers]
         for stream in streams:
             read_until(stream, b"stream_open")
         base = "http://{}:{}".format(*workers[1].address)

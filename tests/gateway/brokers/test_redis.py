@@ -173,11 +173,11 @@ async def test_node_without_a_subscriber_receives_nothing(redis):
     def receivers():
         return redis.command("PUBSUB", "SHARDNUMSUB", TOPIC)[1]
 
-    async with Gateway(redis.url) as one, Gateway(redis.url) as two, two.subscribe("b"):
-        async with one.subscribe("a"), one.subscribe("a"):
+    async with Gateway(redis.url) as first, Gateway(redis.url) as second, second.subscribe("b"):
+        async with first.subscribe("a"), first.subscribe("a"):
             assert receivers() == 1
         await eventually(lambda: receivers() == 0)
-        await one.publish("a", "tick", "x" * 900_000)
+        await first.publish("a", "tick", "x" * 900_000)
     sent = redis.command("INFO", "stats").partition(b"total_net_output_bytes:")[2].split()[0]
     assert int(sent) < 900_000
 

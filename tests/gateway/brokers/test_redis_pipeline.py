@@ -37,7 +37,9 @@ async def read_checkpoint(broker):
 
 async def assert_history(broker, items):
     page = await broker.history(items[0].channel)
-    assert [one.payload for one in page.publications] == [one.payload for one in items]
+    assert [publication.payload for publication in page.publications] == [
+        item.payload for item in items
+    ]
 
 
 async def test_chunks_are_sent_before_the_first_reply(redis, broker):
@@ -72,7 +74,7 @@ async def test_reordered_chunks_and_script_flushes(redis, broker, monkeypatch, s
     with monkeypatch.context() as patch:
         patch.setattr(Router, "submit", submit_late)
         stored(await append(broker, first if checked else None, ITEMS))
-    await asyncio.sleep(max(one.when() for one in delayed) - loop.time())
+    await asyncio.sleep(max(timer.when() for timer in delayed) - loop.time())
     await assert_history(broker, ITEMS)
     assert (await read_checkpoint(broker)).value == "next" * checked
 
@@ -82,7 +84,7 @@ async def test_failed_event_holds_back_only_its_channel(redis, broker, place):
     redis.command("RPUSH", "tidegate:{0}:idempotency:a/k", "wrong type")
     broken, others = ITEMS.copy(), requests_for("b", range(900))
     (broken[place],) = requests_for("a", [place], idempotency_key="k")
-    items = [one for pair in zip(broken, others, strict=True) for one in pair]
+    items = [item for pair in zip(broken, others, strict=True) for item in pair]
     results = codes(await append(broker, await read_checkpoint(broker), items))
     assert results[::2] == [None] * place + ["broker_error"] + ["broker_unavailable"] * (
         899 - place
@@ -109,7 +111,7 @@ async def test_lost_reply_makes_the_chunks_in_flight_uncertain(broker, monkeypat
         patch.setattr(Router, "submit", lose_first_reply)
         results = await append(broker, first, ITEMS)
     await eventually(lambda: len(replies) == 4)
-    assert [one.certain for one in results] == [False] * 512 + [True] * 388
+    assert [result.certain for result in results] == [False] * 512 + [True] * 388
     await assert_history(broker, ITEMS[:512])
     assert (await read_checkpoint(broker)).completed == ""
 

@@ -36,7 +36,9 @@ async def test_only_the_expected_checkpoint_admits_events(broker):
     stored(await append(broker, first))
     for stale in (first, Checkpoint("other", "next")):
         results = await append(broker, stale)
-        assert {(one.code, one.certain) for one in results} == {("broker_unavailable", True)}
+        assert {(result.code, result.certain) for result in results} == {
+            ("broker_unavailable", True)
+        }
     assert await broker.read_checkpoints("s") == [Checkpoint(first.store, "next")]
     assert await broker.read_checkpoints("store") == [first]
     assert len((await broker.history("a")).publications) == 4

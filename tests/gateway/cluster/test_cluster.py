@@ -75,7 +75,9 @@ class RunningNode(ExitStack):
     def wait_for_members(self, *users, channel="room:1"):
         def matches():
             page = self.get(f"/channels/{channel}/presence")
-            return "members" in page and tuple(one["user"] for one in page["members"]) == users
+            return (
+                "members" in page and tuple(member["user"] for member in page["members"]) == users
+            )
 
         wait_until(matches, 60)
 
@@ -132,7 +134,10 @@ def url(deployment):
     return f"{deployment.url}{separator}prefix={secrets.token_hex(4)}"
 
 
-SERVERS = [redis_server, *(pytest.param(one, marks=slow) for one in (nats_server, postgres_broker))]
+SERVERS = [
+    redis_server,
+    *(pytest.param(server, marks=slow) for server in (nats_server, postgres_broker)),
+]
 
 
 @pytest.fixture(params=SERVERS)
@@ -152,12 +157,12 @@ def test_admin_routes_and_tickets_cover_all_nodes(url, start):
     streams = [node.connect("ada") for node in (a, b, b)]
     assert [node["name"] for node in a.get("/nodes")["nodes"]] == ["a", "b"]
     assert a.http.get("/nodes", headers={"user": "ada"}).status_code == 403
-    assert [one["subscribers"] for one in a.get("/channels")["channels"]] == [3]
+    assert [info["subscribers"] for info in a.get("/channels")["channels"]] == [3]
     first = a.get("/streams", limit=2)
     listed = first["streams"] + b.get("/streams", after=first["next"])["streams"]
-    assert (first["count"], sorted(one["node"] for one in listed)) == (3, ["a", "b", "b"])
+    assert (first["count"], sorted(member["node"] for member in listed)) == (3, ["a", "b", "b"])
 
-    remote = next(one["id"] for one in listed if one["node"] == "b")
+    remote = next(member["id"] for member in listed if member["node"] == "b")
     assert a.http.post(f"/streams/{remote}/disconnect").json() == {"disconnected": 1}
     assert a.http.post(f"/streams/{remote}/disconnect").status_code == 404
     assert a.http.post("/users/ada/disconnect").json() == {"disconnected": 2}
@@ -278,7 +283,7 @@ def check_presence(a, b, calls):
     wait_until(lambda: len(calls) == 3)
     assert calls == ["occupied room:1", f"offline {odd}", "vacated room:1"]
     assert b.get(path)["users"] == 0
-    types = sorted(one["type"] for one in a.get("/channels/room:1/history")["events"])
+    types = sorted(event["type"] for event in a.get("/channels/room:1/history")["events"])
     assert types == ["presence_join"] * 3 + ["presence_leave"] * 3
 
 
@@ -430,7 +435,9 @@ def test_state_follows_a_slot_migration(start):
     ):
         stream = b.connect("ada")
         a.wait_for_members("ada")
-        keys = [key for one in redis.primaries for key in one.command("KEYS", "*{presence-*")]
+        keys = [
+            key for primary in redis.primaries for key in primary.command("KEYS", "*{presence-*")
+        ]
         for key in ["{cluster}", *keys]:
             redis.migrate(key)
         a.connect("bob")

@@ -166,7 +166,7 @@ def objects(*kinds):
     """Count the objects of some kinds that there are."""
     gc.collect()
     # isinstance() would evaluate lazy proxies such as Django's settings.
-    return sum(issubclass(type(one), kinds) for one in gc.get_objects())
+    return sum(issubclass(type(candidate), kinds) for candidate in gc.get_objects())
 
 
 @pytest.mark.parametrize("shared", [True, False], ids=["one channel for all", "one for each"])

@@ -18,7 +18,7 @@ def test_unsent_from_raises_when_all_sent():
         unsent_from([1, 2], 3)
 
 
-@given(st.lists(st.binary(min_size=1).filter(lambda one: b"\n" not in one), max_size=5))
+@given(st.lists(st.binary(min_size=1).filter(lambda data: b"\n" not in data), max_size=5))
 def test_each_of_several_frames_is_a_chunk(lines):
     frames = [b"data: " + line + b"\n\n" for line in lines]
     together = b"".join(frames)

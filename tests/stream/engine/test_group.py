@@ -388,7 +388,7 @@ async def test_a_diagnostic_may_end_a_stream_that_is_being_written(engine, add, 
     channel = filled(max_queued=5000, on_diagnostic=end)
     clients += [add(feed_of(channel)) for _ in range(streams)]
     # The event is encoded by who writes it, and not when it is published.
-    await eventually(lambda: all(one.backlog.waiting for one in channel._subscribers))
+    await eventually(lambda: all(subscriber.backlog.waiting for subscriber in channel._subscribers))
     for number in range(600):
         channel.publish("n", object() if number == 0 else number)
     await clients[0].until(lambda c: c.over)

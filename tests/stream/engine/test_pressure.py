@@ -28,7 +28,7 @@ class Waits:
     ],
 )
 def test_largest_backlogs_are_selected(sizes, cut):
-    assert [one.waiting_bytes for one in largest(map(Waits, sizes), 60)] == cut
+    assert [waiter.waiting_bytes for waiter in largest(map(Waits, sizes), 60)] == cut
 
 
 async def stalled(add, channel, **options):
@@ -46,24 +46,24 @@ async def test_node_overflow_evicts_the_largest_backlog(caplog):
     assert engine.pressure.max_backlog_bytes == MAX_BACKLOG_BYTES
     engine.pressure.max_backlog_bytes = 1_000_000
     with clients_of(engine) as add:
-        one, two = filled(max_queued=1000), filled(max_queued=1000)
-        small, large = await stalled(add, one), await stalled(add, two)
+        first, second = filled(max_queued=1000), filled(max_queued=1000)
+        small, large = await stalled(add, first), await stalled(add, second)
         for _ in range(20):
-            one.publish("n", BIG)
+            first.publish("n", BIG)
         engine.pressure.enforce()
         await asyncio.sleep(0)
         assert small.record.waiting_bytes > 400_000
         for _ in range(40):
-            two.publish("n", BIG)
+            second.publish("n", BIG)
         engine.pressure.enforce()
-        await eventually(lambda: two.statistics().evicted)
+        await eventually(lambda: second.statistics().evicted)
         await large.until(lambda c: c.over)
         assert large.types[-1] == "client_evicted"
         assert b'"reason":"node_bytes_overflow"' in large.body
         assert large.record.waiting_bytes == 0
-        assert one.statistics().evicted == 0
-        await small.until(lambda c: c.ids == list(range(1, one.last_event_id + 1)))
-    said = [one for one in caplog.records if one.name == "tidegate.stream"]
+        assert first.statistics().evicted == 0
+        await small.until(lambda c: c.ids == list(range(1, first.last_event_id + 1)))
+    said = [record for record in caplog.records if record.name == "tidegate.stream"]
     assert len(said) == 1
 
 

@@ -197,18 +197,18 @@ async def test_random_reader_churn_delivers_exactly_once(engine, seed, monkeypat
 async def test_asgi_responses_share_a_feed():
     channel = filled()
     exchanges = [Exchange() for _ in range(5)]
-    tasks = [one.start(EventStream(channel, one.request)) for one in exchanges]
+    tasks = [exchange.start(EventStream(channel, exchange.request)) for exchange in exchanges]
     await eventually(lambda: len(channel._subscribers) == 1)
     assert channel.statistics().subscribers == 5
     channel.publish("n", "shared")
-    for one in exchanges:
-        await one.until(b'"shared"')
+    for exchange in exchanges:
+        await exchange.until(b'"shared"')
     exchanges[0].disconnect()
     await tasks[0]
     assert channel.statistics().subscribers == 4
     channel.close()
     await asyncio.gather(*tasks)
-    assert all(one.complete for one in exchanges[1:])
+    assert all(exchange.complete for exchange in exchanges[1:])
     assert engine_of_loop().statistics().streams == 0
 
 

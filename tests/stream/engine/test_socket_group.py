@@ -91,13 +91,13 @@ async def test_externally_closed_descriptor_ends_only_its_stream(engine, caplog)
         cut.disconnect()
         assert "already closed by other code" in caplog.text
         # The next descriptors are the same numbers again.
-        one, other = socket.socketpair()
-        with one, other:
+        first, other = socket.socketpair()
+        with first, other:
             os.close(swept.fd)
             channel.publish("n")
             for client in (clients[0], clients[2], clients[4]):
                 await client.until(lambda c: c.ids == [1])
-            for stranger in (one, other):
+            for stranger in (first, other):
                 with pytest.raises(BlockingIOError):
                     stranger.recv(100, socket.MSG_DONTWAIT)
         assert engine.statistics().streams == 3

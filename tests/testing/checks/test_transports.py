@@ -130,9 +130,9 @@ class Misunderstands(Promising):
 
 class Forgets(MemoryTransport):
     async def stop(self, timeout):  # noqa: ASYNC109
-        for one in self._subscriptions:
-            one.dispatcher._queue.clear()
-            one.dispatcher.size = 0
+        for subscription in self._subscriptions:
+            subscription.dispatcher._queue.clear()
+            subscription.dispatcher.size = 0
         await super().stop(timeout)
 
 

@@ -338,7 +338,7 @@ class Signatures(TestCase):
     @override_settings(SESSION_ENGINE="django.contrib.sessions.backends.signed_cookies")
     def test_cookie_sessions_are_bound_to_the_anonymous_visitor(self):
         visitors = Client(), Client()
-        signed = [find_signed(one.get("/cart")) for one in visitors]
+        signed = [find_signed(visitor.get("/cart")) for visitor in visitors]
         visitors[0].get("/cart")  # this changes the cookie
         assert self.is_accepted(signed[0], visitors[0])
         assert not self.is_accepted(signed[0], visitors[1])
@@ -467,7 +467,9 @@ class Configuration(SimpleTestCase):
         ]:
             with override_settings(**changes):
                 found = checks.run_checks(tags=["tidegate"])
-            ids = {one.id.removeprefix("tidegate.") for one in found if one.level > checks.INFO}
+            ids = {
+                check.id.removeprefix("tidegate.") for check in found if check.level > checks.INFO
+            }
             assert ids == expected, changes
 
     @isolate_apps("edge")

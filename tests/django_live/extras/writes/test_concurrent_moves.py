@@ -61,7 +61,7 @@ class ConcurrentMoves(TransactionTestCase):
         Bug.objects.update(severity=1)
 
     def test_subclass_delete_reaches_the_new_channel(self):
-        expected = [f"bugs:{one.team_id}:0 bug.deleted" for one in (self.board, self.other)]
+        expected = [f"bugs:{board.team_id}:0 bug.deleted" for board in (self.board, self.other)]
         with publishes(*expected), uncommitted(self.move_card):
             self.bug.delete()
 

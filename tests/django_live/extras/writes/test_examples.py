@@ -125,7 +125,9 @@ class Statements(TestCase):
             CaptureQueriesContext(connection) as queries,
         ):
             upsert(steps, "done", unique=["plan", "position"])
-        assert not [one for one in queries if " FOR " in one["sql"] and "_step" in one["sql"]]
+        assert not [
+            query for query in queries if " FOR " in query["sql"] and "_step" in query["sql"]
+        ]
 
     def test_key_set_by_pre_save(self):
         with publishes("album:1 album.created", "album:2 album.created"):
@@ -148,10 +150,12 @@ class Statements(TestCase):
         Step.objects.bulk_create(Step(position=n) for n in (3, 4, 1))
         with CaptureQueriesContext(connection) as queries:
             Step.objects.filter(plan=1, position__gt=2).update(position=F("position") - 1)
-        (update,) = [one["sql"] for one in queries if one["sql"].startswith("UPDATE")]
+        (update,) = [query["sql"] for query in queries if query["sql"].startswith("UPDATE")]
         with connection.cursor() as cursor:
             cursor.execute(f"EXPLAIN {update}")
-            plan = dict(zip([one[0] for one in cursor.description], cursor.fetchone(), strict=True))
+            plan = dict(
+                zip([column[0] for column in cursor.description], cursor.fetchone(), strict=True)
+            )
         assert "PRIMARY" not in plan["possible_keys"]
 
     def test_a_failed_write_publishes_nothing(self):
@@ -171,7 +175,7 @@ class Statements(TestCase):
         Step.objects.bulk_create(Step(position=n) for n in range(1000))
         with publishes(*["steps:1 step.deleted"] * 1000), CaptureQueriesContext(connection) as run:
             Step.objects.all().delete()
-        inserts = sum(one["sql"].startswith("INSERT") for one in run)
+        inserts = sum(query["sql"].startswith("INSERT") for query in run)
         assert inserts == (10 if connection.vendor == "sqlite" else 1)
 
     def test_an_error_of_ours_does_not_fail_the_write(self):
@@ -214,7 +218,7 @@ class Statements(TestCase):
         Card.objects.bulk_create(Card(lane=1) for _ in range(5))
         with publishes(*["lane:1 card.updated"] * 5), CaptureQueriesContext(connection) as queries:
             assert Card.objects.update(points=F("points") + 1) == 5
-        (update,) = [one["sql"] for one in queries if one["sql"].startswith("UPDATE")]
+        (update,) = [query["sql"] for query in queries if query["sql"].startswith("UPDATE")]
         assert "WHERE" not in update.partition("RETURNING")[0]
         assert {card.points for card in Card.objects.all()} == {1}
 
@@ -232,13 +236,17 @@ class Statements(TestCase):
         for instance, most in (Comment.objects.create(card=card), 3), (card.board, 1):
             with CaptureQueriesContext(connection) as queries:
                 instance.save()
-            assert sum(one["sql"].startswith("SELECT") for one in queries) <= most + rereads
+            assert sum(query["sql"].startswith("SELECT") for query in queries) <= most + rereads
 
 
 class Relations(TestCase):
     def test_many_to_many(self):
         card, label = Card.objects.create(lane=1), Label.objects.create()
-        for write in card.labels.add, card.labels.remove, lambda one: one.card_set.add(card):
+        for write in (
+            card.labels.add,
+            card.labels.remove,
+            lambda added_label: added_label.card_set.add(card),
+        ):
             with publishes("lane:1 card.updated"):
                 write(label)
         with publishes():
@@ -393,7 +401,7 @@ class Values(TestCase):
         options = {"fields": [], "name": None, "ignore": [], "bulk": True}
         watch = Declaration(Note, ["user:{team}", "user:{team}:billing"], **options)
         with mock.patch("tidegate.capture.django.warnings.list_declarations", return_value=[watch]):
-            assert "tidegate.W004" in [one.id for one in checks.run_checks(tags=["tidegate"])]
+            assert "tidegate.W004" in [check.id for check in checks.run_checks(tags=["tidegate"])]
 
 
 class Commits(TransactionTestCase):
@@ -481,7 +489,7 @@ class Commits(TransactionTestCase):
             "FOREIGN KEY (region_id) REFERENCES writes_region (id) ON DELETE CASCADE)"
         )
         self.addCleanup(execute, "DROP TABLE writes_probe")
-        (warning,) = [one for one in checks.run_checks() if one.id == "tidegate.W005"]
+        (warning,) = [check for check in checks.run_checks() if check.id == "tidegate.W005"]
         assert "'writes_region' changes 'writes_probe'" in warning.msg
         site = Site.objects.create(owner=1)
         Probe.objects.create(pk=1, site=site, region=Region.objects.create())

@@ -104,7 +104,9 @@ class Writer:
         card.save(update_fields=self.random.choice([None, ["points"], ["board", "points"]]))
 
     def write_update(self):
-        values = {name: one for name, one in self.values().items() if self.small() < 2}
+        values = {
+            name: field_value for name, field_value in self.values().items() if self.small() < 2
+        }
         self.choose_cards().update(**values | {"points": self.fresh()})
 
     def write_inherited(self):

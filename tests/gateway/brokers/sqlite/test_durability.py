@@ -46,9 +46,10 @@ async def assert_migrates(path):
     async with opened(path, clock=lambda: NOW) as broker:
         page = await broker.history("a")
         assert (page.epoch, page.head.position) == ("8cead84d941870a4", "0001dCHGR0V0wzYB")
-        assert [(one.payload, one.version, one.tags) for one in page.publications] == [
-            (b'{"data":%d}' % n, n, {"t": "v"}) for n in range(3, 8)
-        ]
+        assert [
+            (publication.payload, publication.version, publication.tags)
+            for publication in page.publications
+        ] == [(b'{"data":%d}' % n, n, {"t": "v"}) for n in range(3, 8)]
         assert (await broker.get_snapshot("a")).state == b"[7]"
         retry, old, new = await broker.publish(
             [request(idempotency_key="k1"), request(version=7), request()]
@@ -159,7 +160,7 @@ async def test_a_full_disk_stays_readable_and_recovers(path, disk, remedy):
             *(gateway.publish("a", "t", "x" * 50_000) for _ in range(400)), return_exceptions=True
         )
         assert "the disk is full" in str(results[-1])
-        stored = [one.id for one in results if not isinstance(one, BrokerUnavailable)]
+        stored = [result.id for result in results if not isinstance(result, BrokerUnavailable)]
         assert len(stored) > 150
         assert not gateway.node.healthy
     now += 7200

@@ -62,9 +62,9 @@ async def test_nodes_that_start_and_publish_at_once_see_one_order(start, history
         for number in range(index, 30, 3):
             await nodes[index].publish("a", "said", number)
 
-    async with nodes[0].subscribe("a") as one, nodes[1].subscribe("a") as other:
+    async with nodes[0].subscribe("a") as first, nodes[1].subscribe("a") as other:
         await asyncio.gather(*map(publish, range(3)))
-        seen = await take(one, 30)
+        seen = await take(first, 30)
         assert await take(other, 30) == seen
     assert sorted(seen) == list(range(30))
 
@@ -87,9 +87,9 @@ def test_shared_is_true_or_false(path):
 
 
 async def test_node_behind_the_log_reads_the_history(path, start):
-    one, other = await start(), await start()
+    first, other = await start(), await start()
     query(path, "CREATE TRIGGER expire AFTER INSERT ON log_v1 BEGIN DELETE FROM log_v1; END")
-    async with one.subscribe("a") as events:
+    async with first.subscribe("a") as events:
         await other.publish("a", "said", 1)
         assert await take(events, 1) == [1]
 
@@ -115,9 +115,9 @@ async def test_sweep_spares_the_channels_of_other_processes(path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["history.db", "history.db*"])
 async def test_deleted_file_is_created_again(path, start, pattern):
-    one, other = await start(presence_ttl=3), await start(presence_ttl=3)
-    await one.revoke(user="ada")
-    async with one.subscribe("a") as events, asyncio.timeout(60):
+    first, other = await start(presence_ttl=3), await start(presence_ttl=3)
+    await first.revoke(user="ada")
+    async with first.subscribe("a") as events, asyncio.timeout(60):
         await other.publish("a", "said", 1)
         await take(events, 1)
         for file in path.parent.glob(pattern):

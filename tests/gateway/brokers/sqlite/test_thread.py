@@ -24,9 +24,9 @@ class Bench:
 
     def do(self, jobs):
         self.happened.append(len(jobs))
-        return [self.one(job) for job in jobs]
+        return [self.run_job(job) for job in jobs]
 
-    def one(self, job):
+    def run_job(self, job):
         try:
             return job.work()
         except LookupError as error:
@@ -196,8 +196,8 @@ async def test_separate_handoffs_share_an_iteration_budget(wide, turns):
         job = Job(lambda: None, finish=lambda _, number=number: turns.note(number), items=30)
         given.append((job, None))
     # As the thread does it, twice and more within one turn of the loop, the queue empty between.
-    for one in given:
-        wide._take_outcomes([one])
+    for outcome in given:
+        wide._take_outcomes([outcome])
     assert turns.order == [0, 1]
     await eventually(lambda: turns.order == list(range(6)))
     assert max(turns.counts) <= 2
