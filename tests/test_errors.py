@@ -1,4 +1,4 @@
-"""The tree of exceptions: what each one is, carries and says."""
+"""The exception hierarchy: each error's base classes, attributes and message."""
 
 import pickle
 import re

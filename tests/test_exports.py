@@ -1,4 +1,4 @@
-"""What each module exports, and what an import leaves behind: nothing."""
+"""Each module's exports, and the absence of side effects at import."""
 
 import importlib
 import inspect
@@ -190,7 +190,7 @@ for thing, then in zip(watched, before, strict=True):
         ("uvicorn", "tidegate.server", "server"),
     ],
 )
-def test_a_missing_extra_is_named_with_the_command_that_brings_it(missing, wanted, extra):
+def test_a_missing_extra_names_its_install_command(missing, wanted, extra):
     out = run_python(
         f"""
 import sys
@@ -209,7 +209,7 @@ except ImportError as error:
 
 @pytest.mark.slow
 def test_testing_helpers_need_no_extras():
-    """Only the contract of brokers stands on the gateway."""
+    """Only the broker contract depends on the gateway."""
     out = run_python(
         """
 import sys

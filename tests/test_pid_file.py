@@ -1,4 +1,4 @@
-"""A PID file is believed as long as its process lives, and nobody else's is."""
+"""A PID file is trusted only while its process runs, and only if it is the user's own."""
 
 import os
 import subprocess

@@ -59,7 +59,7 @@ TESTS = [
 
 
 def argv(command):
-    """A shell line as arguments, its program taken from beside this interpreter."""
+    """Split a shell line into arguments, using the program from this interpreter's environment."""
     program, *arguments = shlex.split(command)
     return [str(Path(sys.executable).with_name(program)), *arguments]
 
@@ -118,7 +118,7 @@ def test_examples_of_the_readme_are_short(page):
 
 
 def event_of(lines):
-    """Read one frame, heartbeats and retry passed over: its id, type and envelope."""
+    """Read one frame, skipping heartbeats and retry, and return its id, type and envelope."""
     fields = {}
     for line in lines:
         if not line and "data" in fields:
@@ -130,7 +130,7 @@ def event_of(lines):
 
 @contextlib.contextmanager
 def served(name, folder):
-    """Serve an example by the command behind it; its URL."""
+    """Serve an example with the command that follows it on the page, and yield its URL."""
     fence, command = next((f, following) for f, following in FOLLOWED if f.name == name)
     (folder / name).write_text(fence.text, encoding="utf-8")
     with serve_command(

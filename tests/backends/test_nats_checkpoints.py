@@ -168,7 +168,7 @@ async def test_one_of_two_writers_wins(target):
     assert await target.stored() == [int((await target.read()).value)]
 
 
-async def test_a_restore_during_an_append_keeps_the_rest_out(target):
+async def test_a_restore_during_an_append_rejects_the_remaining_items(target):
     target.server.back_up()
     first, items = await target.read(), [target.item(n, size=80_000) for n in range(100)]
     task = asyncio.create_task(target.append(items, first, "1"))

@@ -66,7 +66,7 @@ async def browser(anyio_backend):
 
 @pytest.fixture
 async def page(browser):
-    """An empty page in a profile of its own; it is closed, with its streams, at the end."""
+    """An empty page in its own browser profile. Teardown closes it and its streams."""
     context = await browser.new_context(reduced_motion="reduce")  # no animation frames
     context.set_default_timeout(20_000)
     yield await context.new_page()

@@ -1,4 +1,4 @@
-"""Chromium's own EventSource on several channels at once, through cuts and restarts."""
+"""Chromium's own EventSource on several channels at once, through disconnects and restarts."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ class Node:
     """A server process whose channels are in a folder, and its successors on the same port.
 
     Attributes:
-        proxy: where pages find it.
-        published: for each channel the data of its events, in order.
-        epochs: for each channel its epoch, which no restart changes.
+        proxy: the proxy that pages connect to.
+        published: the data of each channel's events, in order.
+        epochs: each channel's epoch, which no restart changes.
     """
 
     def __init__(self, folder, stack):
@@ -47,7 +47,7 @@ class Node:
         self.epochs = {}
 
     def start(self):
-        """Begin the first life, or the next one."""
+        """Start or restart the server."""
         # Pages come back soon.
         env = {"TIDEGATE__GATEWAY__RETRY_MS": "500"}
         served = self._stack.enter_context(
@@ -63,12 +63,12 @@ class Node:
         )
 
     def end(self, how):
-        """Send a signal, and wait until it has ended."""
+        """Send a signal, and wait until the process has exited."""
         self.process.send_signal(how)
         self.process.wait(20)
 
     def publish(self, count, channels=ROOMS, **fields):
-        """Publish so many events, the channels in turn, in requests of up to 50."""
+        """Publish events to the channels in turn, in requests of up to 50."""
         events = []
         for _ in range(count):
             channel = channels[self._number % len(channels)]
@@ -108,7 +108,7 @@ def stream(*channels, **query):
 
 
 def check_chain(events):
-    """Each event of a channel names the one before."""
+    """Check that each event of a channel links to the previous one."""
     for before, event in pairwise(events):
         assert event["prev"] == before["id"]
 
@@ -230,7 +230,7 @@ async def test_tag_filter_delivers_matching_events_once(node, watched):
     wanted = {}
 
     def publish(count):
-        """Publish events of which a third is wanted."""
+        """Publish events, a third of which match the filter."""
         for _ in range(0, count, 30):
             node.publish(10, tags={"lang": "de"})
             before = {channel: len(data) for channel, data in node.published.items()}

@@ -1,4 +1,4 @@
-"""Chromium as the judge: of the cases that the decoder is held to, and of the encoder's bytes."""
+"""Chromium confirms the decoder's conformance cases, and parses the encoder's output."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ READ = """
 
 @pytest.fixture
 async def judge(page):
-    """What the browser makes of a stream: chunks in, events out."""
+    """Return the events that the browser parses from these chunks."""
     chunks = []
 
     def script(peer):

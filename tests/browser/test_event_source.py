@@ -38,7 +38,7 @@ def service():
 
 @pytest.fixture
 def proxy(service):
-    """In front of the server: the page and its stream come from here."""
+    """A proxy in front of the server, which serves the page and its stream."""
     with proxy_to(service.address) as proxy:
         yield proxy
 

@@ -1,4 +1,4 @@
-"""A guess of the blocks' script never stops an update silently, and spares an innocent page."""
+"""The block script's heuristics never stop an update silently, and have no false positives."""
 
 import re
 import shutil
@@ -182,7 +182,7 @@ async def test_a_rejected_form_is_held_whole_until_it_is_reset(desk, page, kind)
 
 
 @pytest.mark.long
-async def test_error_markup_holds_a_form_although_its_values_come_back(desk, page):
+async def test_error_markup_holds_a_form_although_its_values_are_returned(desk, page):
     await desk.open("editor")
     await submit(desk, "list", "bad oak", error="is-invalid")
     await desk.change({1: "bad oak", 2: "fir"})
@@ -330,7 +330,7 @@ async def test_a_cached_refresh_is_applied_but_not_live(desk, page):
 
 
 @pytest.mark.long
-async def test_an_etag_is_no_cache(desk, page):
+async def test_an_etag_is_not_taken_for_a_cache(desk, page):
     await desk.open("etag/around")
     await desk.change({})
     await page.wait_for_function("refreshes > 1")
@@ -338,7 +338,7 @@ async def test_an_etag_is_no_cache(desk, page):
 
 
 @pytest.mark.long
-async def test_a_server_that_knows_no_echo_is_no_cache(desk, page):
+async def test_a_server_without_the_echo_header_is_not_taken_for_a_cache(desk, page):
     async def remove_echo(route):
         html = await (await route.fetch()).text()
         body = re.sub(r"(<!--tidegate-html [^>]*) \S*-->", r"\1-->", html)
@@ -352,7 +352,7 @@ async def test_a_server_that_knows_no_echo_is_no_cache(desk, page):
 
 
 @pytest.mark.long
-async def test_a_proxy_that_removes_the_echo_header_is_no_cache(desk, page):
+async def test_a_proxy_that_removes_the_echo_header_is_not_taken_for_a_cache(desk, page):
     async def remove_header(route):
         headers = dict(route.request.headers)
         del headers["tidegate-echo"]

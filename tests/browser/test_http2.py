@@ -54,7 +54,7 @@ class Node:
 
     @property
     def streams(self):
-        """How many are open."""
+        """The number of open streams."""
         return self._http.get("/v1/channels/room").json()["subscribers"]
 
 
@@ -106,7 +106,7 @@ async def test_over_http_2_seven_tabs_of_one_site_are_live(node, proxy, tabs):
         assert page.states == ["open"]
 
 
-async def test_a_node_that_speaks_http_2_itself_serves_seven_tabs(tabs, tmp_path):
+async def test_a_node_with_native_http_2_serves_seven_tabs(tabs, tmp_path):
     certificate, key = make_certificate(tmp_path)
     encrypted = ("--tls-cert", str(certificate), "--tls-key", str(key))
     with serve_process("--dev", "--http2", *encrypted) as node:
@@ -145,7 +145,7 @@ async def test_http1_seventh_tab_waits_for_a_connection(node, tabs, tmp_path):
 
 
 @pytest.mark.backends
-async def test_through_restarts_of_proxy_and_node_each_event_comes_once(node, proxy, tabs, request):
+async def test_each_event_arrives_once_through_proxy_and_node_restarts(node, proxy, tabs, request):
     page = Watched(tabs[0], TYPES)
     await page.open(proxy.url, STREAM)
     await page.until_type("stream_open")
@@ -168,7 +168,7 @@ async def test_through_restarts_of_proxy_and_node_each_event_comes_once(node, pr
 
 @pytest.mark.backends
 async def test_short_config_fails_permanently_during_node_outage(node, tabs, tmp_path):
-    """As every proxy does by itself; docs/operations/deploy.md says so."""
+    """That is every proxy's default behaviour, as docs/operations/deploy.md says."""
     with run_proxy("nginx/short.conf", tmp_path, node.address) as proxy:
         page = Watched(tabs[0], TYPES)
         await page.open(proxy.url, STREAM)

@@ -1,4 +1,4 @@
-"""Whatever two users do, no guess of Tidegate's silently stops an update.
+"""Whatever two users do, no heuristic of Tidegate's silently stops an update.
 
 Once the site is quiet, each block equals a fresh render. The only exceptions are those that the
 test has caused: a draft, a rejected form, an open editor, or a block whose template has changed.
@@ -67,7 +67,7 @@ READ = """(html) => {
 
 @dataclass
 class Edit:
-    """What the test knows about a form that a user has touched."""
+    """The test's record of a form that a user has edited."""
 
     value: str
     is_saved: bool = False

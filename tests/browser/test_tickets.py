@@ -1,4 +1,4 @@
-"""Chromium's own EventSource with a ticket: it comes back as often as it likes, until revoked."""
+"""Chromium's own EventSource reconnects with the same ticket until that is revoked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A page of a real browser that follows a stream, and what it saw of it."""
+"""A browser page that follows a stream and records its events."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ class Watched:
     """A page that follows a stream with an EventSource.
 
     Args:
-        page: a page of Playwright.
+        page: a Playwright page.
         types: the event types that it listens to.
 
     Attributes:
-        seen: the envelopes of all that came up to the last wait, each with the page's cursor.
-        states: what became of the connection, up to the last wait.
+        seen: the envelopes received up to the last wait, each with the page's cursor.
+        states: the connection's state changes, up to the last wait.
     """
 
     def __init__(self, page, types):
@@ -49,7 +49,7 @@ class Watched:
         await self._page.evaluate(FOLLOW, [path, self._types])
 
     async def until(self, condition, *arguments):
-        """Wait until a JavaScript function of the page holds."""
+        """Wait until a JavaScript predicate is true in the page."""
         await self._page.wait_for_function(condition, arg=list(arguments), polling=10)
         # As text: Playwright takes objects over one by one.
         fresh, self.states = json.loads(

@@ -1,4 +1,4 @@
-"""Which jobs run on which server and driver, and in which tier."""
+"""The matrix of twin jobs: their servers, drivers and tiers."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What the twins cannot show: added statements, locks, schema changes and our own errors."""
+"""Effects that twins cannot show: added statements, locks, schema changes and our own errors."""
 
 from concurrent.futures import ThreadPoolExecutor
 

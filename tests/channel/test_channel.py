@@ -75,7 +75,7 @@ def test_options_are_checked(option):
     Channel(**{option: 1})
 
 
-def test_a_ring_that_is_too_large_is_clamped_with_a_warning_at_the_caller():
+def test_an_oversized_ring_is_clamped_with_a_warning_at_the_caller():
     with pytest.warns(UserWarning, match="1000000 is used") as caught:
         channel = Channel(ring_size=2_000_000)
     assert channel.ring_size == 1_000_000
@@ -374,11 +374,11 @@ def test_a_failing_diagnostic_machinery_does_not_fail_the_publish(caplog):
 
 
 class Panic(BaseException):
-    """What PyO3 raises when Rust code fails: no `Exception`."""
+    """Like the panic that PyO3 raises when Rust code fails, this is not an `Exception`."""
 
 
 class Model:
-    """Its serializer does what the test says."""
+    """A model whose serializer the test supplies."""
 
     def __init__(self, act):
         self.act = act

@@ -1,4 +1,4 @@
-"""What must hold when it matters: many joins, a stalled reader, bounded memory."""
+"""A channel under stress: many joins, a stalled reader and bounded memory."""
 
 import asyncio
 import random

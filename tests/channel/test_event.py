@@ -164,7 +164,7 @@ def test_unencodable_event_is_replaced_under_same_id(make):
     assert made.type == "t"
 
 
-def test_an_unsound_type_is_replaced_and_shown_escaped():
+def test_an_invalid_type_is_replaced_and_shown_escaped():
     made = event({"fine": 1}, kind="a\nb", sound=False)
     assert json.loads(made.to_json())["data"] == {"type": "a\\nb"}
     assert made.wire_type == "event_unserializable"
@@ -191,13 +191,13 @@ def test_unserializable_event_is_reported_once():
     assert not made.claim_report()
 
 
-def test_an_unsound_event_is_known_at_once():
+def test_an_invalid_event_is_detected_immediately():
     made = event(1, kind="a b", sound=False)
     assert made.claim_report()
     assert not made.claim_report()
 
 
-def test_a_sound_event_is_never_reported():
+def test_a_valid_event_is_never_reported():
     made = event(1)
     made.to_json()
     assert made.serializable
@@ -237,7 +237,7 @@ def test_any_other_timestamp_is_replaced(stamp):
 
 
 @pytest.mark.parametrize("meta", [None, [], [("a", 1)], "x", 3, {}])
-def test_meta_that_is_no_dict_is_ignored(meta):
+def test_non_dict_meta_is_ignored(meta):
     assert stamped_meta(meta, 5) == {"serverTimestamp": 5}
 
 

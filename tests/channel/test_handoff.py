@@ -20,7 +20,7 @@ def test_a_call_survives_a_loop_that_closes_in_the_middle_of_it():
     assert seen == [(1,)]
 
 
-async def test_over_its_bound_a_call_is_dropped(monkeypatch):
+async def test_a_call_is_dropped_when_the_queue_is_full(monkeypatch):
     monkeypatch.setattr(handoff, "_MAX_PENDING", 2)
     seen = []
     made = Handoff(seen.append)
@@ -48,7 +48,7 @@ async def test_a_burst_runs_in_order_and_in_slices():
 
 
 class Loop:
-    """Keeps what it is to call, until it is told to."""
+    """An event loop stub that queues callbacks until the test runs them."""
 
     def __init__(self):
         self.calls = []
@@ -87,7 +87,7 @@ def test_handoff_idles_and_wakes_again(count):
 
 def test_call_while_going_idle_is_not_lost():
     class Raced(deque):
-        """Another thread appends between the look that found nothing and the flag."""
+        """Another thread appends after the queue was found empty, and before the flag is set."""
 
         raced = False
 

@@ -20,7 +20,7 @@ def test_anything_but_an_integer_is_a_type_error(value):
         checked_integer("n", value, 0)
 
 
-def test_a_number_below_the_lowest_is_a_value_error():
+def test_a_number_below_the_minimum_is_a_value_error():
     with pytest.raises(ValueError, match=r"^n must be at least 2, not 1$"):
         checked_integer("n", 1, 2)
 

@@ -18,7 +18,7 @@ def test_a_new_ring_is_empty_and_begins_at_one():
     assert (ring.first, ring.last, ring.bytes, len(ring), ids(ring)) == (1, 0, 0, 0, [])
 
 
-def test_over_its_capacity_the_oldest_is_dropped():
+def test_a_full_ring_drops_the_oldest_event():
     ring = Ring(3)
     for i in range(1, 6):
         ring.append(event(i))

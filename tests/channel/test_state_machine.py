@@ -1,4 +1,4 @@
-"""`Channel` against a model that is as simple as the words of docs/reference/channel.md."""
+"""`Channel` compared with a simple model of docs/reference/channel.md."""
 
 import asyncio
 from collections import Counter

@@ -204,7 +204,7 @@ def test_finalizers_stay_quiet_at_the_interpreters_exit():
     subscription.abort()
 
 
-async def test_a_consumer_whose_loop_is_gone_neither_breaks_publish_nor_close():
+async def test_a_consumer_with_a_closed_loop_breaks_neither_publish_nor_close():
     channel = Channel(max_queued=2)
     loop = asyncio.new_event_loop()
     subscription = channel.subscribe()

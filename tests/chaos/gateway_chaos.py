@@ -1,7 +1,7 @@
-"""Clients on two nodes over one store on a bad day, and what they must never see.
+"""Checks the streams of clients on two nodes that share a faulty store.
 
-The store knows what truly happened: which event was appended behind which. Each client's streams
-are held against that, so a position that was handed out twice deceives a client but not this.
+The store records the true predecessor of each event, and each client's streams are compared with
+that record. So the check notices a position that was issued twice, which a client cannot.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ NAMESPACES = Namespaces(
 
 
 def bad_day():
-    """Everything at once."""
+    """All faults at once."""
     return StoreFaults(
         messages=MessageFaults(lose=0.05, delay=0.1, double=0.05, swap=0.05, max_delay=0.4),
         latency=0.03,
@@ -59,7 +59,7 @@ def bad_day():
 
 
 def bad_relay():
-    """Messages between the nodes travel badly; the history is whole, and calls work."""
+    """Faults in the messages between nodes only. The history is intact, and calls succeed."""
     return StoreFaults(
         messages=MessageFaults(lose=0.1, delay=0.2, double=0.1, swap=0.1, max_delay=0.5),
         latency=0.02,
@@ -68,7 +68,7 @@ def bad_relay():
 
 @dataclass
 class Outcome:
-    """What a run came to."""
+    """The result of a run."""
 
     seed: int
     problems: list[str]
@@ -90,7 +90,7 @@ class Outcome:
 
 
 class Truth:
-    """Which events were appended at which place."""
+    """Records the position at which each event was appended."""
 
     def __init__(self, store):
         self._store = store
@@ -107,7 +107,7 @@ class Truth:
 
 
 class Client(StreamWatch):
-    """A client whose streams are held against the truth."""
+    """A client whose streams are compared with `Truth`."""
 
     def __init__(self, name, truth, digest):
         super().__init__()
@@ -151,7 +151,7 @@ class Client(StreamWatch):
 
 
 class _Errors(logging.Handler):
-    """What a node logs as an error is one."""
+    """Records each error that a node logs as a problem of the run."""
 
     def __init__(self, problems):
         super().__init__(logging.ERROR)
@@ -163,19 +163,19 @@ class _Errors(logging.Handler):
 
 @dataclass
 class Chaos:
-    """One run.
+    """One chaos run.
 
     Args:
-        seed: of everything.
-        faults: how bad the day is.
-        publishes: how many events.
-        clients: how many.
+        seed: the seed of all random choices.
+        faults: the faults to inject.
+        publishes: the number of events.
+        clients: the number of clients.
         names: the channels.
-        restarts: nodes end, and others take their place.
+        restarts: whether nodes are stopped and replaced.
         random_bytes: see `FaultyStore`.
-        settle_seconds: how long clients may take to come to the heads once all is well.
+        settle_seconds: how long clients may take to reach the heads after the faults stop.
 
-    It is the same again for the same arguments, in one process or another.
+    The same arguments reproduce the run, in any process.
     """
 
     seed: int
@@ -188,7 +188,7 @@ class Chaos:
     settle_seconds: float = 120.0
 
     def run(self):
-        """Run it in simulated time, and return what it came to."""
+        """Run in simulated time, and return the outcome."""
         logger = logging.getLogger("tidegate.gateway")
         level, propagate = logger.level, logger.propagate
         self.problems = []
@@ -396,7 +396,7 @@ class Chaos:
     # -- the end ---------------------------------------------------------------------------
 
     async def _settle(self, watches):
-        """All is well now: every client has to come to the head of all of its channels."""
+        """With the faults stopped, every client must reach the head of each of its channels."""
         loop = asyncio.get_running_loop()
         end = loop.time() + self.settle_seconds
         while behind := [text for watch in watches for text in self._behind(watch)]:

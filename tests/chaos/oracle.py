@@ -5,7 +5,7 @@ from enum import IntEnum
 
 
 class Loss(IntEnum):
-    """What a fault does to the broker's data, and hence what clients may see."""
+    """The data that a fault costs the broker, which determines what clients may see."""
 
     NONE = 0
     """No client may receive a resync."""

@@ -1,4 +1,4 @@
-"""Each event once, in order, or a resync: whatever the store and the messages do.
+"""Under store and message faults, a client receives each event once and in order, or a resync.
 
 A failing seed is run again with ``TIDEGATE_CHAOS_SEEDS=7 pytest tests/chaos``; more of them with
 ``TIDEGATE_CHAOS_SEEDS=100-200``.
@@ -38,14 +38,14 @@ def test_no_silent_gap_under_faults(seed):
 
 @pytest.mark.parametrize("seed", seeds("20-24"))
 def test_no_silent_gap_with_small_rings(seed, monkeypatch):
-    """With a ring of a few events all that a client missed comes from the history."""
+    """With a ring of a few events, a client's missed events all come from the history."""
     monkeypatch.setattr(ring, "RING_EVENTS", 4)
     outcome = Chaos(seed).run()
     assert not outcome.problems, str(outcome)
 
 
 @pytest.mark.parametrize("seed", seeds("0-5"))
-def test_lost_late_doubled_and_reordered_messages_are_healed_unnoticed(seed):
+def test_lost_late_duplicate_and_reordered_messages_are_repaired_without_a_resync(seed):
     outcome = Chaos(seed, faults=bad_relay(), names=KEPT).run()
     assert not outcome.problems, str(outcome)
     assert outcome.resyncs == {}, str(outcome)
@@ -101,7 +101,7 @@ def test_a_ring_that_is_kept_after_a_resync_is_caught(seed, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", DETECTION_SEEDS)
-def test_a_join_that_checks_nothing_is_caught(seed, monkeypatch):
+def test_an_unchecked_join_is_caught(seed, monkeypatch):
     monkeypatch.setattr(ChannelFollower, "_next", ChannelFollower._go_live)
     assert any("a silent gap" in problem for problem in caught(seed))
 

@@ -1,4 +1,4 @@
-"""The command line as a user runs it: in a process of its own."""
+"""Runs the command line in a subprocess, as a user does."""
 
 import os
 import signal
@@ -21,7 +21,7 @@ eventually = partial(servers.eventually, seconds=SECONDS)
 
 
 def nowhere():
-    """Return the URL of a port that nobody listens on."""
+    """Return the URL of a port without a listener."""
     return f"http://127.0.0.1:{free_port()}"
 
 
@@ -41,7 +41,7 @@ def environment(url=None, **more):
 
 
 def tidegate(*arguments, url=None, stdin=b"", **env):
-    """Run the command line to its end and return what it did, in text."""
+    """Run the command line until it exits, and return its status and its output as text."""
     done = subprocess.run(
         [*COMMAND, *map(str, arguments)],
         input=stdin,
@@ -56,7 +56,7 @@ def tidegate(*arguments, url=None, stdin=b"", **env):
 
 
 def redirected(redirections, *arguments, url=None, stdin=b""):
-    """Run the command line to its end from a shell, with redirections as the shell writes them."""
+    """Run the command line until it exits, in a shell and with these shell redirections."""
     done = subprocess.run(
         ["/bin/sh", "-c", f'exec "$@" {redirections}', "sh", *COMMAND, *map(str, arguments)],
         input=stdin,
@@ -72,9 +72,9 @@ def redirected(redirections, *arguments, url=None, stdin=b""):
 
 @contextmanager
 def process(*arguments, url=None, **env):
-    """Run the command line until the block ends; its pipes are the test's.
+    """Run the command line with pipes until the block ends.
 
-    It hears Ctrl-C, though a shell that runs the tests in the background had them ignore it.
+    It handles Ctrl-C even if the tests inherited an ignored SIGINT from a background shell.
     """
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
@@ -98,7 +98,7 @@ def process(*arguments, url=None, **env):
 
 
 def end_of(popen):
-    """Wait for the end of a process; return its status and what it wrote to stderr."""
+    """Wait for a process to exit, and return its status and its stderr."""
     popen.stdin.close()
     status = popen.wait(SECONDS)
     stderr = popen.stderr.read().decode()
@@ -107,7 +107,7 @@ def end_of(popen):
 
 
 def gone(pid):
-    """Tell whether a process has ended, waited for or not."""
+    """Return whether a process has exited, even if it is still a zombie."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

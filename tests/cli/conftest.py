@@ -1,4 +1,4 @@
-"""A server to talk to, and the command line in the process of the tests."""
+"""A server for the commands, and a way to run them in the test process."""
 
 import hashlib
 import sys
@@ -13,7 +13,7 @@ from tidegate.server import ServerSettings, create_app
 
 
 class Served:
-    """A server in a thread, and a look into its sessions."""
+    """A server in a thread, with access to its sessions."""
 
     def __init__(self, url, app):
         self.url = str(url)
@@ -42,7 +42,7 @@ class Served:
         return [(event.type, event.data) for event in self.events(session_id)]
 
     def publish(self, session_id, *pairs):
-        """Publish all at once; the session is made if there is none."""
+        """Publish the events in one batch, creating the session if needed."""
 
         def write(sessions):
             for kind, data in pairs:
@@ -55,7 +55,7 @@ class Served:
         return self._served.call(lambda: function(self._app.state.gateway))
 
     def history(self, channel):
-        """Return all events of a channel, in order: type, and what their payload says."""
+        """Return the type and decoded payload of each event of a channel, in order."""
         page = self.call_gateway(lambda gateway: gateway.history(channel, limit=1000))
         return [
             (publication.type, msgspec.json.decode(publication.payload))
@@ -67,7 +67,7 @@ class Served:
         return [(kind, payload.get("data")) for kind, payload in self.history(channel)]
 
     def publish_to(self, channel, *pairs, **options):
-        """Publish to a channel, one after the other; return what the gateway says of the last."""
+        """Publish events to a channel one by one, and return the last result."""
         for kind, data in pairs:
             published = self.call_gateway(
                 lambda gateway, kind=kind, data=data: gateway.publish(
@@ -112,7 +112,7 @@ def channel(request):
 
 @dataclass(frozen=True)
 class Done:
-    """What a command did."""
+    """The result of a command."""
 
     returncode: int
     stdout: str

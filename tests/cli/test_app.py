@@ -1,4 +1,4 @@
-"""The program as a whole: its help, its errors, its exit statuses."""
+"""The top-level command: help, errors and exit statuses."""
 
 import subprocess
 import sys
@@ -37,7 +37,7 @@ def test_help_works_in_ascii_encoding():
     assert "--from-start" in done.stdout
 
 
-def test_the_version(capfd):
+def test_version_is_printed(capfd):
     assert run(["--version"]) == 0
     assert capfd.readouterr().out.startswith("tidegate 0.")
 

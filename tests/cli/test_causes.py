@@ -1,4 +1,4 @@
-"""What a 401 and a missing server mean, in words."""
+"""The error messages for a 401 and for an unreachable server."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Commands run for real: their output as it comes, their end, their signals."""
+"""Child processes: streaming their output, their exit, and signals."""
 
 import asyncio
 import os
@@ -121,7 +121,7 @@ TALKER = python(
 
 @pytest.fixture
 async def talker():
-    """An `Output` whose talker is killed at the end, should it be there still."""
+    """An `Output` whose child process is killed at teardown if it still runs."""
     output = Output()
     yield output
     pid = int(output.data[2].replace(b".", b""))

@@ -1,4 +1,4 @@
-"""Styles only where they are wanted, and a stdout that nobody reads is no error."""
+"""Console output: when it is styled, and how a closed stdout is handled."""
 
 import asyncio
 import io

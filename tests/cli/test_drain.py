@@ -1,4 +1,4 @@
-"""``tidegate drain``: the server that is meant ends in good order, or one sentence says why not."""
+"""``tidegate drain`` stops the selected server gracefully, or prints a one-line error."""
 
 import signal
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
-    """Where this test's servers are, and no others."""
+    """A folder for the PID files of this test's servers only."""
     found = tmp_path / "run"
     found.mkdir(mode=0o700)
     monkeypatch.setattr(pid_file, "default_folders", lambda: [found])

@@ -1,4 +1,4 @@
-"""The echo writes in order from a thread, and a reader that is gone or slow stops nothing."""
+"""The echo thread writes in order, and survives a closed or slow reader."""
 
 import asyncio
 import errno

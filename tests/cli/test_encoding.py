@@ -1,4 +1,4 @@
-"""Input as Windows saves it."""
+"""Decoding input in the encodings that Windows uses."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Output comes out as lines, whatever the chunks, and never as an unbounded one."""
+"""Output is split into lines of bounded length, however it is chunked."""
 
 import itertools
 

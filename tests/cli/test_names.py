@@ -1,4 +1,4 @@
-"""What can stand on a command line, and what is said about the rest."""
+"""Validation of targets, URLs and tags on the command line."""
 
 import pytest
 from hypothesis import given

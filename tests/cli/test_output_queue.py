@@ -1,4 +1,4 @@
-"""Output waits in order, within bounds, and what is lost is counted and announced."""
+"""The output queue is ordered and bounded, and counts and reports dropped lines."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""The sender publishes what waits, and what happens when the server does not take it."""
+"""The sender publishes queued output, and handles outages and rejections."""
 
 import asyncio
 
@@ -17,7 +17,7 @@ def line(number):
 
 
 class Rig:
-    """A sender, the server at its other end, and a clock that only the waits move."""
+    """A sender, its server, and a fake clock that advances only during waits."""
 
     def __init__(self, *answers, retry_timeout=10.0, **bounds):
         self.answers = list(answers)  # an exception, or None for success; then success for ever

@@ -1,4 +1,4 @@
-"""``tidegate pipe``: real commands, a real server, and what happens when either is difficult."""
+"""``tidegate pipe`` with real commands and a real server, including failures of both."""
 
 import asyncio
 import contextlib
@@ -62,7 +62,7 @@ async def ended(running):
 
 
 class Captured:
-    """Tells whether a text has been written to stdout, in pieces or not."""
+    """Detects a text on stdout, even if it was written in pieces."""
 
     def __init__(self, capfd, text):
         self.capfd = capfd
@@ -115,7 +115,7 @@ def test_lines_of_both_streams_and_the_exit_status_last(served, session_id, cli)
 
 
 @pytest.mark.slow
-def test_lines_are_numbered_and_bear_the_name_of_their_run(served, session_id, cli):
+def test_lines_carry_their_number_and_run_id(served, session_id, cli):
     for _ in range(2):
         cli("pipe", f"session/{session_id}", "--", "printf", "a\nb\n", url=served.url)
     events = [event for event in served.events(session_id) if event.type == "output"]
@@ -131,7 +131,7 @@ def test_options_after_dashes_go_to_command(served, session_id, cli):
     assert lines_of(served.pairs(session_id)) == ["--quiet", "--", "-n", "--url=x"]
 
 
-def test_text_of_every_kind_arrives(served, session_id, cli):
+def test_any_text_is_published(served, session_id, cli):
     source = (
         "import os\n"
         "os.write(1, b'crlf\\r\\n\\n\\xff\\xfe\\n' + '€'.encode()[:1])\n"
@@ -208,7 +208,7 @@ async def test_lines_are_published_while_running(served, session_id, fifo, capfd
 
 
 def catching(number):
-    """A shell and its child; both are of the group, and only the child reacts to the signal."""
+    """A shell and its child in one process group. Only the child handles the signal."""
     source = (
         "import os, signal, sys, time\n"
         "def bye(number, frame):\n"
@@ -373,7 +373,7 @@ def test_rejected_token_prevents_the_command(session_id, cli, tmp_path):
 
 
 class Stubborn:
-    """An app that makes sessions, and answers publishes only as it is told."""
+    """An app that creates sessions, and gives scripted responses to publishes."""
 
     def __init__(self):
         self.status = 503

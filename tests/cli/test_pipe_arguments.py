@@ -1,4 +1,4 @@
-"""Whose option is it: that of pipe, or that of the command it runs?"""
+"""Separating the options of ``tidegate pipe`` from those of the command that it runs."""
 
 import pytest
 

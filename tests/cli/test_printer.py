@@ -1,4 +1,4 @@
-"""What a stream looks like on a terminal."""
+"""How a stream's events are printed on a terminal."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""``tidegate publish``: what was published is known exactly, also when something is wrong."""
+"""``tidegate publish`` reports exactly which events were published, also after a failure."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 
 
 @pytest.mark.slow
-def test_one_event_and_its_id(cli, served, session_id):
+def test_publishing_one_event_prints_its_id(cli, served, session_id):
     done = cli("publish", f"session/{session_id}", "note", '{"a":[1,null]}', url=served.url)
     assert (done.returncode, done.stdout, done.stderr) == (0, "1\n", "")
     done = cli("publish", f"session/{session_id}", "bare", "--json", url=served.url)
@@ -154,7 +154,7 @@ def test_lines_and_events_of_standard_input(cli, served, session_id):
 
 
 class OneAnswer:
-    """An app that answers the first request, and leaves the next one without an answer."""
+    """An app that responds to the first request, and never to the next."""
 
     def __init__(self):
         self.bodies = 0
@@ -186,7 +186,7 @@ def test_ctrl_c_reports_confirmed_and_uncertain_lines():
 
 
 class Lines:
-    """Standard input that brings one chunk and stays open."""
+    """Standard input that yields one chunk and stays open."""
 
     def __init__(self, chunk):
         self.chunk = chunk
@@ -317,7 +317,7 @@ def test_outage_reports_the_uncertain_lines(cli):
 
 
 @pytest.mark.slow
-def test_an_event_of_a_channel_and_its_position(cli, served, channel):
+def test_publishing_to_a_channel_prints_the_position(cli, served, channel):
     done = cli("publish", channel, "note", '{"a":[1,null]}', url=served.url)
     assert (done.returncode, done.stderr) == (0, "")
     head = served.call_gateway(lambda gateway: gateway.channel(channel))
@@ -413,7 +413,7 @@ def test_burst_survives_server_restarts_exactly_once(channel, tmp_path, number, 
 
 
 def feed(pipe, numbers):
-    """Write lines, some now and then, so that they go in many requests."""
+    """Write lines with pauses, so that they are sent in many requests."""
     for number in numbers:
         pipe.write(b"%d\n" % number)
         if number % 3 == 0:

@@ -32,7 +32,7 @@ def kind(request):
 
 
 def answering(status, body=b"{}"):
-    """An app that gives every request the same answer."""
+    """An app that gives every request the same response."""
 
     async def app(scope, receive, send):
         if scope["type"] == "http":
@@ -55,7 +55,7 @@ async def test_same_event_object_is_deduplicated_across_batches(served, channel)
     assert [kind for kind, _ in await asyncio.to_thread(served.history, channel)] == ["a", "b", "c"]
 
 
-async def test_bad_events_are_refused_as_such(served, kind):
+async def test_invalid_events_are_flagged_in_the_rejection(served, kind):
     name = f"bad-events-{kind.__name__}"
     async with kind(served.url, name) as door:
         for _ in range(2):  # without the session, and with it

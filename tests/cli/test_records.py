@@ -1,4 +1,4 @@
-"""Lines of input become events; a line that cannot is named by its number."""
+"""Parsing input lines into events. An error gives the number of the invalid line."""
 
 import json
 

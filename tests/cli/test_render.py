@@ -1,4 +1,4 @@
-"""What a terminal is shown cannot disturb it, and still is the same JSON."""
+"""Terminal output escapes control characters, and escaped JSON keeps its value."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""``tidegate serve``: it serves, and says what is wrong in one sentence."""
+"""``tidegate serve``: its options, and its one-line errors."""
 
 import json
 import re
@@ -173,7 +173,7 @@ def test_unknown_variable_error_is_one_line(cli):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["uvicorn", "starlette"])
-def test_a_missing_package_of_the_server_is_named_with_its_pip_line(package):
+def test_a_missing_server_package_names_the_install_command(package):
     source = f"import sys; sys.modules[{package!r}] = None; from tidegate.cli import main; main()"
     done = subprocess.run(
         [sys.executable, "-c", source, "serve", "--port", "0"],

@@ -1,4 +1,4 @@
-"""Standard input is read as it comes, whatever it is."""
+"""Reading standard input incrementally, from a pipe or the null device."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Standard streams: closed ones are as the null device, and any encoding takes any character."""
+"""Closed standard streams become the null device, and output works in any encoding."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""``tidegate tail``: what it prints, how it ends, and that it goes on after a cut."""
+"""``tidegate tail``: its output, its exit status, and resuming after a disconnect."""
 
 import asyncio
 import contextlib
@@ -43,7 +43,7 @@ def meanwhile(function):
         running.result()
 
 
-def test_events_from_the_start_with_id_time_type_and_data(cli, served, session_id):
+def test_prints_history_with_id_time_type_and_data(cli, served, session_id):
     served.publish(session_id, ("note", {"a": 1}), ("text", "x\x1b[2J\ny"))
     done = cli("tail", f"session/{session_id}", "--from-start", "-n", "2", url=served.url)
     assert (done.returncode, done.stderr) == (0, "")
@@ -275,7 +275,7 @@ HOSTILE = "\x1b]0;pwned\x07\x1b[2J\u202e\x9b\nx"
 
 
 async def hostile_app(scope, receive, send):
-    """Says no, or sends frames, with words that would command a terminal."""
+    """An app whose refusals and frames contain terminal escape sequences."""
     if scope["type"] != "http":
         return
     body = json.dumps({"error": HOSTILE, "code": HOSTILE}).encode()

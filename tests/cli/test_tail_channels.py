@@ -1,4 +1,4 @@
-"""``tidegate tail`` of channels: what it prints, where it begins, how it goes on after a cut."""
+"""``tidegate tail`` of channels: its output, its start position, and resuming."""
 
 import contextlib
 import json
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 
 
 def cursor_in(stderr):
-    """The cursor that a tail has named at its end."""
+    """Return the cursor that ``tail`` printed when it exited."""
     return re.search(r"--last-event-id (\S+)\n$", stderr)[1]
 
 
@@ -141,7 +141,7 @@ def publish(url, channel, numbers):
 @pytest.mark.parametrize(
     "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
 )
-def test_with_data_nothing_is_lost_or_repeated_over_a_restart(port, tmp_path, number):
+def test_a_durable_server_restart_loses_and_repeats_nothing(port, tmp_path, number):
     env = {"TIDEGATE__GATEWAY__RETRY_MS": "100"}
     url = f"http://127.0.0.1:{port}"
     names = ["room:1", "room:2"]

@@ -1,4 +1,4 @@
-"""A session that is gone is waited for, in one outage as long as in another."""
+"""``tidegate tail`` waits for a missing session, with the same timeout in each outage."""
 
 import pytest
 
@@ -9,7 +9,7 @@ pytestmark = pytest.mark.timeout(60)
 
 
 class Script:
-    """A stream that does what it is told, one thing for each event that is asked for."""
+    """A scripted stream, which takes one step for each event that is requested."""
 
     def __init__(self, *steps):
         self.steps = list(steps)
@@ -53,7 +53,7 @@ async def test_plain_cursor_keeps_its_epoch():
 @pytest.mark.parametrize(
     "refusal", [GONE, StreamRefused(404, None, "a proxy's"), StreamRefused(403, "x", "no")]
 )
-async def test_zero_patience_or_other_refusal_raises(refusal):
+async def test_zero_timeout_or_other_refusal_raises(refusal):
     events = follow_across_restarts(Script(refusal), retry_timeout=0, say=lambda _: None)
     with pytest.raises(StreamRefused):
         await anext(events)

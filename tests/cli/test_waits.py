@@ -1,4 +1,4 @@
-"""Who waits for a server knows it, and is told once."""
+"""A command that waits for its server prints one notice."""
 
 import sys
 from contextlib import ExitStack

@@ -1,4 +1,4 @@
-"""A scripted HTTP server on real sockets, for what no decent server does on demand."""
+"""A scripted HTTP server on real sockets, for responses that a correct server never sends."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def control(kind: str, **data: Any) -> bytes:
 
 
 class Peer:
-    """One request, and the means to answer it well or badly."""
+    """One request, with methods that send correct or faulty responses."""
 
     def __init__(self, sock: socket.socket, head: bytes, body: bytes) -> None:
         self.sock = sock
@@ -46,11 +46,11 @@ class Peer:
 
     @property
     def cursor(self) -> str | None:
-        """What the client wants to resume from."""
+        """The cursor that the client resumes from."""
         return self.headers.get("last-event-id")
 
     def answer(self, status: int = 200, body: Any = b"", **headers: str) -> None:
-        """Answer at once; anything but bytes goes out as JSON."""
+        """Respond at once. Anything but bytes is sent as JSON."""
         if not isinstance(body, bytes):
             body = json.dumps(body).encode()
             headers.setdefault("content_type", "application/json")
@@ -74,7 +74,7 @@ class Peer:
         self.sock.sendall(b"%x\r\n%s\r\n" % (len(data), data))
 
     def end(self) -> None:
-        """End the body as it should end."""
+        """End the body normally."""
         self.sock.sendall(b"0\r\n\r\n")
 
     def cut(self) -> None:
@@ -167,7 +167,7 @@ class ScriptedServer:
 
 @contextlib.contextmanager
 def scripted(script: Callable[[Peer], None], port: int = 0) -> Iterator[ScriptedServer]:
-    """Run a scripted server until the block ends; what a script raises is raised there."""
+    """Run a scripted server until the block ends, and then re-raise any error of a script."""
     server = ScriptedServer(script, port)
     try:
         yield server
@@ -176,7 +176,7 @@ def scripted(script: Callable[[Peer], None], port: int = 0) -> Iterator[Scripted
 
 
 def in_turn(*scripts: Callable[[Peer], Any]) -> Callable[[Peer], None]:
-    """Each request gets the next script, and the last one for good."""
+    """Each request gets the next script. The last script is repeated."""
     remaining = list(scripts)
 
     def script(peer: Peer) -> None:
@@ -186,13 +186,13 @@ def in_turn(*scripts: Callable[[Peer], Any]) -> Callable[[Peer], None]:
 
 
 def steady(peer: Peer) -> None:
-    """A stream of two events that then says nothing."""
+    """A stream that sends two events and then stays silent."""
     peer.stream(b"retry: 0\n\n", frame(1), frame(2))
     peer.wait_gone()
 
 
 class Cutter:
-    """A session of ``events`` events; each stream of it is cut at a random byte, ``cuts`` times."""
+    """A session of ``events`` events whose streams break at a random byte, ``cuts`` times."""
 
     def __init__(self, events: int, cuts: int, seed: int) -> None:
         self.events = events
@@ -243,7 +243,7 @@ def moving(kind: str, cursor: str, **data: Any) -> bytes:
 
 
 def published(number: int, channel: str = "a", *, prev: str | None = None) -> bytes:
-    """An event of a channel, at position ``pNN``, with a cursor that says the same."""
+    """A channel event at position ``pNN``, with the matching cursor."""
     envelope = {
         "id": f"p{number:02}",
         "v": 1,

@@ -1,4 +1,4 @@
-"""A publisher's way straight to a broker."""
+"""Publishing directly to a broker."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from tidegate.gateway.brokers.memory import MemoryBroker
 
 
 class FlakyBroker(MemoryBroker):
-    """A memory broker that is away for the first calls, or has one bad channel."""
+    """A memory broker that is unavailable for the first calls, or fails for one channel."""
 
     def __init__(self, failures=0, bad=()):
         super().__init__()

@@ -20,7 +20,7 @@ def test_max_queued_in_range_is_sent(max_queued):
 
 
 @pytest.mark.parametrize("max_queued", [15, 2049])
-def test_out_of_the_range_names_the_range(max_queued):
+def test_max_queued_out_of_range_error_names_the_range(max_queued):
     with pytest.raises(ValueError, match=f"16 to 2048 on this server, not {max_queued}"):
         ask(max_queued, KNOWN)
 

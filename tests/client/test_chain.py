@@ -1,4 +1,4 @@
-"""The chain rule: an event follows what is held, or there is an error; nothing in between."""
+"""Gap detection: each event must follow the previous one, or the client raises an error."""
 
 from itertools import pairwise
 
@@ -58,7 +58,7 @@ def test_reconnect_at_another_position_is_a_gap(chains):
     assert raised.value.expected == "p1"
 
 
-def test_a_new_epoch_whose_first_events_are_missing_is_a_gap(chains):
+def test_missing_first_events_of_a_new_epoch_are_a_gap(chains):
     with pytest.raises(ChainBroken) as raised:
         chains.take(event("q2", "q1", epoch="e2"))
     assert raised.value.expected == ""
@@ -132,7 +132,7 @@ def test_session_events_are_not_checked(chains):
     )
 )
 def test_exactly_the_lost_events_are_detected(drawn):
-    """Events 1 to count: some are lost, each comes twice, connections break now and then."""
+    """Some events are lost, each is sent twice, and connections break at random."""
     count, lost, breaks = drawn
     chains = Chains()
     chains.take(opened("0"))

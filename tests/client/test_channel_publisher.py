@@ -1,4 +1,4 @@
-"""Publishing to channels: once, however often it was tried."""
+"""Publishing to channels stores each event once, however often it is retried."""
 
 import json
 from contextlib import asynccontextmanager
@@ -23,7 +23,7 @@ def publisher(server, **options):
 
 
 def stored(peer, **more):
-    """Take what comes, and answer as a gateway does."""
+    """Accept every event, and respond as a gateway does."""
     results = [
         {"channel": item["channel"], "id": f"p{n}", "epoch": "e1", "duplicate": False, **more}
         for n, item in enumerate(json.loads(peer.body))

@@ -1,4 +1,4 @@
-"""A view of channels: what is applied, what is not, and where it goes on, alone and on streams."""
+"""A view of channels: which events it applies and where it resumes, alone and on streams."""
 
 import asyncio
 
@@ -372,7 +372,7 @@ steps = st.lists(
 
 @given(steps)
 def test_state_always_matches_the_histories(drawn):
-    """Whatever comes between, no event is applied across a gap or twice."""
+    """Under any interleaving, no event is applied across a gap or twice."""
     view = several()
     view.loaded(None)
     view.loaded(None)
@@ -410,7 +410,7 @@ def test_state_always_matches_the_histories(drawn):
 
 
 class Channel:
-    """A channel whose history begins behind ``first``, with a snapshot at ``snapshot``."""
+    """A channel whose history starts after ``first``, with a snapshot at ``snapshot``."""
 
     def __init__(self, events=10, first=0, snapshot=None):
         self.events, self.first, self.snapshot = events, first, snapshot
@@ -537,7 +537,7 @@ async def test_many_channels_are_loaded_in_turn_without_a_wait():
         assert view.complete
 
 
-async def test_a_load_that_fails_is_tried_again_for_the_same_channel():
+async def test_a_failed_load_is_retried_for_the_same_channel():
     answers = iter([ClientError("away"), None])
     asked = []
 

@@ -15,7 +15,7 @@ from tidegate.client.control import (
 from tidegate.gateway import frames as gateway_frames
 
 
-def test_the_reserved_types_are_the_channels():
+def test_reserved_types_match_those_of_the_channel():
     assert RESERVED_TYPES == names.RESERVED_TYPES
     assert SESSION_TERMINAL | STREAM_TERMINAL <= RESERVED_TYPES
 

@@ -1,4 +1,4 @@
-"""The rules of one logical stream, with no I/O at all."""
+"""The client's I/O-free state machine for one logical stream."""
 
 import json
 import logging
@@ -44,7 +44,7 @@ def drain(core):
 
 
 def lose(core):
-    """A cut, and back to the next request."""
+    """Drop the connection, and advance to the next request."""
     assert core.take() is None
     core.failed("cut")
     assert core.step is Step.WAIT
@@ -141,7 +141,7 @@ def test_a_malformed_frame_is_counted_reported_once_and_moves_the_cursor(bad, ca
     assert caplog.text.count("skipped a malformed frame") == 1
 
 
-def test_a_malformed_frame_reaches_no_log_unescaped(caplog):
+def test_a_malformed_frame_is_escaped_in_the_log(caplog):
     core = opened()
     core.feed("data: \x1b[31m\u202e".encode() + b"x" * 500 + b"\n\n")
     assert core.take() is None
@@ -351,7 +351,7 @@ def test_an_open_stream_allows_another_refresh():
     assert core.request().headers["Authorization"] == "Bearer three"
 
 
-def test_without_a_source_of_tokens_a_401_is_final():
+def test_a_401_is_final_without_a_token_provider():
     assert make(token="t").answered(401, {}) is Verdict.REFUSED
 
 
@@ -377,7 +377,7 @@ def test_content_type_is_sanitized():
     assert len(str(raised.value)) < 1200
 
 
-def test_too_many_attempts_in_a_row_give_up():
+def test_gives_up_after_max_consecutive_attempts():
     core = make(max_attempts=3)
     for _ in range(2):
         core.failed("no")
@@ -445,7 +445,7 @@ def test_max_queued_out_of_range_is_final():
     assert core.end_reason == "refused"
 
 
-def test_the_preflight_is_tried_again_like_the_stream():
+def test_the_preflight_is_retried_like_the_stream():
     core = make(max_queued=100, token="old", refreshable=True)
     core.failed("no connection")
     core.waited()

@@ -1,4 +1,4 @@
-"""A cursor is read as written, moves forward only, and refuses what no header carries."""
+"""Cursors round-trip, only move forward, and reject values that are unsafe in a header."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""An envelope is read whole; what is none says why."""
+"""Parsing envelopes, and the errors for invalid ones."""
 
 import json
 
@@ -40,7 +40,7 @@ def test_envelope_fields_are_parsed():
     )
 
 
-def test_a_control_frame_has_no_id_and_the_cursor_in_force():
+def test_a_control_frame_has_no_id_and_keeps_the_current_cursor():
     event = parse(sse({"v": 1, "type": "replay_complete"}, "e1-7"))
     assert (event.id, event.cursor, event.epoch, event.data) == (None, "e1-7", "e1", None)
     assert parse(sse({"v": 1, "type": "x"})).cursor is None

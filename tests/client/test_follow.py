@@ -41,7 +41,7 @@ def follow_sync(url, **options):
 
 
 class Session:
-    """A session whose ring has lost what is before ``first``, with a snapshot at ``snapshot``."""
+    """A session whose ring starts at ``first``, with a snapshot at ``snapshot``."""
 
     def __init__(self, events=10, first=1, snapshot=0, epoch="e1"):
         self.events, self.first, self.snapshot, self.epoch = events, first, snapshot, epoch
@@ -268,7 +268,7 @@ async def test_cancel_between_load_and_reopen_recovers(monkeypatch):
             assert [state async for state in states][-1] == expected(session)
 
 
-async def test_a_load_that_fails_is_tried_again_and_then_given_up():
+async def test_a_failing_load_is_retried_up_to_the_limit():
     calls = []
 
     async def load():
@@ -297,7 +297,7 @@ def test_sync_load_is_retried():
             assert list(states)[-1] == expected(session)
 
 
-async def test_a_load_that_is_final_is_not_tried_again():
+async def test_a_permanent_load_failure_is_not_retried():
     with scripted(lambda peer: peer.answer(404)) as server:
         view = SessionView(lambda: load_session(server.session), collect, initial=[])
         states = view.follow(server.session)
@@ -316,7 +316,7 @@ async def test_slow_load_times_out():
         await anext(states)
 
 
-async def test_states_that_never_link_are_given_up():
+async def test_gives_up_on_snapshots_that_never_link_to_the_stream():
     session = Session(events=20, first=10, snapshot=0)
     with scripted(session) as server:
         view = SessionView(lambda: Loaded([], 3, "e1"), collect, initial=[])

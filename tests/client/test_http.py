@@ -1,4 +1,4 @@
-"""What is shared of httpx: its absence, its errors, bounded bodies."""
+"""Shared httpx helpers: a missing package, error classification and bounded bodies."""
 
 import gzip
 import subprocess
@@ -23,7 +23,7 @@ def run(code):
 
 
 @pytest.mark.slow
-def test_a_broken_httpx_is_not_called_missing(tmp_path):
+def test_a_broken_httpx_is_not_reported_as_missing(tmp_path):
     (tmp_path / "httpx.py").write_text("import not_there_at_all\n", encoding="utf-8")
     run(
         f"""

@@ -1,4 +1,4 @@
-"""One question whose answer is JSON: what is one, and what may be asked again."""
+"""Fetching JSON: which responses are valid, and which failures are retryable."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tidegate.errors import ClientError, LoadFailed
 
 
 async def both(server, method="GET", **options):
-    """Ask with and without an event loop, and return both answers."""
+    """Fetch with the async and the sync API, and return both results."""
     question = StateRequest(method, f"{server.url}/x?y=z", "t", {"X-Mine": "1"}, **options)
     return [await fetch(question, None, 20.0), fetch_sync(question, None, 20.0)]
 

@@ -1,4 +1,4 @@
-"""One POST, repeated where that may help and does no harm."""
+"""A POST is retried only if the failure is temporary and the retry is safe."""
 
 import asyncio
 

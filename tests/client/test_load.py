@@ -1,4 +1,4 @@
-"""A session's state is asked for, read and checked."""
+"""Requesting, parsing and validating a session's state."""
 
 import asyncio
 import gzip
@@ -51,7 +51,7 @@ def test_invalid_load_response_is_rejected(answer):
 
 
 async def both(url, **options):
-    """What both ways of loading give: they are to be the same."""
+    """Load with the async and the sync API, whose results must be equal."""
     outcomes = []
     for load in (
         lambda: load_session(url, **options),

@@ -1,4 +1,4 @@
-"""A channel's state over HTTP, and what of an answer is one."""
+"""Loading a channel's snapshot over HTTP, and validating the response."""
 
 import httpx
 import pytest

@@ -1,4 +1,4 @@
-"""The rules of coming back: when, after how long, and where."""
+"""Reconnect rules: which failures are retried, the delay, and the cursor."""
 
 from datetime import UTC, datetime
 from email.utils import format_datetime
@@ -24,7 +24,7 @@ fractions = st.floats(0, 1, exclude_max=True)
     "content_type",
     ["text/event-stream", "text/event-stream; charset=utf-8", " Text/Event-Stream ;x"],
 )
-def test_a_stream_is_open(content_type):
+def test_an_event_stream_response_opens_the_stream(content_type):
     assert classify_response(200, content_type, can_refresh=True) is Verdict.OPEN
 
 
@@ -89,7 +89,7 @@ def test_arbitrary_retry_after_never_raises(value):
 
 
 @given(st.integers(0, 10**30), fractions)
-def test_backoff_is_random_from_0_and_bounded_however_large_n(attempt, fraction):
+def test_backoff_has_full_jitter_and_is_capped(attempt, fraction):
     assert backoff(attempt, lambda: 0.0) == 0
     assert 0 <= backoff(attempt, lambda: fraction) < 30
 

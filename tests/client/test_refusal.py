@@ -1,4 +1,4 @@
-"""Texts of a server's, made harmless, and what in them is a refusal."""
+"""Sanitizing text from a server, and recognizing refusals."""
 
 import json
 import typing

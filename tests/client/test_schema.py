@@ -1,4 +1,4 @@
-"""Payloads become objects; what does not fit is counted, told, and handed on."""
+"""Decoding payloads into objects. Invalid payloads are counted, reported and passed on."""
 
 import dataclasses
 from typing import NamedTuple, TypedDict
@@ -100,7 +100,7 @@ def test_invalid_payload_is_reported_and_passed_on(payload_class, data, caplog):
     assert "the payload of event 7 is invalid for type 'token'" in caplog.text
 
 
-def test_a_problem_reaches_no_log_unescaped(caplog):
+def test_invalid_payload_is_escaped_in_the_log(caplog):
     class Angry(msgspec.Struct):
         text: str
 

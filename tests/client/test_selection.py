@@ -1,4 +1,4 @@
-"""What a stream of channels asks for beside its URL and its cursor."""
+"""The options of a channel stream other than its URL and its cursor."""
 
 from urllib.parse import parse_qsl
 
@@ -45,7 +45,7 @@ def test_empty_channel_list_is_rejected():
 
 
 @pytest.mark.parametrize("tail", [True, "5", 1.0])
-def test_a_tail_is_a_number(tail):
+def test_tail_must_be_an_integer(tail):
     with pytest.raises(TypeError, match="tail must be an int"):
         Selection.given(["a"], tail=tail)
 

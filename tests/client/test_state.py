@@ -1,4 +1,4 @@
-"""Phases are told to whoever wants to know, and nothing comes back."""
+"""An exception in the `on_state` callback is logged and does not propagate."""
 
 from tidegate.client.state import StreamState, report
 

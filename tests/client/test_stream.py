@@ -39,7 +39,7 @@ from tidegate.stream import EventStream
 
 
 def follow(url, **options):
-    """Connect without the waits that are right elsewhere."""
+    """Connect without the default reconnect delays."""
     return connect(url, **{"retry": 0.0, "random": lambda: 0.0, **options})
 
 
@@ -185,7 +185,7 @@ async def test_204_ends_the_iteration(either):
 
 
 @pytest.mark.parametrize("status", [400, 403, 404, 410])
-async def test_a_refusal_raises_with_its_reason_at_entering(either, status):
+async def test_a_refusal_raises_with_its_reason_on_enter(either, status):
     def script(peer):
         peer.answer(status, {"error": "no such session", "code": "session_not_found"})
 
@@ -513,7 +513,7 @@ async def test_truncated_preflight_is_retried(either):
         assert paths == ["/capabilities", "/capabilities", "/session/a1/events"]
 
 
-async def test_a_frame_over_the_bound_raises_and_closes(either):
+async def test_an_oversized_frame_raises_and_closes(either):
     def script(peer):
         peer.stream()
         with contextlib.suppress(ConnectionError):
@@ -654,7 +654,7 @@ def test_wrong_arguments_are_refused_at_once():
 
 @contextlib.contextmanager
 def two_lives():
-    """A session behind a proxy, and a way to start its server anew."""
+    """A session behind a proxy, and a way to restart its server."""
     with serve_sessions() as first, serve_sessions() as second, proxy_to(first.address) as proxy:
         first.create("a1")
         second.create("a1")
@@ -692,7 +692,7 @@ async def test_server_restart_resyncs_without_loss(kind):
             assert (stream.cursor, stream.epoch) == (f"{new}-4", new)
 
 
-async def test_a_route_that_writes_plain_ids_is_resumed_with_the_epoch_beside_them():
+async def test_plain_ids_resume_with_a_separate_epoch():
     channel = Channel("plain")
 
     async def events(request):

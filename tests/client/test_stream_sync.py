@@ -1,4 +1,4 @@
-"""What only `connect_sync` does. test_stream.py has the rules that it shares with `connect`."""
+"""Behaviour specific to `connect_sync`. test_stream.py has the rules shared with `connect`."""
 
 import threading
 import time
@@ -17,7 +17,7 @@ from tidegate.errors import (
 
 
 def follow(url, **options):
-    """Connect without the waits that are right elsewhere."""
+    """Connect without the default reconnect delays."""
     return connect_sync(url, **{"retry": 0.0, "random": lambda: 0.0, **options})
 
 
@@ -77,7 +77,7 @@ def test_invalid_host_is_a_connect_error():
         follow("http://a..b/session/a", max_attempts=1).__enter__()
 
 
-def test_silence_is_a_dead_stream():
+def test_a_silent_stream_is_treated_as_dead():
     with scripted(steady) as server, follow(server.session, stall_timeout=0.2) as stream:
         assert [next(stream).id for _ in range(4)] == [1, 2, 1, 2]
         assert stream.statistics().last_problem == "ReadTimeout: timed out"

@@ -1,4 +1,4 @@
-"""What the views of sessions and of channels have in common."""
+"""Behaviour shared by the views of sessions and of channels."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""URLs and headers of the routes that a client asks."""
+"""The URLs and headers of the client's requests."""
 
 import json
 
@@ -136,7 +136,7 @@ def test_a_token_is_a_str():
     assert bearer(None) == {}
 
 
-def test_a_log_gets_neither_password_nor_query():
+def test_logged_url_omits_password_and_query():
     assert redact_url("http://me:pw@h:1/session/a/events?ticket=t") == "http://h:1/session/a/events"
     assert redact_url("http://h/é") == "http://h/\\xe9"
 
@@ -163,7 +163,7 @@ def test_channels_are_below_a_base_url(url, where):
     assert asks(url, "room:1", "b@c").url == f"{where}?channel=room:1&channel=b@c"
 
 
-def test_a_query_of_the_callers_is_kept_beside_the_channels():
+def test_the_callers_query_is_kept_with_the_channels():
     request = asks("http://h/?ticket=t", "a", tail=5)
     assert request.url == "http://h/v1/stream?ticket=t&channel=a&tail=5"
     assert (request.method, request.body) == ("GET", None)

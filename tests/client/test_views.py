@@ -1,4 +1,4 @@
-"""A view's state machine: what is applied, what is not, and what ends."""
+"""A view's state machine: applying events, resyncs and terminal events."""
 
 import pytest
 from hypothesis import given
@@ -207,7 +207,7 @@ kinds = st.sampled_from(
 
 @given(st.lists(kinds, max_size=60))
 def test_state_always_matches_the_history(steps):
-    """Whatever comes between, no event is applied across a gap or twice."""
+    """Under any interleaving, no event is applied across a gap or twice."""
     view = make()
     head, missed = 0, False
     for step in steps:

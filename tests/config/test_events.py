@@ -17,7 +17,7 @@ def refusal(**events):
     return str(caught.value)
 
 
-def test_sections_within_sections_are_read(tmp_path):
+def test_nested_sections_are_parsed(tmp_path):
     text = """
         [events]
         source = "shop"

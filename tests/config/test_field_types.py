@@ -178,7 +178,7 @@ def test_choice_accepts_only_listed_values():
 
 
 @pytest.mark.parametrize("given", ["", "a\n", "A", "a b", None, 1, ["a"], b"a"])
-def test_a_string_matches_from_end_to_end(given):
+def test_a_string_must_match_the_whole_pattern(given):
     assert string("letters", "[a-z]+").check(given) is None
 
 

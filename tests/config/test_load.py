@@ -43,7 +43,7 @@ def test_an_empty_file_changes_nothing(tmp_path):
     assert load(tmp_path, "") == load(tmp_path, "[server]\n[gateway]\n[namespaces]\n") == Config()
 
 
-def test_no_signature_shows_the_environment():
+def test_signatures_do_not_expose_the_environment():
     for function in (load_config, Gateway.from_config):
         assert "environ(" not in str(inspect.signature(function))
 

@@ -100,7 +100,7 @@ def test_other_dots_are_not_counted(tmp_path, text):
     assert read_file(path) == tomllib.loads(text)
 
 
-def test_a_message_about_a_file_has_none_of_its_content(tmp_path):
+def test_file_errors_do_not_quote_the_content(tmp_path):
     path = tmp_path / "tidegate.toml"
     path.write_text('[server]\ntoken = "s3cret" port = 1\n')
     assert "s3cret" not in refusal(read_file, path)

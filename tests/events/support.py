@@ -1,4 +1,4 @@
-"""What tests of the bus share: frames, events and handlers."""
+"""Frames, events and handlers shared by the bus tests."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -20,7 +20,7 @@ class UserCreated(msgspec.Struct):
 
 
 def frame(data=None, *, type="user.created", key=None, **fields):  # noqa: A002
-    """A frame as a bus makes it."""
+    """Build a frame as a bus does."""
     envelope = Envelope(
         id=f"e{next(SERIAL)}",
         type=type,
@@ -34,7 +34,7 @@ def frame(data=None, *, type="user.created", key=None, **fields):  # noqa: A002
 
 
 class Handled:
-    """A handler of frames that notes what it gets, and does what it is told."""
+    """A frame handler that records its calls, and whose behaviour the test sets."""
 
     def __init__(self):
         self.data = []
@@ -57,7 +57,7 @@ class Handled:
 
 
 class Undone(list):
-    """Who is told of frames that are given up."""
+    """Records the frames that are abandoned."""
 
     def __call__(self, error, frame, attempts=None):
         self.append((type(error).__name__, frame.envelope.payload, attempts))

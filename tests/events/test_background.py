@@ -1,4 +1,4 @@
-"""Publishes in the background: what a full queue does, and the end."""
+"""Background publishes: a full queue, and shutdown."""
 
 import asyncio
 from random import Random

@@ -82,7 +82,7 @@ class Fatal(BaseException):
 
 
 class Stored(MemoryTransport):
-    """A transport with other promises, and with an answer for each frame."""
+    """A transport with other capabilities, and with a scripted result for each frame."""
 
     def __init__(self, name="stored", answer=None, **capabilities):
         super().__init__(name=name)
@@ -288,7 +288,7 @@ def test_a_bus_restarts_in_another_event_loop_with_its_subscriptions():
     assert seen == [UserCreated("a"), UserCreated("b")]
 
 
-async def test_many_idle_subscriptions_hold_up_no_stop():
+async def test_many_idle_subscriptions_do_not_delay_stop():
     bus = EventBus()
     for _ in range(200):
         bus.subscribe(UserCreated, lambda: None)
@@ -464,7 +464,7 @@ async def test_ready_raises_late_subscribe_errors(caplog):
 
 
 class Slow(Stored):
-    """Waits until it may go on, as one that is far away."""
+    """Blocks in the given steps until its gate opens, like a slow remote transport."""
 
     def __init__(self, *steps):
         super().__init__()
@@ -642,7 +642,7 @@ asyncio.run(main())
     assert "lambda" in done.stdout
 
 
-async def test_a_stop_that_was_called_wrongly_can_be_repeated():
+async def test_stop_can_be_repeated_after_an_invalid_call():
     bus = EventBus()
     await bus.start()
     with pytest.raises(TypeError):
@@ -885,7 +885,7 @@ async def test_a_second_stop_waits_for_the_first():
 # Publishing
 
 
-async def test_a_dropped_event_leaves_its_neighbours_alone():
+async def test_a_dropped_event_does_not_affect_its_batch():
     class Drop(Middleware):
         def prepare(self, envelope):
             return None if envelope.payload.user_id == "2" else envelope
@@ -925,7 +925,7 @@ async def test_publish_returns_each_transport_result_in_order():
     assert [len(call) for call in third.calls] == [1, 2]
 
 
-async def test_a_transport_that_hangs_is_given_up():
+async def test_a_hanging_transport_times_out():
     config = {"events": {"publish_timeout": 0.01, "default_transport": "stored"}}
     async with EventBus.from_config(config, transports=[NeverPublishes()]) as bus:
         with pytest.raises(TimeoutError):
@@ -933,7 +933,7 @@ async def test_a_transport_that_hangs_is_given_up():
 
 
 @pytest.mark.parametrize("full_policy", ["error", "block"])
-async def test_a_publish_in_the_background_waits_for_room(full_policy):
+async def test_background_publish_waits_for_queue_space(full_policy):
     async def slow(evt):
         for _ in range(5):
             await asyncio.sleep(0)
@@ -957,7 +957,7 @@ async def test_a_publish_in_the_background_waits_for_room(full_policy):
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-async def test_in_the_background_a_slow_subscriber_holds_up_only_its_keys(workers):
+async def test_slow_subscriber_blocks_only_its_keys_in_background_publish(workers):
     seen, sink, gate = [], Sink(), asyncio.Event()
     memory = {"queue_size": 1}
     bus = EventBus.from_config(
@@ -1042,7 +1042,7 @@ async def test_background_failure_reports_the_full_envelope():
     assert (whole.headers, whole.key) == ({"a": "b"}, "3")
 
 
-async def test_a_publish_in_the_background_outlives_its_request_and_keeps_its_context():
+async def test_background_publish_outlives_its_request_and_keeps_its_context():
     class Notes(Middleware):
         async def around_send(self, transport, frames, send):
             seen.append(correlation_id.get())
@@ -1228,7 +1228,7 @@ async def test_long_correlation_id_is_truncated_and_propagated():
 # From threads
 
 
-async def test_a_thread_may_publish_and_wait():
+async def test_publish_sync_works_from_a_thread():
     bus = EventBus()
     seen = Recorded(bus)
     correlation_id.set("r1")

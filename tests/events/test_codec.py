@@ -31,7 +31,7 @@ FULL = replace(
 
 
 def read(frame, **options):
-    """The envelope without its payload, and that as JSON."""
+    """Return the envelope without its payload, and the payload as JSON."""
     envelope = decode(frame, **options)
     assert isinstance(envelope.payload, Raw)
     return replace(envelope, payload=None), json.loads(bytes(envelope.payload))

@@ -1,4 +1,4 @@
-"""Which transports and middlewares the configuration makes."""
+"""Building transports and middlewares from the configuration."""
 
 import pytest
 from hypothesis import given
@@ -156,7 +156,7 @@ def test_route_accepts_a_mapping():
 
 
 @pytest.mark.parametrize("wrong", [("a", ["memory"]), "a"])
-def test_a_route_of_another_kind_is_refused(wrong):
+def test_a_route_of_the_wrong_type_is_rejected(wrong):
     with pytest.raises(TypeError, match=r'^a route must be a Route\("order\.\*", \["memory"\]\), '):
         EventBus(routes=[wrong])
 
@@ -216,7 +216,7 @@ def test_a_route_to_a_disabled_transport_names_the_setting():
         EventBus(session_factory=dict)
 
 
-def test_a_transport_of_another_package_is_found_by_its_name(tmp_path, monkeypatch):
+def test_third_party_transport_is_found_by_name(tmp_path, monkeypatch):
     (tmp_path / "kafka_events.py").write_text(
         "from tidegate.events.transports import MemoryTransport\n"
         "def make(): return MemoryTransport(name='kafka')\n"

@@ -1,4 +1,4 @@
-"""How frames come to a handler: order, concurrency, retries, the end."""
+"""Dispatching frames to a handler: order, concurrency, retries and shutdown."""
 
 import asyncio
 import subprocess
@@ -24,7 +24,7 @@ def dispatcher(handler, *, concurrency=1, retry=AGAIN):
     return Dispatcher("h", handler, concurrency=concurrency, retry=retry, on_failure=undone), undone
 
 
-async def test_keys_are_handled_side_by_side_and_each_in_order():
+async def test_keys_are_handled_concurrently_and_each_in_order():
     begun, order = [], []
 
     async def handler(frame, _):
@@ -56,7 +56,7 @@ async def test_concurrency_is_limited_and_one_worker_keeps_the_order_across_keys
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
-async def test_a_failed_frame_is_tried_again_and_holds_back_only_its_key(concurrency):
+async def test_a_failed_frame_is_retried_and_blocks_only_its_key(concurrency):
     order, attempts = [], []
     second = asyncio.Event()
 
@@ -113,7 +113,7 @@ async def test_worker_survives_handler_cancellation():
 
 
 class Array:
-    """As those of numpy: whether two are equal is no truth."""
+    """Like a numpy array: the result of ``==`` has no truth value."""
 
     def __eq__(self, other):
         raise ValueError
@@ -340,7 +340,7 @@ async def test_busy_dispatcher_yields_to_other_tasks():
 
 @pytest.mark.parametrize("turns", range(4))
 @pytest.mark.parametrize("concurrency", [1, 3])
-async def test_a_worker_that_others_cancel_is_replaced(concurrency, turns):
+async def test_externally_cancelled_worker_is_replaced(concurrency, turns):
     handler = Handled()
     subject, undone = dispatcher(handler, concurrency=concurrency)
     for number in range(100):

@@ -41,13 +41,13 @@ def test_invalid_event_types(event_type):
 # -- limits: what is just allowed, and one more ------------------------------------------
 
 
-def test_a_body_of_one_mebibyte_passes_and_not_a_byte_more():
+def test_body_limit_is_exactly_one_mebibyte():
     check_body("a", b"x" * 1048576)
     with pytest.raises(PayloadTooLarge, match="1048577 exceeds the limit of 1048576"):
         check_body("a", b"x" * 1048577)
 
 
-def test_32_headers_pass_and_those_of_tidegate_are_not_counted():
+def test_header_limit_is_32_excluding_tidegate_headers():
     headers = {f"h{n}": "" for n in range(32)}
     check_headers(headers | dict.fromkeys(OWN_HEADERS, "1"))
     with pytest.raises(PayloadTooLarge) as caught:

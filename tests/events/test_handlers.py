@@ -1,4 +1,4 @@
-"""What handlers may take, and how they are called."""
+"""Supported handler signatures, and how handlers are called."""
 
 import threading
 from functools import partial

@@ -1,4 +1,4 @@
-"""What is told of streams outside of this process."""
+"""The inspector's listing of external streams."""
 
 import pytest
 
@@ -12,7 +12,7 @@ BROKEN = {"stream": "tidegate:events:a", "length": 0, "groups": [], "error": "WR
 
 
 class Streams(MemoryTransport):
-    """A transport that keeps streams elsewhere."""
+    """A transport with external streams."""
 
     def __init__(self, *answers):
         super().__init__(name="streams")

@@ -1,4 +1,4 @@
-"""What would get lost between an event and the JSON of it."""
+"""Events are rejected if their JSON encoding would lose data."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_lossless_fields_are_accepted(cls):
         (Around, "Around is not a valid event class: field a of Excluded is left out"),
     ],
 )
-def test_a_field_that_would_get_lost_is_refused(cls, problem):
+def test_lossy_field_is_rejected(cls, problem):
     with pytest.raises(InvalidEventClass, match=problem):
         Declaration("odd.made", cls, None, ())
 

@@ -9,7 +9,7 @@ from tidegate.events.patterns import Pattern, is_pattern
 
 
 def matches(pattern, text):
-    """The slow and plain way, for patterns that are well formed."""
+    """A slow and simple reference matcher for valid patterns."""
     if not pattern:
         return not text
     if pattern[0] == "*":
@@ -78,7 +78,7 @@ def test_a_pattern_that_nothing_can_match_is_refused(glob):
         Pattern(glob)
 
 
-def test_the_time_of_a_match_does_not_explode():
+def test_matching_avoids_exponential_backtracking():
     assert not Pattern("*a" * 50 + "b").matches("a" * 115)
 
 

@@ -1,4 +1,4 @@
-"""What becomes of an event before it is sent."""
+"""Preparing an event for sending: its id, headers, middlewares and validation."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Frames on their way to transports."""
+"""Sending frames to transports."""
 
 import asyncio
 
@@ -39,7 +39,7 @@ def senders(*transports):
         (["ab", "ba"], ["a 0", "b 0", "b 1", "a 1"]),  # no order is that of both
     ],
 )
-async def test_a_batch_asks_each_transport_once_in_the_order_of_the_routes(routes, asked):
+async def test_a_batch_calls_each_transport_once_in_route_order(routes, asked):
     class Noted(Transport):
         async def publish(self, frames):
             got = "".join(str(frame.envelope.payload) for frame in frames)

@@ -1,4 +1,4 @@
-"""Who is told of events that will not be handled."""
+"""The error sink receives the events that will not be handled."""
 
 from functools import partial
 from unittest.mock import AsyncMock

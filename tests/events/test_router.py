@@ -100,7 +100,7 @@ def test_multiple_relays_are_rejected():
 # -- subscribers are attached once -------------------------------------------------------
 
 
-def test_of_several_transports_the_most_durable_delivers():
+def test_the_most_durable_transport_delivers():
     made = router(("a", ["memory", "redis_stream"]), ("b", ["memory", "database"]))
     assert made.for_subscribe("a") == ("redis_stream",)
     assert made.for_subscribe("b") == ("memory",)
@@ -139,7 +139,7 @@ def test_pattern_subscribes_to_every_matching_transport():
         ("memory", "transports must be a list of names"),
     ],
 )
-def test_a_rule_without_or_with_double_transports_is_refused(transports, problem):
+def test_a_rule_with_no_or_duplicate_transports_is_rejected(transports, problem):
     with pytest.raises(InvalidConfig) as caught:
         router(("user.*", transports))
     assert problem in str(caught.value)

@@ -1,4 +1,4 @@
-"""Several ends within one deadline."""
+"""Stopping several components within one deadline."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The whole bus against a simple model: what was accepted is handled or reported, in order."""
+"""The bus compared with a simple model: each accepted event is handled or reported, in order."""
 
 import asyncio
 import contextlib
@@ -23,7 +23,7 @@ BEHAVIOURS = (
 
 
 class BusMachine(RuleBasedStateMachine):
-    """Publishes, subscribes and stops as it comes, in simulated time."""
+    """Publishes, subscribes and stops in random order, in simulated time."""
 
     def __init__(self):
         super().__init__()

@@ -110,7 +110,7 @@ def test_handler_class_overrides_publisher_class(name, published, cls, prefix):
         ({"concurrency": 2.5}, "concurrency must be an integer"),
     ],
 )
-def test_an_option_of_another_kind_is_refused_at_once(options, said):
+def test_an_option_of_the_wrong_type_is_rejected_immediately(options, said):
     with pytest.raises(TypeError, match=said):
         subscription(**options)
 
@@ -129,6 +129,6 @@ def test_decorator_without_event_type_is_rejected():
         EventBus().on(handler)
 
 
-def test_a_class_is_no_handler():
+def test_a_class_is_rejected_as_handler():
     with pytest.raises(TypeError, match="the handler Attached is a class"):
         EventBus().subscribe(UserCreated, Attached)

@@ -1,4 +1,4 @@
-"""How subscriptions come to their transports."""
+"""Attaching subscriptions to their transports."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ from tidegate.events.transports import Capabilities
 
 
 class Transport:
-    """Delivers at once to those who subscribe, as a durable one may."""
+    """Delivers during the call of subscribe, as a durable transport may."""
 
     capabilities = Capabilities(durable=True)
 

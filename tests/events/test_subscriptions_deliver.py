@@ -1,4 +1,4 @@
-"""From a frame to the call of a handler."""
+"""Delivering a frame to a handler through the middlewares."""
 
 from tests.events.support import UserCreated, frame
 from tidegate.events import Envelope, Middleware, correlation_id

@@ -1,4 +1,4 @@
-"""Plain functions in threads."""
+"""Running synchronous functions in threads."""
 
 import asyncio
 import contextvars
@@ -41,14 +41,16 @@ async def test_thread_is_reused_then_expires(monkeypatch):
     assert await subject.run(threading.current_thread) is not first
 
 
-async def test_many_run_at_once():
+async def test_calls_run_concurrently():
     barrier = threading.Barrier(20, timeout=20)
     subject = DaemonThreads()
     await asyncio.gather(*(subject.run(barrier.wait) for _ in range(20)))
 
 
 @pytest.mark.parametrize("returns_coroutine", [False, True])
-async def test_a_cancelled_call_runs_on_and_a_coroutine_it_returns_is_closed(returns_coroutine):
+async def test_a_cancelled_call_keeps_running_and_its_returned_coroutine_is_closed(
+    returns_coroutine,
+):
     go, coroutine = threading.Event(), asyncio.sleep(0)
 
     def call():

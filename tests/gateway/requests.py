@@ -37,7 +37,7 @@ class Stream:
         self.sock.close()
 
     def until(self, *types):
-        """Read until the last frames have these types; return all frames."""
+        """Read until the last frames have these types, and return all frames."""
         while [event.type for event in self.events][-len(types) :] != list(types):
             chunk = self.sock.recv(65536)
             assert chunk, self.received
@@ -45,7 +45,7 @@ class Stream:
         return self.events
 
     def until_count(self, type_, count):
-        """Read until so many frames of a type have come; return all frames."""
+        """Read until `count` frames of a type have arrived, and return all frames."""
         while sum(event.type == type_ for event in self.events) < count:
             chunk = self.sock.recv(65536)
             assert chunk, self.received

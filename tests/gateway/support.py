@@ -1,4 +1,4 @@
-"""A node over a real store whose deliveries and answers a test can hold, lose and disturb."""
+"""A node on a real store, whose deliveries and responses a test can delay, drop or fail."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ simulated = pytest.mark.parametrize(
 
 
 class HeldBroker(MemoryBroker):
-    """A memory broker between whose store and whose sink a test can step.
+    """A memory broker whose deliveries and operations a test can intercept.
 
     Attributes:
         holding: messages are kept in ``held`` instead of delivered.
         calls: the operations called, by name, with their arguments.
-        gates: an operation waits for the event that stands under its name.
-        failures: an operation raises what stands under its name.
-        lost: an operation is carried out, and then raises what stands under its name.
+        gates: an operation waits for the event stored under its name.
+        failures: an operation raises the error stored under its name.
+        lost: an operation runs, and then raises the error stored under its name.
     """
 
     def __init__(self, **options):
@@ -48,7 +48,7 @@ class HeldBroker(MemoryBroker):
         await super().start(_Holding(self, sink))
 
     def release(self, *numbers):
-        """Deliver held messages: those of these numbers, or all in their order."""
+        """Deliver the held messages with these indexes, or all of them in order."""
         messages = [self.held[n] for n in numbers] if numbers else self.held
         for channel, publication in list(messages):
             self.outer.on_publication(channel, publication)
@@ -119,7 +119,7 @@ def payload(data):
 
 
 class Hub:
-    """A node, its broker, and short words for what tests do with them."""
+    """A node and its broker, with shorthand methods for tests."""
 
     def __init__(self, node, broker):
         self.node = node
@@ -159,7 +159,7 @@ async def hub(*namespaces, broker=None, **options):
 
 
 class Reader:
-    """Takes a stream's frames and remembers them."""
+    """Reads and records a stream's frames."""
 
     def __init__(self, stream):
         self.stream = stream
@@ -171,7 +171,7 @@ class Reader:
         return self
 
     async def until(self, condition):
-        """Take until a condition on this reader holds."""
+        """Read until a condition on this reader holds."""
         await eventually(lambda: condition(self.take()))
         return self
 
@@ -179,7 +179,7 @@ class Reader:
         return await self.until(lambda reader: reader.types[-len(types) :] == list(types))
 
     async def events(self, *data):
-        """Take until exactly these events have come, by what they carry."""
+        """Read until the events with exactly this data have arrived."""
         await self.until(lambda reader: len(reader.data) >= len(data))
         assert self.data == list(data)
         return self
@@ -205,12 +205,12 @@ class Reader:
 
 
 def damaged(text):
-    """Return a cursor, position or ticket that is another one by its last character."""
+    """Return a cursor, position or ticket with its last character changed."""
     return text[:-1] + ("0" if text[-1] != "0" else "1")
 
 
 async def settled(loops=20):
-    """Let everything run that can run now."""
+    """Run all callbacks that are ready."""
     for _ in range(loops):
         await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""Over HTTP: who is connected, and who is to go."""
+"""The admin routes: listing open streams, disconnecting clients and revoking access."""
 
 import json
 import time
@@ -22,7 +22,7 @@ INFOS = [
 
 
 class Streams(MemoryTransport):
-    """A transport that keeps streams elsewhere."""
+    """A transport with external streams."""
 
     away = False
 
@@ -36,7 +36,7 @@ class Streams(MemoryTransport):
 
 
 class Known:
-    """Says who somebody is, by headers: the part of whoever checks credentials."""
+    """Identifies the user from headers, in place of real authentication."""
 
     def __init__(self, gateway):
         self._gateway = gateway
@@ -74,7 +74,7 @@ class Client:
         self.id = self.head.partition("tidegate-stream-id: ")[2].partition("\r\n")[0]
 
     def rest(self):
-        """Read to the end, which must come within a second."""
+        """Read until the stream ends, which must happen within a second."""
         began = time.monotonic()
         rest = read_until(self.sock, b"\r\n0\r\n\r\n", 5.0)
         assert time.monotonic() - began < 5.0

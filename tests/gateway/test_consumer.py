@@ -13,7 +13,7 @@ async def read(h, *channels, **options):
 
 
 async def cursor_after(h, channel, *data):
-    """Publish, read all of it, and return the cursor behind the last and the stream's reader."""
+    """Publish and read events, and return the last cursor and the stream's reader."""
     reader = await read(h, channel)
     await h.publish(channel, *data)
     await reader.events(*data)

@@ -127,7 +127,7 @@ def test_next_after_reads_from_any_position():
 
 
 class AgainstAList(RuleBasedStateMachine):
-    """The chain against a list of what was appended."""
+    """Compares the chain with a list of the appended events."""
 
     def __init__(self):
         super().__init__()

@@ -180,7 +180,7 @@ def test_200_slots_are_read_and_201_are_not():
 
 
 def unchecked(slots):
-    """A cursor with a right check, of slots that no writer would take."""
+    """Return a cursor with a valid checksum, from slots that a writer would reject."""
     check = sum(slot.check for slot in slots) % module.PRIME
     return module.encode_cursor(check, b"".join(slot.text for slot in slots)).decode()
 
@@ -273,7 +273,7 @@ def swap(rng, text, other):
 
 
 def exchange(rng, text, start, end):
-    """Two slots exchange what stands at the same place in both."""
+    """Swap the same range of characters between two slots."""
     slots = slots_in(text)
     if len(slots) < 2:
         return text
@@ -300,7 +300,7 @@ def splice(rng, text, other):
 
 
 def splice_at_slots(rng, text, other):
-    """A head, some slots of its cursor, and some of another's."""
+    """Join a cursor's head and some of its slots with slots of another."""
     theirs = rng.sample(slots_in(other), rng.randrange(1, len(slots_in(other)) + 1))
     ours = slots_in(text)[: rng.randrange(len(slots_in(text)) + 1)]
     return text[:HEAD] + "".join(ours + theirs)
@@ -355,7 +355,7 @@ DAMAGES = (
 
 
 def damaged(rng, count, pool):
-    """Yield cursors, what damage made of them, and what other cursor went into it."""
+    """Yield each cursor, its corrupted form, and the other cursor that was mixed into it."""
     for _ in range(count // len(DAMAGES) + 1):
         text, other = rng.sample(pool, 2)
         for damage in DAMAGES:
@@ -363,7 +363,7 @@ def damaged(rng, count, pool):
 
 
 def pool_of(rng):
-    """Cursors of streams with the same channels, at several times, and of others."""
+    """Return cursors of the same channels at several times, and of other channels."""
     return [
         CursorWriter(random_slots(rng, count, prefix)).text()
         for count in (1, 2, 2, 3, 3, 4, 5)

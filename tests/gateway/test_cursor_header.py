@@ -69,7 +69,7 @@ async def test_streams_and_polls_show_every_loss(seed, is_cached):
 
 
 @simulated
-async def test_a_loss_beyond_the_first_page_is_not_denied():
+async def test_a_loss_beyond_the_first_page_does_not_confirm_the_cursor():
     async with hub(Namespace(name="long", history_size=2000)) as h:
         _, _, cursor = await resume(h, "long:1", cursor=None)
         await asyncio.sleep(5)
@@ -82,7 +82,7 @@ async def test_a_loss_beyond_the_first_page_is_not_denied():
 
 
 @simulated
-async def test_a_cache_that_is_being_checked_proves_nothing():
+async def test_a_cache_under_verification_does_not_confirm_the_cursor():
     async with hub() as h:
         await h.joined("a")
         _, _, cursor = await resume(h, "a", cursor=None)

@@ -38,7 +38,7 @@ async def types_until(events, last):
 
 
 async def data_until(events, count):
-    """Read so many events, or up to the end; return their data."""
+    """Read a number of events, or until the stream ends, and return their data."""
     data = []
     async with asyncio.timeout(20):
         async for event in events:
@@ -134,7 +134,7 @@ async def test_exit_leaves_external_drain_untouched():
 
 
 class SharedBroker(MemoryBroker):
-    """As one of several nodes has it."""
+    """A memory broker that claims to be shared by several nodes."""
 
     capabilities = BrokerCapabilities(durable=False, shared=True)
 

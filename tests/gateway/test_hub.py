@@ -1,4 +1,4 @@
-"""What the broker is subscribed to: sharing, failures, delayed unsubscribes."""
+"""The hub's broker subscriptions: sharing, failures and delayed unsubscribes."""
 
 import asyncio
 
@@ -90,7 +90,7 @@ async def test_rejoin_within_delay_keeps_the_subscription():
         assert (h.broker.count("subscribe"), h.broker.count("unsubscribe")) == (1, 0)
 
 
-async def test_a_subscribe_that_crosses_a_delayed_unsubscribe_wins():
+async def test_a_subscribe_that_races_a_delayed_unsubscribe_wins():
     async with hub(unsubscribe_delay=0.01) as h:
         h.broker.gates["unsubscribe"] = asyncio.Event()
         (await h.joined("a")).abort()
@@ -104,7 +104,7 @@ async def test_a_subscribe_that_crosses_a_delayed_unsubscribe_wins():
 
 
 @pytest.mark.parametrize("carried_out", [False, True])
-async def test_an_unsubscribe_that_fails_is_tried_again(carried_out):
+async def test_a_failed_unsubscribe_is_retried(carried_out):
     async with hub(unsubscribe_delay=0.01) as h:
         (h.broker.lost if carried_out else h.broker.failures)["unsubscribe"] = unavailable()
         (await h.joined("a")).abort()

@@ -1,4 +1,4 @@
-"""A channel on a node: gaps that heal, gaps that do not, and how often history is read."""
+"""A channel on a node: repairing gaps, resyncs, and how often history is read."""
 
 import asyncio
 from copy import deepcopy

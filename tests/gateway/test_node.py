@@ -1,4 +1,4 @@
-"""Who is subscribed to what: sharing, failures, delayed unsubscribes, checks, reconnects."""
+"""A node's checks of the broker's heads, its reconnects and its shutdown."""
 
 import asyncio
 

@@ -6,7 +6,7 @@ from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS, Pacer
 
 
 class Turns:
-    """Counts the turns of the loop, and notes in which one what was let through."""
+    """Counts the event loop's iterations, and records in which one each call was admitted."""
 
     def __init__(self):
         self.number = 0

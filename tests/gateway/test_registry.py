@@ -28,7 +28,7 @@ WHO = {
 
 
 class Stream:
-    """What writes a stream; ends when it is told to, or not at all."""
+    """A stub stream writer that ends on request, or never."""
 
     def __init__(self, name, place, *, stubborn=False):
         self.name = name
@@ -142,7 +142,7 @@ async def test_revocation_during_open_ends_the_stream():
 
 
 class Client:
-    """One client of the state machine: its socket or its exchange, and what it counts as."""
+    """One client of the state machine: its socket or exchange, and its user and address."""
 
     def __init__(self, user, address):
         self.user = user
@@ -153,7 +153,7 @@ class Client:
         self.task = None
 
     def detached(self):
-        """Make a connection, and return its other end as a server hands it over."""
+        """Open a connection, and return the server's end as a detached socket."""
         with socket.create_server(("127.0.0.1", 0)) as server:
             self.sock = socket.create_connection(server.getsockname())
             ours, _ = server.accept()
@@ -168,7 +168,7 @@ class Client:
 
 
 class Comings(RuleBasedStateMachine):
-    """Streams come and go in all ways there are; what counts is always who is there."""
+    """Streams open and close in every possible way. The counts must match the open streams."""
 
     def __init__(self):
         super().__init__()
@@ -207,7 +207,7 @@ class Comings(RuleBasedStateMachine):
     # -- coming --
 
     def client(self, user, address, channel="here", **grant):
-        """Make a client, and the exchange of its request."""
+        """Create a client, and the exchange of its request."""
         self.number += 1
         client = Client(user, address)
         client.token = f"t{self.number}"
@@ -298,7 +298,7 @@ class Comings(RuleBasedStateMachine):
     # -- going --
 
     def go(self, data, how):
-        """Let one of the clients go, and forget it."""
+        """Disconnect one of the clients, and remove it from the model."""
         client = data.draw(st.sampled_from(self.clients))
         self.clients.remove(client)
 

@@ -1,4 +1,4 @@
-"""What a gateway retains: over time, within the memory budget, and across restarts."""
+"""A gateway's retention: over time, within the memory budget, and across restarts."""
 
 import asyncio
 import gc

@@ -30,7 +30,7 @@ POSITION = make_position(7, b"rand")
 
 
 class Served:
-    """A gateway under uvicorn, a client of it, and short words for both."""
+    """A gateway under uvicorn and its client, with shorthand methods."""
 
     def __init__(self, gateway, url, client):
         self.gateway = gateway
@@ -612,7 +612,7 @@ def test_routes_work_inside_another_app():
 
 
 class Away(HeldBroker):
-    """A broker that has started and then does not answer."""
+    """A broker that starts and then becomes unavailable."""
 
     async def publish(self, batch):
         await self.stop()

@@ -1,4 +1,4 @@
-"""Where a channel's state comes from."""
+"""The sources of a channel's snapshot."""
 
 import asyncio
 

@@ -285,7 +285,7 @@ async def test_a_node_that_stops_ends_the_response():
 # -- the same thing in this process ----------------------------------------------------------
 
 
-async def test_a_feed_hands_out_whole_frames():
+async def test_a_feed_yields_whole_frames():
     async with hub() as h:
         stream = await h.joined("a")
         feed = stream

@@ -1,4 +1,4 @@
-"""One stream: warning, eviction, conflation, dropping, and what its wire takes."""
+"""One stream: slow-client warnings, eviction, conflation, dropping, and reading its frames."""
 
 import asyncio
 

@@ -1,6 +1,6 @@
-"""A gateway that says when its broker was asked for history, also as a process of its own.
+"""A gateway that records its broker's history reads, and can run as a separate process.
 
-Run as a program it serves until SIGTERM; ``GET /figures`` says what it has counted.
+As a program, it serves until SIGTERM. ``GET /figures`` returns its counts.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ if TYPE_CHECKING:
 
 
 class CountedBroker:
-    """Passes everything on to another broker, and notes when history was asked for.
+    """Wraps a broker, and records the time of each history read.
 
     Args:
-        broker: the other one.
+        broker: the wrapped broker.
 
     Attributes:
-        reads: when, in seconds of `time.monotonic`.
+        reads: the time of each read, from `time.monotonic`.
     """
 
     def __init__(self, broker: Broker) -> None:
@@ -91,7 +91,7 @@ class CountedBroker:
 
 
 def make_app(broker_url: str, history_size: int) -> Starlette:
-    """Make an application of a gateway, whose channels are all in one namespace."""
+    """Create a gateway application whose channels are all in one namespace."""
     broker = CountedBroker(broker_from_url(broker_url))
     gateway = Gateway(broker, namespaces=[Namespace(history_size=history_size)])
 

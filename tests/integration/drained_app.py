@@ -1,6 +1,6 @@
-"""A user's own applications, to be run by servers of several makes.
+"""Sample applications for the drain tests, which run them under several ASGI servers.
 
-``DRAIN_SECONDS`` in the environment spreads the ends of their streams.
+The variable ``DRAIN_SECONDS`` sets the period over which their streams are closed.
 """
 
 import os
@@ -14,7 +14,7 @@ from tidegate.stream import STATE_KEY, Drain, EventStream
 
 
 def make_app() -> FastAPI:
-    """Make an application with a bare channel at /bare and sessions at /live."""
+    """Create an application with a bare channel at /bare and sessions at /live."""
     channel = Channel("bare", max_subscribers=10_000)
     sessions = Sessions()
     seconds = float(os.environ.get("DRAIN_SECONDS", "0"))
@@ -52,5 +52,5 @@ wrapped = make_app()
 
 @wrapped.middleware("http")
 async def do_nothing(request, call_next):
-    """Stand between, as a BaseHTTPMiddleware."""
+    """Pass the request on unchanged, as a BaseHTTPMiddleware."""
     return await call_next(request)

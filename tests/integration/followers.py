@@ -1,4 +1,4 @@
-"""Clients of several makes that follow the same three channels, and what they told."""
+"""Third-party clients that follow the same three channels and record their events."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ PROGRAMS = Path(__file__).parents[1] / "interop"
 
 
 class Follower:
-    """A client that follows a stream, and what it told of it.
+    """A client that follows a stream and records its events.
 
     Attributes:
-        events: the type, the id and the envelope of all that came, over all connections.
+        events: the type, the id and the envelope of each event, across all connections.
     """
 
     def __init__(self):
@@ -48,7 +48,7 @@ class Follower:
 
     @property
     def by_channel(self):
-        """The events, by channel, in order, each as its position, its epoch and its data."""
+        """Return each channel's events in order, as (position, epoch, data)."""
         found = {}
         for event in self.ticks:
             told = (event["id"], event["epoch"], event["data"])
@@ -66,7 +66,7 @@ async def python_client(follower, origin):
 
 
 async def httpx_sse(follower, origin):
-    """Read as the README of httpx-sse shows it, and come back after cuts."""
+    """Read as the README of httpx-sse shows, and reconnect after a disconnect."""
     headers = {}
     async with httpx.AsyncClient(timeout=20, trust_env=False) as client:
         while True:
@@ -86,7 +86,7 @@ async def httpx_sse(follower, origin):
 
 
 async def curl(follower, origin):
-    """Run curl again and again, each time with the last id that it showed."""
+    """Run curl repeatedly, each time with the last id that it printed."""
     program = shutil.which("curl")
     assert program, "curl is not installed"
     last = None
@@ -113,7 +113,7 @@ async def fetch_event_source_by_post(follower, origin):
 
 
 async def told(follower, program, *arguments):
-    """Run a program of node that tells a line of each event."""
+    """Run a Node.js program that prints one line per event."""
     assert (PROGRAMS / "node_modules").is_dir(), "run scripts/bootstrap.sh npm first"
     rest = b""
     async for chunk in output_of(str(NODE), str(PROGRAMS / program), *arguments):
@@ -124,7 +124,7 @@ async def told(follower, program, *arguments):
 
 
 async def output_of(*command):
-    """Run a command, and give what it writes to stdout; it ends with the iteration."""
+    """Run a command, and yield its stdout. The command is stopped when the iteration ends."""
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     assert process.stdout is not None
     try:
@@ -138,7 +138,7 @@ async def output_of(*command):
 
 @asynccontextmanager
 async def following(make, origin):
-    """Run one of the clients above until the block ends; gives what it told, and its task."""
+    """Run one of the clients above until the block ends. Yield its events and its task."""
     follower = Follower()
     task = asyncio.create_task(make(follower, origin))
     try:

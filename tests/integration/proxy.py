@@ -1,4 +1,4 @@
-"""A TCP proxy that stands between a client and a server, and cuts, stalls and splits on command."""
+"""A TCP proxy that resets, stalls or splits a client's traffic on command."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ _STREAM = re.compile(rb"GET \S*/events[? ]|(GET|POST) \S*/v1/stream[? ]")
 
 
 class _Link:
-    """One connection of a client, and the one to the server that was made for it.
+    """A client's connection, and the matching connection to the server.
 
     Attributes:
         client: the writer to the client.
         server: the writer to the server.
         left: how many bytes of a stream the client still gets; ``None``: all of them.
-        unanswered: the head of a request for a stream of which no answer has begun.
-        was_reset: the proxy has cut it.
-        silent: nothing passes any more, not even the end of the connection.
+        unanswered: the head of a request for a stream whose response has not started.
+        was_reset: the proxy has reset the connection.
+        silent: nothing is forwarded any more, not even the end of the connection.
     """
 
     def __init__(self, client: asyncio.StreamWriter, server: asyncio.StreamWriter) -> None:
@@ -40,7 +40,7 @@ class _Link:
         self.was_reset = self.silent = False
 
     def reset(self) -> None:
-        """Let both sides see a reset."""
+        """Reset both connections."""
         self.was_reset = True
         _reset(self.client)
         _reset(self.server)
@@ -50,13 +50,13 @@ class Proxy:
     """Forwards TCP connections in a thread of its own. Its methods may be called from any thread.
 
     Attributes:
-        target: the address of the server; another one counts for the next connections.
+        target: the address of the server; a change applies to new connections.
         address: where the proxy listens.
         url: the same as a URL.
-        split: the most bytes that are written to a client at once; ``None``: as they come.
-        requests: the heads of all requests for a stream, in order. One that met the end of its
-            connection does not count: a browser sends it again by itself on another one.
-        cuts: how many connections were cut.
+        split: the most bytes that are written to a client at once; ``None``: no limit.
+        requests: the heads of all requests for a stream, in order. A request on a closing
+            connection is left out, because a browser resends it on another connection.
+        cuts: how many connections were broken.
     """
 
     def __init__(self, target: tuple[str, int]) -> None:
@@ -81,23 +81,22 @@ class Proxy:
 
     @property
     def connections(self) -> int:
-        """How many connections are open."""
+        """The number of open connections."""
         return len(self._links)
 
     def cut(self) -> int:
-        """Reset every open connection, both sides of it, and return how many those were."""
+        """Reset both sides of every open connection, and return the number of connections."""
         return self._call(self._cut)
 
     def cut_streams(self, sizes: Iterable[int]) -> None:
-        """Cut each of the next streams after as many bytes of its answer, head included.
+        """Break each of the next streams after that many bytes of its response, head included.
 
-        They are reset in turn with being closed as if all were said; after the last size
-        streams are let be.
+        The breaks alternate between a reset and a normal close. Later streams are left alone.
         """
         self._call(lambda: setattr(self, "_sizes", iter(sizes)))
 
     def refuse(self) -> None:
-        """Reset each new connection at once, until `up`; let the open ones be."""
+        """Reset each new connection at once, until `up`. Open connections are kept."""
         self._call(lambda: setattr(self, "_up", False))
 
     def down(self) -> None:
@@ -106,7 +105,7 @@ class Proxy:
         self.cut()
 
     def silence(self) -> None:
-        """Drop all traffic, for good, of the open connections and of those made before `up`."""
+        """Permanently drop the traffic of open connections, and of those opened before `up`."""
 
         def silence() -> None:
             self._silent = True
@@ -116,7 +115,7 @@ class Proxy:
         self._call(silence)
 
     def up(self) -> None:
-        """Let connections through again."""
+        """Accept connections again."""
         self._call(lambda: setattr(self, "_up", True))
         self._call(lambda: setattr(self, "_silent", False))
 
@@ -241,7 +240,7 @@ class Proxy:
                 _reset(link.client)
 
     async def _write(self, link: _Link, data: bytes) -> bool:
-        """Write to the client; ``False``: it was cut."""
+        """Write to the client. Return ``False`` if the connection was broken."""
         cut = link.left is not None and link.left <= len(data)
         if link.left is not None:
             data = data[: link.left]
@@ -264,12 +263,12 @@ class Proxy:
     # -- its life --------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin to listen."""
+        """Start listening."""
         self._thread.start()
         wait_until(self._ready.is_set)
 
     def stop(self) -> None:
-        """End all, and raise what went wrong."""
+        """Close all connections, and re-raise any error."""
         self._call(self._stop.set)
         self._thread.join(20)
         assert not self._thread.is_alive(), "the proxy does not end"

@@ -53,11 +53,11 @@ _CADDY = """
 
 
 class ReverseProxy:
-    """A proxy's process, and its successors on the same ports.
+    """A reverse proxy's process, which can be restarted on the same ports.
 
     Attributes:
-        url: where it is over TLS, with a certificate that nobody knows.
-        plain: where the same is without TLS.
+        url: its HTTPS URL, which has a self-signed certificate.
+        plain: its URL without TLS.
     """
 
     def __init__(self, configuration: str, folder: Path, upstream: tuple[str, int]) -> None:
@@ -73,10 +73,10 @@ class ReverseProxy:
         )
 
     def configure(self, changes: Mapping[str, str], more: str = "") -> None:
-        """Write the configuration, with what is this machine's filled in.
+        """Write the configuration, with the test's paths and ports filled in.
 
         Args:
-            changes: further texts of the example, and what stands for them.
+            changes: further strings in the example, and their replacements.
             more: lines for nginx's ``http`` block.
         """
         folder = self._folder
@@ -104,7 +104,7 @@ class ReverseProxy:
             (folder / "Caddyfile").write_text(text, encoding="utf-8")
 
     def start(self) -> None:
-        """Run it, and wait until it answers."""
+        """Start the proxy, and wait until it responds."""
         assert self._process is None
         command = (
             ["nginx", "-p", str(self._folder), "-c", "nginx.conf", "-e", "stderr"]
@@ -141,7 +141,7 @@ class ReverseProxy:
         subprocess.run(command, cwd=self._folder, check=True, capture_output=True, timeout=30)
 
     def stop(self) -> None:
-        """End it, with all its connections."""
+        """Stop the proxy, and close all its connections."""
         process, self._process = self._process, None
         if process is None:
             return
@@ -166,7 +166,7 @@ def run_proxy(
 
     Args:
         configuration: one of `CONFIGURATIONS`.
-        folder: an empty one.
+        folder: an empty directory.
         upstream: the address of the node.
         changes: see `ReverseProxy.configure`, as for ``more``.
     """

@@ -1,4 +1,4 @@
-"""A client of `tests.integration.counted_gateway` whose link is slow, and what a server keeps."""
+"""A slow client of `tests.integration.counted_gateway`, and a server's memory use."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ class Publisher:
     """Publishes events that are numbered from 1, over HTTP.
 
     Args:
-        client: of the server.
-        channel: where.
-        pad: bytes that each event carries along.
+        client: an HTTP client of the server.
+        channel: the channel to publish to.
+        pad: the bytes of padding in each event.
 
     Attributes:
-        last: the number of the newest one.
+        last: the number of the newest event.
     """
 
     def __init__(self, client: httpx.Client, channel: str, pad: int = 100) -> None:
@@ -39,7 +39,7 @@ class Publisher:
         self.last = 0
 
     def send(self, count: int = 1) -> None:
-        """Publish so many, in batches."""
+        """Publish a number of events in batches."""
         while count:
             batch = min(count, 1000)
             items = [
@@ -53,7 +53,7 @@ class Publisher:
             count -= batch
 
     def cursor(self) -> str:
-        """Return what a client holds that has had all there is."""
+        """Return the cursor of a client that has received every event."""
         with self._client.stream("GET", "/v1/stream", params={"channel": self._channel}) as opened:
             return opened.headers["last-event-id"]
 
@@ -62,16 +62,16 @@ class SlowLink:
     """A client that reads at a bounded rate, and checks that each event comes once, in order.
 
     Args:
-        address: of the server.
-        channel: of which channel.
-        cursor: to go on from.
-        last: the number of the event that it has had last.
-        bytes_a_second: how fast its link is.
+        address: the server's address.
+        channel: the channel to follow.
+        cursor: the cursor to resume from.
+        last: the number of the last event before the cursor.
+        bytes_a_second: the link's rate.
 
     Attributes:
-        last: the number of the event that came last.
+        last: the number of the last event received.
         received: bytes so far.
-        types: of the control frames that came.
+        types: the types of the control frames received.
     """
 
     def __init__(
@@ -103,10 +103,10 @@ class SlowLink:
         self._socket.close()
 
     def read(self) -> None:
-        """Read what the link lets through.
+        """Read as many bytes as the link's rate allows.
 
         Raises:
-            AssertionError: the stream has ended, or what came is not what follows.
+            AssertionError: the stream has ended, or an event is out of sequence.
         """
         data = self._socket.recv(16 * 1024)
         assert data, f"the stream ended behind event {self.last}: {self._rest[-500:]!r}"
@@ -129,7 +129,7 @@ class SlowLink:
 
 
 def memory(pid: int, what: str = "VmRSS") -> int:
-    """Return the bytes of memory that a process has, or, with ``VmHWM``, had at most."""
+    """Return a process's memory in bytes, or its peak with ``VmHWM``."""
     status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
     found = re.search(rf"^{what}:\s+(\d+) kB$", status, re.MULTILINE)
     assert found is not None, status
@@ -137,5 +137,5 @@ def memory(pid: int, what: str = "VmRSS") -> int:
 
 
 def shortest_pause(times: Sequence[float]) -> float:
-    """Return the least number of seconds between two times that follow each other."""
+    """Return the shortest interval between consecutive times, in seconds."""
     return min((later - earlier for earlier, later in pairwise(times)), default=float("inf"))

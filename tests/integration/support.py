@@ -31,7 +31,7 @@ class Service:
 
     Attributes:
         sessions: its sessions; they belong to the server's loop, see `call`.
-        url: where it is.
+        url: its base URL.
         address: the same as an address.
     """
 
@@ -55,15 +55,15 @@ class Service:
         self._loop.call_soon_threadsafe(function, *args)
 
     def subscribers(self, name: str) -> int:
-        """How many streams of a session are open."""
+        """Return the number of a session's open streams."""
         return self.call(lambda: self.sessions.get(name).channel.statistics().subscribers)
 
 
 @contextmanager
 def serve_sessions(**options: Any) -> Iterator[Service]:
-    """Run an application of sessions, with an empty page at ``/``, until the block ends.
+    """Run an application with sessions and an empty page at ``/``, until the block ends.
 
-    Clients are told to come back at once, if ``options`` do not say otherwise.
+    Clients reconnect at once, unless ``options`` set another delay.
     """
     sessions = Sessions(**{"retry_ms": 1, **options})
 
@@ -94,19 +94,19 @@ def serve_in_thread(port: int = 0, **gateway: Any) -> Iterator[ServedApp]:
 
 
 def numbered(first: int, last: int, **data: Any) -> list[dict[str, Any]]:
-    """Events of type ``tick`` whose data says their number, to be published."""
+    """Return events of type ``tick`` to publish, each with its number as data."""
     return [{"type": "tick", "data": {"n": n, **data}} for n in range(first, last + 1)]
 
 
 class RawReader:
-    """A stream over a bare socket: reads when told to, and no byte more than it is given.
+    """A stream on a bare socket, which reads only on request.
 
     Use it as a context manager; leaving closes the socket.
 
     Attributes:
         head: the head of the response, after the first frame was read.
-        frames: all frames read so far, as they came.
-        ended: the response has ended as it should.
+        frames: all frames read so far, unchanged.
+        ended: the response has ended normally.
     """
 
     def __init__(self, address: tuple[str, int], path: str, *headers: str, **options: Any) -> None:
@@ -125,7 +125,7 @@ class RawReader:
 
     @property
     def envelopes(self) -> list[dict[str, Any]]:
-        """What stood in the data of the frames read so far."""
+        """The envelopes of the frames read so far."""
         return [json.loads(frame.data) for frame in self.frames]
 
     @property
@@ -139,7 +139,7 @@ class RawReader:
         return [envelope for envelope in self.envelopes if envelope["type"] == wanted]
 
     def until(self, wanted: str, n: int | None = None) -> dict[str, Any]:
-        """Read until a frame of a type has come, with this number in its data if one is given."""
+        """Read until a frame of this type has arrived, with this number in its data if given."""
         while True:
             for envelope in self.of_type(wanted):
                 if n is None or envelope["data"].get("n") == n:
@@ -147,7 +147,7 @@ class RawReader:
             assert self._more(), f"the stream ended without {wanted} {n or ''}: {self.envelopes}"
 
     def to_end(self) -> None:
-        """Read until the response has ended as it should.
+        """Read until the response has ended normally.
 
         Raises:
             ConnectionError: the connection was reset.
@@ -156,7 +156,7 @@ class RawReader:
             pass
 
     def _more(self) -> bool:
-        """Read some of the response; ``False``: that was its end."""
+        """Read more of the response. Return ``False`` at its end."""
         if self.ended:
             return False
         data = self._socket.recv(65536)

@@ -1,4 +1,4 @@
-"""Clients of other makes on ``/v1/stream``: several channels, through cuts."""
+"""Third-party clients on ``/v1/stream``: several channels, through disconnects."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ TEXT = "é\u2028€\x0b\x85😀"
 
 @pytest.fixture(scope="module")
 def server():
-    """The product as it is installed, but clients are told to come back soon."""
+    """The installed server, with a short reconnect delay."""
     with serve_process("--dev", env={"TIDEGATE__GATEWAY__RETRY_MS": "20"}) as server:
         yield server
 
@@ -93,7 +93,7 @@ async def test_interrupted_multi_channel_streams_resume_exactly(server, make):
 
 @pytest.mark.parametrize("make", [npm_eventsource, fetch_event_source], ids=lambda m: m.__name__)
 async def test_clients_reconnect_after_graceful_close(make, tmp_path):
-    """A server that stops says so; its successor is asked for what follows."""
+    """A stopping server sends a closing frame, and clients resume on its replacement."""
     serve = partial(serve_in_thread, data=str(tmp_path), retry_ms=500)
 
     def publish(server, first, last):

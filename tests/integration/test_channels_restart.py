@@ -1,4 +1,4 @@
-"""Channels in a file, through kills of their server and through an older copy of the file."""
+"""File-backed channels, through server kills and the restore of an older copy."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ BATCH = 5
 
 
 class Burst:
-    """Publishers, one for each channel, that come again until they are told that it is stored.
+    """One publisher per channel. Each retries an event until it is acknowledged.
 
     Attributes:
-        acknowledged: by channel and number, where the event is stored.
-        failures: how many requests got no answer.
+        acknowledged: where each event is stored, by channel and number.
+        failures: how many requests got no response.
     """
 
     def __init__(self, http):
@@ -133,7 +133,7 @@ async def test_kills_in_a_burst_of_publishes_lose_nothing_that_was_acknowledged(
 
 @pytest.mark.parametrize("more", [0, 30])
 async def test_an_older_copy_of_the_file_is_noticed(tmp_path, more):
-    """Also where more has been published since than was lost: no number tells, but the chain."""
+    """The chain reveals the restore, even if more events were published since than were lost."""
     folder, copy = tmp_path / "data", tmp_path / "copy"
 
     async with AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The client and a real gateway: restarts, cuts, resyncs, snapshots, several channels."""
+"""The client and a real gateway: restarts, disconnects, resyncs, snapshots, several channels."""
 
 import asyncio
 import random
@@ -232,7 +232,7 @@ async def test_disconnect_before_first_event_loses_nothing():
 
 
 async def cut_now_and_then(proxy, sizes):
-    """Cut the connection again and again, each time a little later."""
+    """Break the connection repeatedly, each time a little later."""
     for size in sizes:
         await asyncio.sleep(size / 100_000)
         await asyncio.to_thread(proxy.cut)

@@ -1,4 +1,4 @@
-"""Credentials that end under an open stream: by themselves, or because they are revoked."""
+"""Credentials that expire or are revoked while a stream is open."""
 
 import json
 import socket
@@ -28,7 +28,7 @@ def served():
 
 
 def last_words(stream):
-    """Read to the end of a stream; return its last frame's data."""
+    """Read to the end of a stream, and return its last frame's data."""
     while chunk := stream.sock.recv(65536):
         stream.received += chunk
     return json.loads(stream.events[-1].data)["data"]

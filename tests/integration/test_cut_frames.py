@@ -1,4 +1,4 @@
-"""fetch-event-source adopts an id before its frame has ended. A cut in the data loses nothing."""
+"""fetch-event-source adopts an id before its frame ends. A disconnect in the data loses nothing."""
 
 import json
 import re
@@ -51,7 +51,7 @@ def site():
     ],
     ids=["envelope", "raw", "run"],
 )
-def test_only_a_cut_before_a_frames_last_byte_skips_it(site, path, last_type, count):
+def test_only_a_disconnect_before_a_frames_last_byte_skips_it(site, path, last_type, count):
     command = [NODE, PROGRAMS / "cut_everywhere.mjs", f"{site}{path}", last_type]
     found = json.loads(subprocess.check_output(command, timeout=120))
     stream, cuts = found["stream"], found["cuts"]

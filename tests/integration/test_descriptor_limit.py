@@ -1,4 +1,4 @@
-"""A server with few descriptors: streams are refused before they run out, and nothing else is."""
+"""A server that is low on descriptors refuses new streams, but still serves other requests."""
 
 import shlex
 import socket

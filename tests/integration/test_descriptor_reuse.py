@@ -1,4 +1,4 @@
-"""Streams come and go in the middle of sweeps, and descriptors are used again at once."""
+"""Streams open and close in the middle of sweeps, and their descriptors are reused at once."""
 
 import asyncio
 import itertools
@@ -18,7 +18,7 @@ STREAMS = 300
 
 
 class Follower(Client):
-    """A client that knows which events are its own."""
+    """A client that knows which events it should receive."""
 
     def __init__(self, engine, name, channel):
         ours, theirs = socket.socketpair()
@@ -32,7 +32,7 @@ class Follower(Client):
         self.record = engine.add(taken, feed_of(channel), first=(), options=StreamOptions())
 
     def check(self):
-        """Every event is this channel's, and follows the one before; return how many there are."""
+        """Check that the events are this channel's and consecutive, and return their count."""
         events = self.events
         assert {event.data.count(f'"data":"{self.name}"') for event in events} <= {1}
         ids = [int(event.id) for event in events]

@@ -1,4 +1,4 @@
-"""SIGTERM ends every stream with a farewell and then the process, whoever makes the server."""
+"""SIGTERM sends every stream a closing frame and then ends the process, on each ASGI server."""
 
 import contextlib
 import json
@@ -88,7 +88,7 @@ def count_subscribers(url):
 
 
 def refusal(url):
-    """Ask for a stream; return the code of the refusal, if it is one."""
+    """Request a stream, and return the error code if it is refused."""
     with httpx.Client(trust_env=False) as client, client.stream("GET", f"{url}/bare") as answer:
         return None if answer.status_code == 200 else json.loads(answer.read())["code"]
 
@@ -104,7 +104,7 @@ def is_draining(url, arguments):
 
 
 def is_over(stream):
-    """Tell whether the last chunk of a stream has come; nothing is taken."""
+    """Return whether a stream's last chunk has arrived, without consuming any data."""
     stream.setblocking(False)
     try:
         return stream.recv(65536, socket.MSG_PEEK).endswith(b"0\r\n\r\n")

@@ -169,7 +169,7 @@ async def test_the_backlog_counts_events_also_where_one_write_carries_many(engin
         await eventually(lambda: h.node.statistics().evictions == {"queue_overflow": 1})
 
 
-async def test_a_filter_that_skips_moves_the_cursor_of_all(engine, add):
+async def test_a_filtered_event_advances_every_members_cursor(engine, add):
     async with hub() as h:
         clients = [await joined(h, add, "a", tags={"k": "v"}) for _ in range(3)]
         await grouped(engine, 3)
@@ -182,7 +182,7 @@ async def test_a_filter_that_skips_moves_the_cursor_of_all(engine, add):
             await client.until(lambda c: numbers(c) == [2])
 
 
-async def test_a_gap_that_heals_heals_for_all_of_a_group(engine, add):
+async def test_a_repaired_gap_is_repaired_for_the_whole_group(engine, add):
     async with hub() as h:
         clients = [await joined(h, add, "a") for _ in range(4)]
         slow = await joined(h, add, "a", buffer=4096)

@@ -1,4 +1,4 @@
-"""Every error of domain events that needs no durable transport: how one gets it, and its facts."""
+"""Each event bus error that needs no durable transport: its trigger and its attributes."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -18,7 +18,7 @@ DURABLE |= {"DatabaseUnavailable", "SchemaMismatch", "TransportUnavailable"}
 
 
 class Other(MemoryTransport):
-    """A transport with promises of its own, that takes nothing."""
+    """A transport with configurable capabilities, which rejects every event."""
 
     def __init__(self, **promises):
         super().__init__(name="other")
@@ -65,7 +65,7 @@ async def fill_a_queue():
 
 
 async def told(handler=None, **settings):
-    """Raise what the error sink is told first."""
+    """Raise the first error that the error sink receives."""
     found = []
     bus = EventBus.from_config(
         {"events": settings},

@@ -1,4 +1,4 @@
-"""Many clients that are behind, or one that is far behind: what they get, and what it costs."""
+"""History reads for many lagging clients, or for one far behind: correctness and cost."""
 
 import asyncio
 import sys
@@ -23,7 +23,7 @@ ROOM = "room"
 
 
 class NoSink:
-    """Nobody listens: a broker that is only filled."""
+    """A sink that ignores everything, for a broker that is only filled."""
 
     def on_publication(self, channel, publication):
         pass
@@ -37,7 +37,7 @@ class NoSink:
 
 
 class Follower:
-    """Takes the frames of a stream, and checks that every event follows the one before."""
+    """Reads a stream's frames, and checks that every event follows the previous one."""
 
     def __init__(self, stream, last):
         self.stream = stream
@@ -66,7 +66,7 @@ class Follower:
 
 
 def all_at(followers, last):
-    """Let all take what there is; tell whether each has got as far as ``last``."""
+    """Let all followers read, and return whether each has reached ``last``."""
     return {follower.take().last for follower in followers} == {last}
 
 
@@ -105,7 +105,7 @@ async def a_broker(kind, folder):
 
 
 async def cursors(node, broker, first, last):
-    """Publish events one by one; return what a client holds behind each of them."""
+    """Publish events one by one, and return the cursor after each."""
     follower = Follower(node.subscribe(StreamRequest(channels=(ROOM,))), first - 1)
     await follower.stream.joined()
     held = [follower.take().cursor]
@@ -206,7 +206,7 @@ async def test_lagging_clients_share_history_pages(clients, kind, tmp_path):
         assert not node.statistics().resyncs
 
 
-async def test_a_node_whose_ring_reaches_back_reads_nothing(tmp_path):
+async def test_no_history_is_read_if_the_ring_covers_the_cursor(tmp_path):
     async with a_broker("memory", tmp_path) as broker, a_node(broker) as node:
         held = await cursors(node, broker, 1, 200)
         stays = node.subscribe(StreamRequest(channels=(ROOM,)))
@@ -221,7 +221,7 @@ async def test_a_node_whose_ring_reaches_back_reads_nothing(tmp_path):
 
 
 async def test_slow_replay_is_paged_without_eviction(tmp_path):
-    """It holds no live event while it is behind, however many are published meanwhile."""
+    """A lagging client queues no live events, however many are published meanwhile."""
     async with a_broker("sqlite", tmp_path) as broker, a_node(broker) as node:
         held = await cursors(node, broker, 1, 1)
         await publish(broker, 2, 5000)

@@ -1,4 +1,4 @@
-"""httpx-sse, a client of another house, through cuts and restarts."""
+"""The third-party client httpx-sse, through disconnects and restarts."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ TEXT = "é\u2028€\x0b\x85😀"
 
 
 class Reader:
-    """Reads a session's stream as the README of httpx-sse shows it, and comes back after cuts.
+    """Reads a session's stream as the README of httpx-sse shows, and reconnects.
 
     Attributes:
         last_id: the id of the last event, to resume after it.
-        epoch: what the last response said of its epoch.
-        events: the type, the id and the envelope of all that came, over all connections.
+        epoch: the epoch of the last response.
+        events: the type, the id and the envelope of each event, across all connections.
     """
 
     def __init__(self, client, url, last_id, *, send_epoch):
@@ -39,7 +39,7 @@ class Reader:
         self.events = []
 
     async def until(self, wanted, n=None):
-        """Read until an event of a type has come, with this number in its data if one is given."""
+        """Read until an event of this type has arrived, with this number in its data if given."""
         while True:
             headers = {"Last-Event-ID": self.last_id}
             if self._send_epoch and self.epoch is not None:

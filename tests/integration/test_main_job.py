@@ -1,4 +1,4 @@
-"""The first real job, end to end: what is published over HTTP reaches every client, in order."""
+"""End to end: events that are published over HTTP reach every client, in order."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.server
 
 @pytest.fixture(scope="module")
 def server():
-    """The product as it is installed: a process of ``tidegate serve``."""
+    """A process of ``tidegate serve``."""
     with serve_process("--event-ring-size", "1000") as served:
         yield served
 
@@ -263,7 +263,7 @@ async def follow_to(view, states, number):
     raise AssertionError(f"the view ended before event {number}")
 
 
-async def test_a_view_loads_the_snapshot_when_the_ring_does_not_reach_back():
+async def test_a_view_loads_the_snapshot_when_the_ring_lacks_its_cursor():
     with serve_sessions(ring_size=50) as service, proxy_to(service.address) as proxy:
         service.create("view")
         async with httpx.AsyncClient(base_url=service.url, timeout=20, trust_env=False) as http:

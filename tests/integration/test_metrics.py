@@ -1,4 +1,4 @@
-"""A server's metrics while clients come, are slow, are cut and come back."""
+"""A server's metrics while clients connect, lag, are evicted and reconnect."""
 
 import re
 from contextlib import asynccontextmanager
@@ -27,7 +27,7 @@ def publish(url, channel, *data):
 
 
 class Client:
-    """A client whose cursor is kept."""
+    """A client that remembers its cursor."""
 
     def __init__(self, url, channel, cursor=None):
         query = f"channel={channel}" + ("" if cursor is None else f"&lastEventId={cursor}")
@@ -45,7 +45,7 @@ class Client:
 
 
 @pytest.mark.server
-def test_every_metric_of_a_server_moves_with_its_clients(tmp_path):
+def test_every_server_metric_tracks_client_activity(tmp_path):
     config = tmp_path / "tidegate.toml"
     config.write_text(CONFIG)
     with serve_process("--dev", "--config", str(config)) as url:

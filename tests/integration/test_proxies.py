@@ -32,7 +32,7 @@ def node():
 
 @pytest.fixture(scope="module")
 def direct(node):
-    """A client of the node that knows of no proxy."""
+    """A client that connects directly to the node."""
     with httpx.Client(base_url=str(node), trust_env=False, timeout=20) as client:
         yield client
 
@@ -62,7 +62,7 @@ def complete(configuration, node, tmp_path):
 
 @pytest.fixture
 def proxy_and_node(configuration, tmp_path):
-    """Both for one test alone."""
+    """A proxy and a node that no other test uses."""
     with (
         serve_process("--dev") as node,
         run_proxy(configuration, tmp_path, node.address) as running,
@@ -72,7 +72,7 @@ def proxy_and_node(configuration, tmp_path):
 
 @pytest.fixture(scope="module")
 def echo():
-    """A server that answers with the headers that have reached it."""
+    """A server that responds with the headers that it received."""
 
     async def headers(request):
         return JSONResponse(dict(request.headers))
@@ -96,7 +96,7 @@ def client_of(proxy, version="HTTP/1.1"):
 
 
 class Follower:
-    """One stream, read as it comes."""
+    """One stream, read incrementally."""
 
     def __init__(self, response):
         assert response.status_code == 200, response.read()
@@ -106,7 +106,7 @@ class Follower:
         self.response = response
 
     def until(self, wanted):
-        """Read until an event of a type has come, and no further."""
+        """Read until an event of this type has arrived, and no further."""
         while True:
             while self._events:
                 event = self._events.pop(0)
@@ -128,7 +128,7 @@ def following(client, channel, **headers):
 
 
 def open_tls_stream(proxy, path):
-    """Ask for a stream over a socket that is read from only when the test does."""
+    """Request a stream on a socket that only the test reads."""
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -247,7 +247,7 @@ def test_node_outage_gives_a_retryable_stream(proxy_and_node):
 
 
 def test_a_page_logs_in_and_publishes(configuration, tmp_path):
-    """Its origin and the cookie hold, since the node is told how it was called."""
+    """The origin check and the cookie work, because the proxy forwards the scheme and host."""
     with (
         serve_process("--token", "secret") as node,
         run_proxy(configuration, tmp_path, node.address) as proxy,

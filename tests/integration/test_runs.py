@@ -1,4 +1,4 @@
-"""Runs: an answer written token by token, which one may leave and re-enter at any time."""
+"""Runs: a client can disconnect from a streamed answer and resume it at any token."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ AHEAD = 64
 
 
 class Answer:
-    """A generator of tokens that is never far ahead of its reader.
+    """A token generator that stays only a little ahead of its reader.
 
-    So the run is alive at every cut, without a clock: whoever has read a token lets it
-    write another one.
+    Each token that is read lets it write another. So the run is still active at every disconnect,
+    without any timing.
 
     Args:
-        service: where it runs.
+        service: the application that runs it.
         ahead: how many tokens it may write before any was read.
     """
 
@@ -49,7 +49,7 @@ class Answer:
             self.closed = True
 
     def read(self, tokens=1):
-        """Say that so many tokens were read, from any thread."""
+        """Report that a number of tokens were read. Any thread may call this."""
 
         def release():
             for _ in range(tokens):
@@ -75,7 +75,7 @@ async def following(url, **options):
 
 
 async def whole_answer(service):
-    """Read all that is in the session, as one who comes late does."""
+    """Read all events of the session, as a late client does."""
     async with following(service.url, last_event_id=0) as stream:
         events = []
         async for event in stream:
@@ -112,7 +112,7 @@ async def test_fifty_disconnects_deliver_each_token_once(service, seed):
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
-async def test_a_client_that_leaves_and_re_enters_fifty_times_gets_each_token_once(service, seed):
+async def test_a_client_that_reopens_fifty_times_gets_each_token_once(service, seed):
     rng = random.Random(seed)
     answer = Answer(service)
     tokens = []

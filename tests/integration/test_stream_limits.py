@@ -1,4 +1,4 @@
-"""Limits of `tidegate serve`: alike for channels and sessions, begun at once or by uvicorn."""
+"""The limits of `tidegate serve` apply to channels and sessions, on the fast path and off it."""
 
 import socket
 
@@ -81,7 +81,7 @@ async def test_new_streams_are_rate_limited():
             answer = await served.ask(asked(CHANNEL, AWAY))
 
 
-async def test_a_proxy_that_is_not_trusted_is_itself_the_client():
+async def test_an_untrusted_proxy_counts_as_the_client():
     config = GatewayConfig(streams_per_address=1, trusted_proxies=("10.0.0.0/8",))
     async with serving(dev=False, token=TOKEN, gateway=config) as served:
         for _ in range(3):

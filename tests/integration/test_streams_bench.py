@@ -1,4 +1,4 @@
-"""What bench/streams computes, and whether its load client sees what goes wrong."""
+"""The calculations of bench/streams, and its load client's detection of faults."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_json_has_null_for_missing_figures():
 
 
 @given(st.integers(64, 1_000_000), st.booleans())
-def test_no_load_needs_more_descriptors_than_there_are(open_files, quick):
+def test_no_load_exceeds_the_descriptor_limit(open_files, quick):
     for load in plan(open_files=open_files, quick=quick):
         assert load.streams <= top_streams(open_files)
 
@@ -252,7 +252,7 @@ def test_template_expands_only_known_fields(template, becomes):
 
 @pytest.mark.long
 @needs_tools
-def test_the_floor_is_measured_and_every_delivery_counted():
+def test_floor_server_is_measured_and_every_delivery_counted():
     floor = competitors(built(), 1024)["floor"]
     load = Load(
         scenario="shared",
@@ -272,7 +272,7 @@ def test_the_floor_is_measured_and_every_delivery_counted():
 
 
 class Unreliable:
-    """A server that treats the second event of a run as it is told."""
+    """A server that injects the chosen fault into the second event of a run."""
 
     def __init__(self, fault):
         self.fault = fault
@@ -319,7 +319,7 @@ class Unreliable:
 
 
 async def checked(fault, *words):
-    """Let the load client loose on an unreliable server; the record of its run."""
+    """Run the load client against an unreliable server, and return the run's record."""
     server = Unreliable(fault)
     listener = await asyncio.start_server(server.answer, "127.0.0.1", 0)
     port = listener.sockets[0].getsockname()[1]

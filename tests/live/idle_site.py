@@ -1,4 +1,4 @@
-"""One small site in each framework, for the tests of what an open page does to an application.
+"""One small site in each framework, to test an open page's effects on an application.
 
 ``/pages/NAME`` shows a number, and follows the channel NAME. Its query string adds behaviour. The
 numbers are files in the working directory, so that they survive a restart.

@@ -21,7 +21,7 @@ from tidegate.live.streams.poll_meter import PollMeter
 from tidegate.stream import DetachProtocol
 
 
-def test_a_wavering_count_is_announced_once():
+def test_a_fluctuating_count_is_announced_once():
     size, sizes = 0, []
     for clients in 1, 24, 25, 24, 33, 32, 33, 1000, 500, 400, 10:
         size = round_audience(clients, size)

@@ -1,4 +1,4 @@
-"""What default `Live` costs PostgreSQL while it has streams."""
+"""The statements and connections that default `Live` costs PostgreSQL while it has streams."""
 
 import asyncio
 import time

@@ -88,7 +88,7 @@ async def test_async_engine(live, engine, models, database_url, sender, long_wai
             await asyncio.sleep(number / 1000)
 
 
-async def test_back_to_back_transactions_let_events_out(
+async def test_back_to_back_transactions_do_not_block_events(
     live, engine, models, database_url, long_waits
 ):
     set_journal_mode(engine, "WAL")

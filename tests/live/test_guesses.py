@@ -1,4 +1,4 @@
-"""Innocent applications that look like the trigger of one of Tidegate's guesses."""
+"""False positives: correct applications that resemble the trigger of a heuristic."""
 
 import base64
 import functools

@@ -56,7 +56,7 @@ async def check_restarts_count(gateway, action):
 
 
 @pytest.mark.parametrize("store", BROKERS + BACKENDS, indirect=True)
-async def test_an_event_and_a_removed_history_end_the_quiet(store):
+async def test_an_event_or_history_removal_ends_the_quiet_period(store):
     async with Gateway(store.broker) as gateway:
         await check_restarts_count(gateway, lambda: gateway.publish("b", "changed"))
         await check_restarts_count(gateway, lambda: gateway.remove_history("b"))
@@ -64,7 +64,7 @@ async def test_an_event_and_a_removed_history_end_the_quiet(store):
 
 
 @pytest.mark.parametrize("store", ["redis"], indirect=True)
-async def test_a_flush_ends_the_quiet(store):
+async def test_a_flush_ends_the_quiet_period(store):
     async with Gateway(store.broker) as gateway:
         await check_restarts_count(
             gateway, lambda: asyncio.to_thread(store.server.command, "FLUSHALL")
@@ -79,7 +79,7 @@ async def test_an_empty_head_proves_nothing_if_redis_evicts():
             assert await measure(gateway) == 0
 
 
-async def test_the_end_of_a_standby_ends_the_quiet():
+async def test_leaving_standby_ends_the_quiet_period():
     async def resume():
         gateway.node.stand_by("another process has the events")
         gateway.node.stand_by(None)

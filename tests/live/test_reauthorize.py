@@ -98,7 +98,7 @@ def test_the_server_takes_over_from_an_operations_thread(live, engine, models):
 
 
 @on_sqlite
-def test_a_script_does_not_take_the_place_of_the_only_server(engine, caplog):
+def test_a_script_does_not_displace_the_only_server(engine, caplog):
     gateway = Live(engine, broker="memory:").gateway
     with pytest.raises(ConfigError, match="shared broker"):
         gateway.sync.revoke(user=1)

@@ -1,4 +1,4 @@
-"""What refreshes, polls and streams do to sessions, and how their events are marked."""
+"""The effects of refreshes, polls and streams on sessions, and the marks on their events."""
 
 import json
 import re
@@ -214,7 +214,7 @@ def test_a_busy_gateway_costs_no_token(site):
 
 
 @on(*DJANGO_SITES)
-def test_is_empty_is_truthful(site, request):
+def test_is_empty_reflects_the_session_contents(site, request):
     before_view, after_view = site.visit("", REFRESH).headers["is-empty"].split()
     assert before_view == "False"
     assert after_view == "False" or "GUARD" not in request.node.name

@@ -253,7 +253,7 @@ async def test_gateway_with_another_broker_cannot_displace_a_sleeper(start, monk
 
 
 @on_sqlite
-async def test_new_stream_does_not_get_the_rows_of_the_sleep(start, database_url):
+async def test_new_stream_skips_rows_committed_during_sleep(start, database_url):
     service = await start()
     await until_asleep(service)
     await write_elsewhere(database_url, "old")

@@ -1,4 +1,4 @@
-"""What a server on SQLite does with the events that were committed before its start."""
+"""How a server on SQLite handles events that were committed before its start."""
 
 import asyncio
 import sqlite3
@@ -53,7 +53,7 @@ async def test_a_history_keeps_old_rows_that_came_after_its_creation(start, say,
     assert await list_history(await start()) == ["old"]
 
 
-async def test_a_clock_that_a_test_has_moved_makes_no_row_old(start, say):
+async def test_a_shifted_test_clock_does_not_age_rows(start, say):
     say("recent")
     with freeze_time("2100-01-01", tick=True, real_asyncio=True):
         assert await list_history(await start()) == ["recent"]
@@ -71,7 +71,7 @@ async def test_the_application_starts_during_a_catch_up(database, database_url, 
         await admission
 
 
-async def test_a_relative_path_stays_the_engines(database_url, tmp_path, monkeypatch):
+async def test_a_relative_path_follows_the_engine_after_chdir(database_url, tmp_path, monkeypatch):
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path)
     engine = sa.create_engine("sqlite:///relative.db", poolclass=sa.NullPool)

@@ -1,4 +1,4 @@
-"""What every shared broker guarantees across nodes."""
+"""Cross-node guarantees of every shared broker."""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""What clients see when a channel moves to another Redis server."""
+"""Redis failovers and slot migrations, as clients see them."""
 
 import asyncio
 import time

@@ -82,7 +82,7 @@ def test_a_slow_client_skips_to_the_newest(engine, http):
 
 
 @on_postgres
-def test_nothing_of_a_caller_stays(engine):
+def test_no_caller_state_is_retained(engine):
     session, local = scoped_session(sessionmaker(engine)), threading.local()
 
     def read(key):

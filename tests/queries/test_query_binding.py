@@ -71,7 +71,7 @@ def test_a_parameter_can_be_named_function():
     assert bind(query, function="mail").call() == "mail"
 
 
-def test_what_is_no_query_is_refused():
+def test_a_non_query_is_refused():
     query = declare()
     for given in [lambda key: query(key), query(1), functools.partial(query)]:  # noqa: PLW0108
         with pytest.raises(ConfigError, match="which is not a query"):

@@ -1,4 +1,4 @@
-"""What a query's return annotation and its decorators let viewers see."""
+"""A query's return annotation and decorators determine which fields viewers see."""
 
 import dataclasses
 import functools

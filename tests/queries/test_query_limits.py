@@ -1,4 +1,4 @@
-"""What live queries release when their viewers leave."""
+"""Live queries release their results when their viewers leave."""
 
 from tests.live.helpers import on_sqlite, read_stream
 from tests.queries.query_clients import TIMEOUT, receive, serve

@@ -1,4 +1,4 @@
-"""What doctor, the probes and the alert rules report."""
+"""Health reporting by doctor, the probes and the alert rules."""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""What lies between the runs of a conversation: threads, approvals and repeated tasks."""
+"""Several runs of one conversation: threads, approvals and repeated tasks."""
 
 import asyncio
 import json

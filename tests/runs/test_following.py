@@ -47,7 +47,7 @@ async def test_a_follower_receives_each_run_once_and_in_order(nodes, key):
 
 
 @pytest.mark.slow
-async def test_a_follower_that_was_away_gets_the_latest_run_and_sees_the_gap(nodes, key):
+async def test_a_reconnecting_follower_gets_the_latest_run_and_sees_the_gap(nodes, key):
     a, b = nodes
     seen, missed, latest = [await a.start(key, script(), user=1) for _ in range(3)]
     async with aclosing(b.follow(key, user=1)) as follower:

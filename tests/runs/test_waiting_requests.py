@@ -1,4 +1,4 @@
-"""What a request holds while an adapter waits, and how the adapter sees its client leave."""
+"""Requests that wait in an adapter: releasing their resources, and detecting disconnects."""
 
 import asyncio
 from typing import Annotated

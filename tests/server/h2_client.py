@@ -1,4 +1,4 @@
-"""An HTTP/2 client that gives credit only when it is told to."""
+"""An HTTP/2 client whose flow-control window the test controls."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import h2.events
 
 
 class H2Client:
-    """One connection, and what has come on each of its streams.
+    """One connection, and the data received on each of its streams.
 
     Attributes:
-        data: the bytes of each response, by the number of its stream.
-        ended: the streams that have ended: ``True`` in good order, ``False`` by a reset.
+        data: the bytes of each response, by stream id.
+        ended: the streams that have ended: ``True`` if gracefully, ``False`` if by a reset.
     """
 
     def __init__(self, address):
@@ -42,11 +42,11 @@ class H2Client:
         self.close()
 
     def close(self):
-        """Leave; a server waits for that when it has said that it ends the connection."""
+        """Close the connection. A server that has announced its shutdown waits for this."""
         self._socket.close()
 
     def get(self, path):
-        """Ask for something, and return the number of its stream."""
+        """Send a GET, and return its stream id."""
         stream = self._connection.get_next_available_stream_id()
         self.data[stream] = b""
         head = [
@@ -60,17 +60,17 @@ class H2Client:
         return stream
 
     def cancel(self, stream):
-        """Leave one stream, as a browser's closed tab does."""
+        """Cancel one stream, as a browser does when a tab closes."""
         self._connection.reset_stream(stream, error_code=8)
         self._flush()
 
     def credit(self, stream, size):
-        """Let so many bytes more come on a stream than the first 65,535."""
+        """Extend a stream's flow-control window beyond the initial 65,535 bytes."""
         self._connection.increment_flow_control_window(size, stream_id=stream)
         self._flush()
 
     def until(self, condition):
-        """Read until something holds."""
+        """Read until a condition holds."""
         while not condition():
             received = self._socket.recv(65536)
             assert received, "the connection has ended"

@@ -1,4 +1,4 @@
-"""Who comes in: every connection is served, closed or handed on, whatever it does."""
+"""The acceptor serves, closes or hands over every connection, whatever the client sends."""
 
 import asyncio
 import errno
@@ -91,7 +91,7 @@ async def test_concurrent_connections_are_served(served):
 
 
 class Unwatching:
-    """An epoll set into which nothing more goes."""
+    """An epoll object whose registrations fail."""
 
     def __init__(self, epoll):
         self._epoll = epoll
@@ -119,7 +119,7 @@ async def test_epoll_failure_closes_only_that_connection(served, monkeypatch, ca
 
 
 class Full:
-    """A listener whose process has no descriptor left, for a while."""
+    """A listener that temporarily fails as if the process had no descriptors left."""
 
     def __init__(self, sock):
         self._sock = sock

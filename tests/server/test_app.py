@@ -32,7 +32,7 @@ def refused(answer, status, code):
     assert answer.json()["error"]
 
 
-async def test_draining_is_alive_but_not_ready():
+async def test_draining_server_is_alive_but_not_ready():
     async with Served() as served:
         await served.app.state.drain.drain()
         assert (await served.client.get("/healthz")).json() == {"status": "alive"}
@@ -218,7 +218,7 @@ async def test_a_preflight_is_refused_in_json(origin, method, what):
         assert "Origin" in answer.headers["vary"]
 
 
-async def test_a_refusal_can_be_read_by_an_allowed_origin():
+async def test_an_allowed_origin_can_read_a_refusal():
     async with Served(allow_origins=("https://a.example",), token="t") as served:
         answer = await served.client.get("/session", headers={"Origin": "https://a.example"})
         refused(answer, 401, "unauthorized")

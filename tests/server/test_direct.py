@@ -1,4 +1,4 @@
-"""What is answered in front of the routes is what they answer."""
+"""Streams that bypass the router get the same response as from the route."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -15,7 +15,7 @@ STREAM = "/v1/stream"
 async def ask(
     app, query, *, path=STREAM, method="GET", headers=(), state=None, until=b"stream_open"
 ):
-    """Ask an application until some text has come, and return all that it has said."""
+    """Send a request, and return the whole response up to the expected text."""
     said = []
     enough = asyncio.Event()
     asked = False

@@ -1,4 +1,4 @@
-"""What the acceptor begins by itself is, byte for byte, what uvicorn and the application answer."""
+"""Streams on the acceptor's fast path equal those of uvicorn and the application, byte for byte."""
 
 import asyncio
 import re
@@ -27,7 +27,7 @@ async def served():
 
 
 async def hold(served, *names):
-    """Have somebody hold channels, so that they are here."""
+    """Subscribe to channels, so that the node already has them."""
     query = "&".join(f"channel={name}" for name in names)
     reader, writer = await served.connect(plain=True)
     writer.write(request(f"/v1/stream?{query}"))
@@ -36,7 +36,7 @@ async def hold(served, *names):
 
 
 async def both(served, data):
-    """Return what comes both ways, comparable, and whether a stream was begun at once."""
+    """Return both servers' normalized responses, and whether the fast path was used."""
     before = served.fast_path.begun
     ours = answer_of(await served.ask(data))
     began = served.fast_path.begun - before
@@ -44,7 +44,7 @@ async def both(served, data):
 
 
 def lines(answer):
-    """The answer, its head in no order but the first line's, and of a stream two frames."""
+    """Return a response with its headers sorted. Of a stream, return two frames."""
     head, _, body = answer.partition("\r\n\r\n")
     first, *others = head.split("\r\n")
     return first, sorted(others), body.split("\n\n")[:2]

@@ -1,4 +1,4 @@
-"""Reading a request in one go: as uvicorn's parser does, or not at all."""
+"""The fast path parses a request exactly as uvicorn does, or declines it."""
 
 import pytest
 from hypothesis import given

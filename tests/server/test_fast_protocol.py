@@ -1,4 +1,4 @@
-"""Calls that the fast path answers: byte for byte what uvicorn and the application answer."""
+"""Calls on the fast path get the same bytes as from uvicorn and the application."""
 
 import asyncio
 import hashlib
@@ -41,7 +41,7 @@ def post(body, *headers, **options):
 
 
 def plain_answer(raw):
-    """An answer without what each publish has of its own, its head in no order."""
+    """Return a response with its headers sorted, and without the values unique to a publish."""
     text = re.sub(r'"id":"[^"]*"', '"id":"I"', answer_of(raw))
     head, _, body = text.partition("\r\n\r\n")
     first, *others = head.split("\r\n")
@@ -197,7 +197,7 @@ async def test_fragmented_requests_are_answered_in_order(served):
 
 
 class Slow:
-    """Holds up what is published until it is told to go on."""
+    """Blocks publishes until it is released."""
 
     def __init__(self, broker):
         self.goes_on = asyncio.Event()
@@ -213,7 +213,7 @@ class Slow:
 
 
 async def held_up(served):
-    """Publish on a connection, and let the broker hold that up."""
+    """Send a publish on a connection, and let the broker block it."""
     slow = Slow(served.gateway.node.broker)
     reader, writer = await served.connect()
     writer.write(post(EVENT))

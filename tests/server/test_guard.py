@@ -65,7 +65,7 @@ async def test_host_of_allowed_origin_is_accepted():
     assert code(answer) == (403, "host_not_allowed")
 
 
-async def test_on_other_addresses_any_host_is_served():
+async def test_non_loopback_server_accepts_any_host():
     answer = await ask(host="any.example", bind="0.0.0.0", headers=BEARER, token="t")
     assert code(answer) == "inside"
 

@@ -42,7 +42,7 @@ def test_non_loopback_names(host):
         ("localhost/path", None),
     ],
 )
-def test_the_host_of_a_host_header(header, host):
+def test_host_header_is_parsed(header, host):
     assert host_of(header) == host
 
 

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.server
 
 @pytest.fixture(scope="module")
 def encrypted(tmp_path_factory):
-    """The flags that make a server speak TLS."""
+    """The flags that enable TLS."""
     certificate, key = make_certificate(tmp_path_factory.mktemp("tls"))
     return "--tls-cert", str(certificate), "--tls-key", str(key)
 

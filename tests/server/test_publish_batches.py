@@ -154,7 +154,7 @@ async def test_an_invalid_result_fails_only_its_request(served, caplog):
     assert "result of a publish is invalid" in caplog.text
 
 
-async def test_a_client_that_leaves_affects_nobody(served):
+async def test_a_disconnecting_client_does_not_affect_its_batch(served):
     served.broker.open.clear()
     (_, leaving), (reader, _) = await send_together(served, [post(event("a")), post(event("b"))])
     await eventually(lambda: served.broker.calls)

@@ -18,7 +18,7 @@ from tidegate.server.run import _bind, _QuietApp
 
 
 class Visitor:
-    """Takes the line that says where the server is, does something there, and stops it."""
+    """Reads the server's address from its banner, runs an action against it, and stops it."""
 
     def __init__(self, visit=lambda url: None, number=signal.SIGTERM):
         self.visit = visit
@@ -234,7 +234,7 @@ def test_non_main_thread_installs_no_handlers(monkeypatch):
 @pytest.mark.parametrize(
     "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
 )
-def test_a_signal_ends_a_hundred_streams_one_of_them_stalled(number):
+def test_a_signal_closes_a_hundred_streams_including_a_stalled_one(number):
     with serve_process() as url, httpx.Client(base_url=url, trust_env=False) as client:
         client.post("/session", json={"sessionId": "busy"})
         client.post("/session", json={"sessionId": "idle"})
@@ -283,7 +283,7 @@ def test_second_ctrl_c_exits_without_traceback():
 @pytest.mark.parametrize(
     "number", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.long)]
 )
-def test_with_data_a_restart_keeps_histories_snapshots_and_epochs(tmp_path, number):
+def test_data_folder_keeps_histories_snapshots_and_epochs_across_restarts(tmp_path, number):
     def look(client):
         return [
             client.get(f"/v1/channels/{name}{what}").json()

@@ -25,7 +25,7 @@ def test_certificate_and_key_become_options(files):
 
 
 def locked(path):
-    """Put a password on a key."""
+    """Encrypt a key with a password."""
     key = serialization.load_pem_private_key(path.read_bytes(), None)
     encryption = serialization.BestAvailableEncryption(b"secret")
     form = serialization.PrivateFormat.PKCS8

@@ -1,4 +1,4 @@
-"""One application behind an acceptor, and as uvicorn alone serves it."""
+"""Serves one application twice: behind an acceptor, and under plain uvicorn."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tidegate.stream._uvicorn.acceptor import Acceptor
 
 
 class Counted:
-    """An `FastPath`, and how many streams it has begun, and calls."""
+    """A `FastPath` that counts the streams and calls that it has handled."""
 
     def __init__(self, fast_path):
         self._fast_path = fast_path
@@ -40,7 +40,7 @@ class Counted:
 
 
 class Served:
-    """Both addresses, and what is behind them."""
+    """The addresses of both servers, and the objects behind them."""
 
     def __init__(self, app, server, acceptor, fast_path, plain):
         self.app = app
@@ -54,14 +54,14 @@ class Served:
         self._writers = []
 
     async def connect(self, *, plain=False):
-        """Open a connection, which is closed with the served if not before."""
+        """Open a connection, which is closed at teardown at the latest."""
         address = self.plain if plain else self.address
         reader, writer = await asyncio.open_connection(*address, limit=2**24)
         self._writers.append(writer)
         return reader, writer
 
     async def ask(self, data, *, plain=False, frames=2, seconds=10.0):
-        """Send bytes on a new connection; return the answer, of a stream so many frames."""
+        """Send bytes on a new connection, and return the response or a stream's first frames."""
         reader, writer = await self.connect(plain=plain)
         try:
             writer.write(data)
@@ -75,7 +75,7 @@ class Served:
             writer.close()
 
     async def hang_up(self):
-        """Close all connections of clients."""
+        """Close all client connections."""
         for writer in self._writers:
             writer.close()
         for writer in self._writers:
@@ -109,7 +109,7 @@ def listener():
 
 @asynccontextmanager
 async def serving(*, idle_timeout=30.0, **options):
-    """Serve an application for a while."""
+    """Serve an application until the block ends."""
     ours, plain = listener(), listener()
     options = {"port": ours.getsockname()[1], "dev": True, **options}
     settings = ServerSettings(**options)
@@ -141,7 +141,7 @@ def request(target, *headers, method="GET", version="1.1"):
 
 
 def answer_of(raw):
-    """Take from an answer what is another one each time."""
+    """Replace the parts of a response that differ between requests with placeholders."""
     text = raw.decode("latin-1")
     text = re.sub(r"date: [^\r]*", "date: D", text)
     text = re.sub(r"tidegate-stream-id: \w+", "tidegate-stream-id: S", text)

@@ -7,7 +7,7 @@ from tidegate.sessions.registry import SessionCounts
 
 
 def slow(sessions, name):
-    """Let a session's subscriber be warned and cut."""
+    """Make a session's subscriber lag until it is warned and evicted."""
     session = sessions.create(name)
     subscription = session.channel.subscribe()
     for _ in range(5):

@@ -87,7 +87,7 @@ async def test_max_sessions_is_enforced():
         sessions.create("c")
 
 
-async def test_the_channels_have_the_options_given():
+async def test_channel_options_are_applied():
     async with Sessions(ring_size=3, max_subscribers=1, max_queued=5) as sessions:
         channel = sessions.create("a").channel
         assert (channel.name, channel.ring_size, channel.max_subscribers) == ("a", 3, 1)
@@ -148,7 +148,7 @@ async def test_diagnostics_name_their_session():
 # -- life ----------------------------------------------------------------------------------
 
 
-async def test_leaving_ends_streams_runs_and_channels():
+async def test_exit_ends_streams_runs_and_channels():
     sessions = Sessions()
     async with sessions:
         session = sessions.create("a")
@@ -406,7 +406,7 @@ async def test_a_provider_that_is_ahead_of_the_channel_is_an_error():
             await sessions.load(sessions.create("a"))
 
 
-async def test_the_ring_may_move_while_a_provider_computes():
+async def test_the_ring_may_advance_while_a_provider_runs():
     async def provider(session_id):
         for _ in range(5):
             sessions.get(session_id).publish("x")

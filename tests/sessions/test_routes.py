@@ -55,7 +55,7 @@ async def test_a_session_is_created_with_a_new_id(client, sessions, content):
     }
 
 
-async def test_a_session_that_exists_is_attached_to(client, sessions):
+async def test_creating_an_existing_session_attaches_to_it(client, sessions):
     first = await client.post("/session", json={"sessionId": "a"})
     sessions.get("a").publish("x")
     second = await client.post("/session", json={"sessionId": "a"})
@@ -70,7 +70,7 @@ async def test_a_bad_session_id_is_refused(client):
     assert "\x1b" not in body["error"]
 
 
-async def test_over_the_limit_no_session_is_created(client):
+async def test_session_limit_rejects_creation(client):
     for name in "abc":
         await client.post("/session", json={"sessionId": name})
     answer = await client.post("/session", json={"sessionId": "d"})
@@ -197,7 +197,7 @@ async def test_disconnect_during_upload_logs_nothing(sessions, caplog):
 
 @pytest.mark.parametrize("query", ["maxQueued=", "maxQueued=15", "maxQueued=16&maxQueued=16"])
 @pytest.mark.parametrize("session_id", ["a", "unknown"])
-async def test_a_bad_max_queued_is_refused_before_an_unknown_session(
+async def test_invalid_max_queued_takes_precedence_over_unknown_session(
     client, sessions, query, session_id
 ):
     sessions.create("a")
@@ -290,7 +290,7 @@ async def test_invalid_snapshot_body_is_rejected(client, sessions):
     refused(await client.put("/session/a/snapshot", json={"state": 1}), 400, "invalid_body")
 
 
-async def test_a_load_after_events_are_gone_is_incomplete(client, sessions):
+async def test_load_is_incomplete_after_events_are_dropped(client, sessions):
     session = sessions.create("a")
     for _ in range(8):
         session.publish("x")
@@ -417,7 +417,7 @@ def test_an_upload_over_the_limit_is_refused_before_its_end():
         assert answer.startswith(b"HTTP/1.1 413 ")
 
 
-def test_a_stream_that_stays_open_is_seen_in_the_list():
+def test_an_open_stream_appears_in_the_session_list():
     _, app = mounted()
     with serve_app(app) as url, httpx.Client(base_url=url + "/live", trust_env=False) as client:
         client.post("/session", json={"sessionId": "a"})
@@ -449,7 +449,7 @@ async def test_405_lists_allowed_methods(client, path, allowed):
     assert {method.strip() for method in answer.headers["allow"].split(",")} == allowed
 
 
-async def test_every_event_that_was_accepted_can_be_written(client, sessions):
+async def test_every_accepted_event_is_serializable(client, sessions):
     session = sessions.create("a")
     statuses = set()
     for depth in 100, 511, 512, 1000:

@@ -33,7 +33,7 @@ def test_yielded_items_convert_to_events(item, event):
 
 
 class Source:
-    """A generator of numbers that waits before each one until it may go on."""
+    """A generator of numbers that waits for the test's permission before each number."""
 
     def __init__(self, count=3, fail=None):
         self.gate = asyncio.Semaphore(0)
@@ -255,7 +255,7 @@ async def test_standalone_run_has_a_task(channel):
 
 
 class Panic(BaseException):
-    """No `Exception`, and no cancellation either."""
+    """Neither an `Exception` nor a cancellation."""
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Decoder: the standard's rules, under any cutting of the bytes, within its bounds."""
+"""Decoder: the standard's parsing rules, for any chunking and within its size limits."""
 
 import json
 import tracemalloc
@@ -36,7 +36,7 @@ TOKENS = [
 
 
 def drawn_chunks(drawn):
-    """Each byte names a token, and where in front of it or inside it a chunk ends, if one does."""
+    """Each byte selects a token, and an optional chunk boundary before or inside it."""
     chunks = [b""]
     for byte in drawn:
         place, index = divmod(byte, len(TOKENS))
@@ -58,7 +58,7 @@ def bytewise(stream):
 
 
 def decode(chunks, **options):
-    """Everything that comes of a stream: events, id, retry, and the bound that was passed."""
+    """Return a stream's events, id and retry, and the limit that it exceeded."""
     decoder = Decoder(**options)
     events = []
     failure = None
@@ -127,7 +127,7 @@ def test_matches_reference_parser_on_any_bytes(stream):
 
 
 def bounded(stream, max_line_bytes, max_event_bytes):
-    """Where a bound is passed, and the stream up to there: a plain count, line after line."""
+    """Count line by line to find where a limit is exceeded. Return the stream up to there."""
     data, done, at = None, 0, 0
     while True:
         ends = [end for end in (stream.find(b"\r", at), stream.find(b"\n", at)) if end >= 0]
@@ -176,7 +176,7 @@ def test_event_dispatches_on_final_cr():
     assert decoder.feed(b"data: c\n\n") == [("message", "c", "")]
 
 
-def test_an_lf_that_belongs_to_a_cr_is_no_blank_line():
+def test_the_lf_of_a_split_crlf_is_not_a_blank_line():
     assert decode([b"data: a\r", b"\n", b"data: b\n\n"])[0] == [("message", "a\nb", "")]
     assert decode([b"data: a\r", b"", b"\n", b"data: b\n\n"])[0] == [("message", "a\nb", "")]
     assert decode([b"data: a\n", b"\n", b"data: b\n\n"])[0] == [
@@ -269,7 +269,7 @@ def test_huge_retry_is_ignored():
 
 
 @pytest.mark.parametrize("line", [b"data: 45678", b": comment89", b"unknown: 01", b"id: 5678901"])
-def test_a_line_of_the_bound_passes_and_one_byte_more_does_not(line):
+def test_line_limit_is_exact(line):
     assert len(line) == 11
     assert decode([line + b"\n\n"], max_line_bytes=11)[3] is None
     for end in (b"\n", b"\r", b"\r\n", b""):
@@ -278,7 +278,7 @@ def test_a_line_of_the_bound_passes_and_one_byte_more_does_not(line):
         assert (error.value.what, error.value.limit) == ("line", 10)
 
 
-def test_data_of_the_bound_passes_and_one_byte_more_does_not():
+def test_data_limit_is_exact():
     euro = "data: €\ndata:12\ndata\n\n".encode()  # 3 + LF + 2 + LF
     assert Decoder(max_event_bytes=7).feed(euro) == [("message", "€\n12\n", "")]
     decoder = Decoder(max_event_bytes=6)
@@ -308,7 +308,7 @@ def test_limit_error_repeats_on_later_feeds(over):
 
 
 @pytest.mark.parametrize("over", [b"data: 1234567890123", b"data: 1234567\ndata: 1\n"])
-def test_events_complete_before_the_bound_are_returned_before_it_raises(over):
+def test_complete_events_are_returned_before_the_limit_error(over):
     decoder = Decoder(max_line_bytes=16, max_event_bytes=8)
     events = decoder.feed(b"id: 1\ndata: a\n\nid: 2\ndata: b\n\nid: 3\n" + over + b"\n\nid: 4\n\n")
     assert events == [("message", "a", "1"), ("message", "b", "2")]
@@ -332,7 +332,7 @@ def test_limits_default_to_16_mib():
 
 
 @pytest.mark.parametrize("bound", ["max_line_bytes", "max_event_bytes"])
-def test_a_bound_below_one_byte_is_refused(bound):
+def test_a_limit_below_one_byte_is_rejected(bound):
     for value in (0, -1):
         with pytest.raises(ValueError, match=f"at least 1 byte, or None for no limit, not {value}"):
             Decoder(**{bound: value})
@@ -353,7 +353,7 @@ def test_many_short_data_lines_take_no_more_memory_than_their_bytes():
     assert len(decoder.feed(b"\n")[0].data) == 50 * 1000 * 3 - 1
 
 
-def test_a_long_line_in_single_bytes_is_put_together_again():
+def test_a_long_line_is_reassembled_from_single_bytes():
     line = b"data: " + bytes(range(0x20, 0x7F)) * 1000
     decoder = Decoder()
     assert all(decoder.feed(byte) == [] for byte in bytewise(line))

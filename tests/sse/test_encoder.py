@@ -1,4 +1,4 @@
-"""encode(): the exact bytes, what it refuses, and that a decoder gets back what it was given."""
+"""encode(): its exact bytes, the values that it rejects, and round trips through a decoder."""
 
 import re
 from enum import Enum, StrEnum
@@ -135,7 +135,7 @@ def test_split_surrogate_pair_is_rejected():
 
 @pytest.mark.parametrize("field", ["event", "data", "id", "comment"])
 @pytest.mark.parametrize("value", [b"abc", 7, True, ["a"]])
-def test_a_value_that_is_no_str_is_a_type_error(field, value):
+def test_a_non_string_value_is_a_type_error(field, value):
     with pytest.raises(TypeError, match=rf"^SSE field '{field}' must be a str, not \w+$"):
         encode(**{field: value})
 

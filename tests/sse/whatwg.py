@@ -1,7 +1,7 @@
-"""The parsing rules of WHATWG HTML 9.2.6, one step after another: what our decoder is held against.
+"""A reference parser for our decoder, which follows WHATWG HTML 9.2.6 step by step.
 
-It takes the whole stream at once, decodes it first, and knows no bound. Slow and plain on purpose,
-and written from the standard's text, not from our decoder.
+It decodes the whole stream first, and has no size limits. It is deliberately slow and simple, and
+was written from the standard's text, not from our decoder.
 """
 
 from dataclasses import dataclass, field
@@ -52,7 +52,7 @@ def utf8_decode(stream):
 
 
 def complete_lines(text):
-    """The lines that have an end, be it CRLF, CR or LF."""
+    """Return the lines that end with CRLF, CR or LF."""
     lines, start, at = [], 0, 0
     while at < len(text):
         if text[at] in "\r\n":
@@ -66,7 +66,7 @@ def complete_lines(text):
 
 @dataclass
 class EventSource:
-    """What a stream leaves behind: the events as ``(type, data, lastEventId)``, and what it set."""
+    """The state after a stream: its events as ``(type, data, lastEventId)``, and the fields set."""
 
     events: list = field(default_factory=list)
     last_event_id: str = ""
@@ -74,7 +74,7 @@ class EventSource:
 
 
 def parse(stream):
-    """Run a whole stream through the rules, to its end."""
+    """Parse a whole stream."""
     source = EventSource()
     data = event_type = id_buffer = ""
     for line in complete_lines(utf8_decode(stream).removeprefix(BYTE_ORDER_MARK)):

@@ -1,4 +1,4 @@
-"""Drives an ASGI response by hand: what a server would do, step by step."""
+"""Drives an ASGI response step by step, in place of a server."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def make_request(**scope):
 
 
 class Exchange:
-    """One request, its answer so far, and a socket that can be full.
+    """One request, its response so far, and a simulated socket that can be full.
 
     Attributes:
-        sent: the messages that the socket took.
-        open: whether the socket takes anything; while it is clear, ``send`` blocks.
+        sent: the messages that the socket accepted.
+        open: whether the socket accepts data; while it is clear, ``send`` blocks.
         failure: what ``send`` raises, if anything.
         resets: how often the transport was reset; with ``transport=True`` only.
     """
@@ -110,11 +110,11 @@ class Exchange:
         self.post({"type": "http.disconnect"})
 
     def start(self, response):
-        """Run the response in a task; await it, or cancel it, at the end."""
+        """Run the response in a task, which is awaited or cancelled at the end."""
         return asyncio.ensure_future(response(self.scope, self.receive, self.send))
 
     async def until(self, text):
-        """Wait until the body holds a text."""
+        """Wait until the body contains a text."""
         await eventually(lambda: len(self.sent) > 1 and text in self.body)
 
     def _reset(self):

@@ -1,4 +1,4 @@
-"""Applications for tests that take their socket, and what a client sees of them."""
+"""Test applications that detach their socket, and helpers that read their responses."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ BY_ASGI = b"sent through ASGI"
 
 
 class Taker:
-    """An ASGI app: takes the socket, writes to it and closes it; else it goes on by ASGI.
+    """An ASGI app that detaches the socket, writes to it and closes it, or falls back to ASGI.
 
     Attributes:
-        prepared, taken: what the extension said, request by request; the descriptor of a
+        prepared, taken: the extension's results for each request; the descriptor of a
             socket in ``taken`` is closed.
-        after: what ``receive`` said when the socket had been taken.
+        after: the result of ``receive`` after the socket was detached.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class Taker:
 
 
 class TakerResponse(Response):
-    """The same as what a route returns."""
+    """Like `Taker`, as a response that a route returns."""
 
     def __init__(self, taker):
         super().__init__()
@@ -98,9 +98,9 @@ class TakerResponse(Response):
 
 
 def ask(url, *headers, path="/", version="1.1", method="GET"):
-    """Ask a server over a socket of its own, and return its answer.
+    """Send a request on a new socket, and return the response.
 
-    That ends with the connection, or with the last chunk.
+    The response ends with the connection, or with the last chunk.
     """
     with socket.create_connection(url.address, 20) as client:
         lines = [f"{method} {path} HTTP/{version}", "host: x", *headers, "", ""]
@@ -112,13 +112,13 @@ def ask(url, *headers, path="/", version="1.1", method="GET"):
 
 
 def parted(response):
-    """A response's head as lines, and its body without chunks."""
+    """Return a response's head as lines, and its dechunked body."""
     head, _, body = response.partition(b"\r\n\r\n")
     lines = head.lower().split(b"\r\n")
     return lines, unchunked(response) if b"transfer-encoding: chunked" in lines else body
 
 
 async def turns(number=5):
-    """Let the loop turn a few times."""
+    """Run a few iterations of the event loop."""
     for _ in range(number):
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""A stream's place is taken before it begins, and free again however it ends."""
+"""A stream's slot is acquired before it starts, and released however it ends."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from tidegate.stream.opening import OpeningDenied, OpeningRefused
 
 
 class Place:
-    """Notes what it is told; refuses with what it was given."""
+    """A slot that records its calls, and refuses with the given refusal."""
 
     def __init__(self, refusal=None):
         self.refusal = refusal
@@ -33,7 +33,7 @@ class Place:
 
 
 class Broken:
-    """A source whose opening does not go well."""
+    """A source that fails to open."""
 
     drain = None
 

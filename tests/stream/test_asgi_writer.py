@@ -45,11 +45,11 @@ class Stream:
         return [event.type for event in Decoder().feed(self.exchange.body)]
 
     async def idle(self):
-        """Wait until it has written all there is and waits for more."""
+        """Wait until the writer has sent everything and waits for more."""
         await eventually(lambda: self.subscription._subscriber.backlog.waiting)
 
     async def block(self, **publish):
-        """Fill the socket and see a write blocked."""
+        """Fill the socket, and wait until a write blocks."""
         await self.idle()
         self.exchange.open.clear()
         self.channel.publish("blocks")
@@ -332,7 +332,7 @@ async def test_earlier_deadline_wins():
         assert stream.exchange.resets == 1
 
 
-async def test_a_later_deadline_does_not_put_off_an_earlier_one():
+async def test_a_later_deadline_does_not_postpone_an_earlier_one():
     async with Stream(transport=True, max_queued=4, heartbeat=0.02) as stream:
         await stream.idle()
         stream.exchange.open.clear()

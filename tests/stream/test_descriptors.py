@@ -13,7 +13,7 @@ from tidegate.stream.descriptors import DescriptorCount, FdBudget, descriptors_l
 
 
 def limited(code, limits="ulimit -n 300; ulimit -Sn 100"):
-    """Run code in a process of its own with these limits; what it prints and logs."""
+    """Run code in a subprocess with these limits, and return its output and its log."""
     code = f"import logging; logging.basicConfig(level=logging.DEBUG, format='%(message)s')\n{code}"
     command = f"{limits}; exec {shlex.join([sys.executable, '-W', 'error', '-c', code])}"
     done = subprocess.run(
@@ -123,7 +123,7 @@ def test_directory_listing_fallback_is_cached(tmp_path):
             (tmp_path / str(name)).touch()
 
     class Unsized(DescriptorCount):
-        """As Linux was before 6.2: the folder has no size."""
+        """Like Linux before 6.2, where the descriptor directory reports no size."""
 
         def size(self):
             return 0
@@ -150,7 +150,7 @@ def test_missing_fd_directory_returns_none(tmp_path, monkeypatch):
 
 
 class Left:
-    """So many descriptors are left, and how often that was asked."""
+    """Reports a set number of free descriptors, and counts the calls."""
 
     def __init__(self, left):
         self.left = left

@@ -32,7 +32,7 @@ class Marking(BaseHTTPMiddleware):
 
 
 class Wrapping:
-    """Pure ASGI: wraps both ways, adds a header, and forwards turns of the loop later."""
+    """Pure ASGI: wraps receive and send, adds a header, and forwards a few iterations later."""
 
     def __init__(self, app):
         self.app = app
@@ -51,7 +51,7 @@ class Wrapping:
 
 
 class Hiding:
-    """Is of use for bodies alone, and therefore takes the extension away."""
+    """Needs to see the body, and therefore removes the extension."""
 
     def __init__(self, app):
         self.app = app

@@ -12,7 +12,7 @@ from tidegate.stream.drain import STATE_KEY, Drain, drain_of
 
 
 class Stream:
-    """A stream that ends when it is told to, or only when it is cut, or never."""
+    """A stream that ends on request, only when it is aborted, or never."""
 
     def __init__(self, drain, ends_at="farewell"):
         self.drain = drain
@@ -34,7 +34,7 @@ class Stream:
 
 @pytest.fixture
 def signals():
-    """Record SIGTERM and SIGINT instead of obeying them; put all back at the end."""
+    """Record SIGTERM and SIGINT instead of exiting, and restore the handlers at teardown."""
     received = []
     before = {
         number: signal.signal(number, lambda number, frame: received.append(number))
@@ -165,7 +165,7 @@ async def test_exit_restores_signal_handlers(signals):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_the_first_signal_drains_and_then_reaches_the_former_handler(signals, number):
+async def test_the_first_signal_drains_and_then_reaches_the_previous_handler(signals, number):
     async with Drain(farewell_seconds=5) as drain:
         stream = Stream(drain, ends_at="never")
         signal.raise_signal(number)

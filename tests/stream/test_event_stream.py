@@ -274,7 +274,7 @@ else:
         (b"text/event-stream", {"refusal": "status"}, 429),
     ],
 )
-async def test_over_the_subscriber_limit_a_client_is_refused(accept, extra, status):
+async def test_subscriber_limit_refuses_a_client(accept, extra, status):
     channel = Channel(max_subscribers=1)
     async with channel.subscribe():
         async with Answer(channel, headers=[(b"Accept", accept)], extra=extra) as exchange:
@@ -286,7 +286,7 @@ async def test_over_the_subscriber_limit_a_client_is_refused(accept, extra, stat
 
 @pytest.mark.parametrize(("accept", "status"), [(b"text/event-stream", 200), (b"*/*", 503)])
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_while_draining_a_client_is_refused(channel, accept, status, method):
+async def test_draining_refuses_a_client(channel, accept, status, method):
     drain = Drain()
     await drain.drain()
     scope = {"headers": [(b"Accept", accept)], "method": method, "state": {STATE_KEY: drain}}
@@ -364,7 +364,7 @@ async def test_unstarted_response_leaks_nothing(channel):
 
 
 class Wires:
-    """A source of its own kind: a channel's frames, behind a gate."""
+    """A custom source that provides a channel's frames once its gate opens."""
 
     def __init__(self, channel, error=None, drain=None):
         self.channel_behind = channel
@@ -598,13 +598,13 @@ def test_head_leaves_the_connection_usable(channel):
 
 
 def leave_detach(request, way):
-    """Let a stream go by ASGI, where a test wants it so."""
+    """Keep a stream on ASGI if the test asks for that."""
     if way == "asgi":
         del request.scope["extensions"]["tidegate.detach"]
 
 
 def check_cut(client, way, words):
-    """Read on: what a client that was cut while it did not read sees at last."""
+    """Read the rest, and check what a client sees after it was disconnected while stalled."""
     if way == "asgi":
         with pytest.raises(ConnectionResetError):
             read_to_end(client)
@@ -691,7 +691,7 @@ def test_an_explicit_drain_ends_the_streams_of_a_server_in_a_thread(channel):
 
 
 def test_drain_resets_client_with_unread_bytes(channel):
-    """So little that no write is blocked: only the last bytes never leave."""
+    """The data is too small to block a write, but its last bytes are never delivered."""
     drain = Drain(farewell_seconds=0.1)
     offered = []
 

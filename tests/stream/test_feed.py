@@ -16,7 +16,7 @@ def channel():
 
 @pytest.fixture
 def feed_of():
-    """Make feeds of subscriptions that are ended with the test."""
+    """Create feeds whose subscriptions end with the test."""
     subscriptions = []
 
     def make(subscription, *args):
@@ -64,7 +64,7 @@ def test_user_event_named_replay_complete_is_ordinary(feed_of):
     ]
 
 
-def test_an_unserializable_event_is_reported_by_the_wire(feed_of):
+def test_an_unserializable_event_is_reported_when_written(feed_of):
     reports = []
     channel = Channel("c", on_diagnostic=lambda kind, data: reports.append(kind))
     feed = feed_of(channel.subscribe())

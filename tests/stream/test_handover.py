@@ -55,7 +55,7 @@ def condition_of(url_of, test):
 
 
 @LOOPS
-def test_the_socket_is_ready_for_an_engine(loop, tmp_path):
+def test_detached_socket_is_ready_for_the_engine(loop, tmp_path):
     taker = Taker(keep=True)
     # As a user's own server: nothing set on its listener.
     listener = socket.create_server(("127.0.0.1", 0))
@@ -522,13 +522,13 @@ def test_http_1_0_fallback_uses_identity_body(loop):
 
 
 class Probe:
-    """Something in a scope that can be asked whether it is still alive."""
+    """An object in a scope, whose lifetime a test can observe."""
 
 
 @LOOPS
 @pytest.mark.parametrize("detached", [True, False])
 def test_detach_needs_no_garbage_collection(loop, detached):
-    """Neither of a request that was taken nor of a connection that ended as usual."""
+    """That holds for a detached request, and for a connection that ended normally."""
     remains = []
     urls = []
 

@@ -33,7 +33,7 @@ LOOPS = pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
 
 
 class App:
-    """Keeps the last request's extension, and answers as a test wants."""
+    """Records the last request's extension, and sends the response that the test chooses."""
 
     def __init__(self):
         self.transport = None

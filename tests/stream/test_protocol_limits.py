@@ -1,4 +1,4 @@
-"""Who keeps a connection waiting loses it, and nobody else does."""
+"""Connections with a slow or oversized request, or a stalled reader, are closed. Others stay."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ REQUEST = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 
 
 class Hasty(DetachProtocol):
-    """Waits for a quarter of a second."""
+    """A protocol whose timeouts are a quarter of a second."""
 
     head_seconds = 0.25
     unread_seconds = 0.25
@@ -59,7 +59,7 @@ def connected(url):
 
 
 def dribble(sock, data):
-    """Send a byte now and then until the other end has had enough; return what it says."""
+    """Send single bytes slowly until the server gives up, and return its response."""
     sock.settimeout(0.02)
     received = b""
     deadline = time.monotonic() + 20

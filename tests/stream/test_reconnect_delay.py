@@ -6,7 +6,7 @@ from tidegate.stream.drain import reconnect_delay_ms
 
 
 def returns(count, seconds, retry_ms, *, alone):
-    """Return when the clients of so many streams come back, in seconds since the drain began."""
+    """Return the reconnect times of a number of streams, in seconds since the drain started."""
     places = [(number + 0.5) / count for number in range(count)]
     options = {"seconds": seconds, "retry_ms": retry_ms, "alone": alone}
     return [

@@ -1,4 +1,4 @@
-"""Signals are heard here first, however the server listens to them, and then by the server."""
+"""Signals start the drain first and then reach the server, however it handles them."""
 
 import asyncio
 import signal
@@ -12,7 +12,7 @@ from tidegate.stream.signals import chain_of_loop
 
 
 class Work:
-    """Something to drain, which takes until it is told to end."""
+    """Work to drain, which lasts until the test ends it."""
 
     def __init__(self):
         self.said = []
@@ -32,7 +32,7 @@ class Work:
 
 @pytest.fixture
 def received():
-    """Record SIGTERM and SIGINT instead of obeying them; put all back at the end."""
+    """Record SIGTERM and SIGINT instead of exiting, and restore the handlers at teardown."""
     numbers = []
     before = {
         number: signal.signal(number, lambda number, frame: numbers.append(number))
@@ -94,7 +94,7 @@ async def test_signal_repeated_by_parent_is_ignored(received, monkeypatch):
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_loop_signal_handler_waits_for_drain(received, new_loop):
-    """As some servers do it: the loop runs once for the lifespan's start, and then to serve."""
+    """Like some servers, run the loop once for the lifespan's startup, and again to serve."""
     loop = new_loop()
     heard = []
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):

@@ -9,7 +9,7 @@ from tidegate.stream._uvicorn.limits import RequestParser
 
 
 class Log:
-    """What a protocol is told, the pieces of a body put together."""
+    """Records a protocol's callbacks, with the pieces of a body joined."""
 
     def __init__(self, *, takes_offer=False):
         self.takes_offer = takes_offer

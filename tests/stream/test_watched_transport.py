@@ -12,7 +12,7 @@ CHUNKED = HEAD + b"transfer-encoding: chunked\r\n\r\n"
 
 
 class Recorder(asyncio.Transport):
-    """Keeps each call that reaches it."""
+    """Records each call."""
 
     def __init__(self):
         super().__init__()

@@ -1,4 +1,4 @@
-"""A certificate for this machine that nobody knows."""
+"""A self-signed certificate for loopback."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def make_certificate(folder: Path) -> tuple[Path, Path]:
-    """Make a certificate that has signed itself, and its key; return the paths of both."""
+    """Create a self-signed certificate and its key, and return both paths."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "localhost")])
     now = dt.datetime.now(dt.UTC)

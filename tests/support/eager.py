@@ -1,4 +1,4 @@
-"""Tasks that begin at once, as Python 3.12's `asyncio.eager_task_factory` has them."""
+"""Tasks that start immediately, like those of Python 3.12's `asyncio.eager_task_factory`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import types
 
 
 def eager_task_factory(loop, coro, **options):
-    """Run a coroutine up to where it first waits, and the rest in a task.
+    """Run a coroutine until it first suspends, and the rest in a task.
 
-    Unlike the real one it leaves `asyncio.current_task` alone: good for what begins with a wait.
+    Unlike the real factory, this does not set `asyncio.current_task`. It suits coroutines that
+    start by waiting.
     """
     try:
         first = coro.send(None)

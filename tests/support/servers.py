@@ -28,7 +28,7 @@ SOURCE = Path(__file__).parents[2] / "src"
 
 
 def wait_until(condition: Callable[[], object], seconds: float = 20.0) -> None:
-    """Poll until the condition holds; fail when it does not within the time."""
+    """Poll until the condition holds, and fail after the timeout."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"not within {seconds} s: {condition}"
@@ -36,7 +36,7 @@ def wait_until(condition: Callable[[], object], seconds: float = 20.0) -> None:
 
 
 async def eventually(condition: Callable[[], object], seconds: float = 20.0) -> None:
-    """Poll until the condition holds, giving the event loop its turns."""
+    """Poll until the condition holds, without blocking the event loop."""
     now = asyncio.get_running_loop().time  # which may be simulated
     deadline = now() + seconds
     while not condition():
@@ -73,7 +73,7 @@ class ServedApp(str):
 
 
 class _Server(uvicorn.Server):
-    """uvicorn's server, which tells when it has started."""
+    """uvicorn's server, which signals when it has started."""
 
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
@@ -122,7 +122,7 @@ def serve_app(
 
 
 class _Reader(threading.Thread):
-    """Reads what a process writes, all the time: a full pipe would stop it."""
+    """Reads a process's output continuously, because a full pipe would block the process."""
 
     def __init__(self, stream: IO[str]) -> None:
         super().__init__()
@@ -155,14 +155,14 @@ class ServedProcess(str):
 
     @property
     def lines(self) -> list[str]:
-        """What it wrote so far, to stdout and stderr; all of it once it has ended."""
+        """The lines of stdout and stderr so far. They are complete once the process has exited."""
         if self.process.poll() is not None:
             self._reader.join(10)
         return list(self._reader.lines)
 
     @property
     def output(self) -> str:
-        """The same as one text."""
+        """The same output as one string."""
         return "".join(self.lines)
 
     def terminate(self, seconds: float = 20.0) -> int:
@@ -183,7 +183,7 @@ def serve_command(
     Args:
         command: the program and its arguments.
         port: where it listens; by default it is read from the first URL that it prints.
-        alive: the path that answers when it is up.
+        alive: the path that responds when it is ready.
         env: additions to the environment.
     """
     environment = {
@@ -250,11 +250,11 @@ def serve_process(
 def open_stream(
     address: tuple[str, int], path: str, *headers: str, receive_buffer: int | None = None
 ) -> socket.socket:
-    """Ask for a stream over a bare socket and return that, nothing read yet.
+    """Request a stream on a bare socket, and return the socket without reading from it.
 
     Args:
-        address: of the server.
-        path: of the stream.
+        address: the server's address.
+        path: the stream's path.
         headers: further request lines, as ``"Name: value"``.
         receive_buffer: the size of the socket's receive buffer, for a client that stalls.
     """
@@ -269,7 +269,7 @@ def open_stream(
 
 
 def read_until(client: socket.socket, text: bytes, seconds: float = 20.0) -> bytes:
-    """Receive until ``text`` has come, and return all; fail when the connection ends first."""
+    """Receive until ``text`` has arrived, and return everything. Fail if the connection ends."""
     client.settimeout(seconds)
     received = bytearray()
     while text not in received[-len(text) - 65536 :]:
@@ -280,7 +280,7 @@ def read_until(client: socket.socket, text: bytes, seconds: float = 20.0) -> byt
 
 
 def read_to_end(client: socket.socket) -> bytes:
-    """Receive until the peer has ended the connection in good order, and return all."""
+    """Receive until the peer closes the connection gracefully, and return everything."""
     received = bytearray()
     while chunk := client.recv(65536):
         received += chunk
@@ -288,7 +288,7 @@ def read_to_end(client: socket.socket) -> bytes:
 
 
 def unchunked(response: bytes) -> bytes:
-    """Take head and chunked encoding off a response, as far as it was read."""
+    """Remove the head and the chunked encoding from the part of a response that was read."""
     _, _, rest = response.partition(b"\r\n\r\n")
     body = b""
     while rest:

@@ -161,7 +161,7 @@ def limit_threads(monkeypatch, count):
 
 
 @pytest.mark.parametrize("count", [0, 1], ids=["for the source", "for on_end"])
-def test_no_thread_slot_is_left(site, monkeypatch, count):
+def test_no_thread_slot_leaks(site, monkeypatch, count):
     are_free = limit_threads(monkeypatch, count)
     with site.post() as response:
         assert (response.status_code, response.json["code"]) == (503, "run_refused")

@@ -157,7 +157,7 @@ def abort_answer(site, number):
         pytest.param("django", "gthread", 1000, marks=pytest.mark.long),
     ],
 )
-def test_aborted_answers_leave_nothing(tmp_path, postgres_url, framework, server, count):
+def test_aborted_answers_leak_nothing(tmp_path, postgres_url, framework, server, count):
     def measure():
         return {
             "threads": len(list(Path(f"/proc/{worker}/task").iterdir())),

@@ -1,4 +1,4 @@
-"""Brokers with one fault each, and what the suite says of them."""
+"""Brokers with one planted fault each, and a helper that runs the suite's checks on them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The suite as a whole: our brokers pass it, and it says all that is wrong at once."""
+"""The broker suite: our brokers pass it, and it reports all failures together."""
 
 import asyncio
 import subprocess

@@ -1,4 +1,4 @@
-"""What checks work with."""
+"""The harness that broker checks use."""
 
 import asyncio
 

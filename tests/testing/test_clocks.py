@@ -1,4 +1,4 @@
-"""The clock that a test sets."""
+"""The manual clock for tests."""
 
 from tidegate.testing import ManualClock
 

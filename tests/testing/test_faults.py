@@ -1,4 +1,4 @@
-"""What a store can be hurt with is what its class defines."""
+"""A store supports exactly the faults that its class defines."""
 
 import pytest
 

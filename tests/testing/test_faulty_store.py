@@ -1,4 +1,4 @@
-"""The store on a bad day: each fault happens when asked for, is counted, and can be stopped."""
+"""`FaultyStore`: each fault occurs on request, is counted, and can be turned off."""
 
 import asyncio
 
@@ -117,7 +117,7 @@ async def test_histories_are_trimmed_removed_and_forgotten():
     await broker.stop()
 
 
-async def test_the_clock_goes_back():
+async def test_the_clock_can_be_rewound():
     store = FaultyStore(clock=lambda: 1_700_000_000.0)
     broker, _ = await started(store)
     (before,) = await publish(broker)

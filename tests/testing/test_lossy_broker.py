@@ -1,4 +1,4 @@
-"""A broker behind a bad relay is the same broker, but for what it tells."""
+"""A lossy broker keeps the broker contract, except for its live deliveries."""
 
 import random
 
@@ -18,7 +18,7 @@ async def test_contract_holds_without_faults():
     assert len(report.passed) >= 35
 
 
-async def test_messages_are_lost_and_the_history_is_whole():
+async def test_lost_messages_leave_the_history_intact():
     relay = LossyBroker(MemoryBroker(), MessageFaults(lose=1.0), random.Random(0))
     assert relay.counts == {}
     sink = RecordingSink()

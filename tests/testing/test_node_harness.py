@@ -1,4 +1,4 @@
-"""A node over a broker that is checked, and its clients."""
+"""The harness that runs a node and its clients on the broker under test."""
 
 import pytest
 

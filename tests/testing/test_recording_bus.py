@@ -25,7 +25,7 @@ async def test_a_handler_is_tested_in_a_few_lines():
 
 
 async def handled_by(handler, error=None, **options):
-    """A user's test that publishes an event, and then fails itself if it is told to."""
+    """A user's test that publishes an event, and then optionally fails."""
     async with RecordingBus(**options) as bus:
         bus.subscribe(UserCreated, handler)
         await bus.publish(UserCreated("7"))

@@ -1,4 +1,4 @@
-"""What a suite says when checks fail."""
+"""The report of a suite's failed checks."""
 
 import pickle
 
@@ -38,7 +38,7 @@ def test_all_failures_are_named_at_once():
     assert "found: an assertion without a message" in text
 
 
-def test_a_failure_travels_between_processes():
+def test_a_failure_can_be_pickled():
     failed = CheckFailed(CheckReport(passed=["a"], skipped={"b": "why"}))
     again = pickle.loads(pickle.dumps(failed))
     assert again.report == failed.report

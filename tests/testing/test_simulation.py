@@ -1,4 +1,4 @@
-"""Simulated time: hours in a moment, in the same order each time."""
+"""Simulated time passes instantly, and runs callbacks in a deterministic order."""
 
 import asyncio
 import threading

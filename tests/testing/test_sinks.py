@@ -1,4 +1,4 @@
-"""The sink that keeps, and the one that delivers badly."""
+"""The recording sink, and the sink that injects delivery faults."""
 
 import asyncio
 import random
@@ -21,7 +21,7 @@ def event(number):
 
 
 def deliver(faults, many=400, seed=0, seconds=10.0):
-    """Tell a sink of so many events, let time pass, and return what came and the counts."""
+    """Send a number of events to a sink, advance time, and return the deliveries and the counts."""
 
     async def main():
         recording = RecordingSink()
@@ -54,7 +54,7 @@ def test_delayed_messages_arrive_out_of_order():
     assert counts["delayed"] > 50
 
 
-def test_doubled_messages_come_twice():
+def test_duplicated_messages_arrive_twice():
     came, counts = deliver(MessageFaults(double=0.25))
     assert len(came) == 400 + counts["doubled"]
     assert set(came) == set(range(1, 401))

@@ -130,7 +130,7 @@ async def test_app_exception_propagates():
         await SseClient(APP).collect("/broken", 1)
 
 
-async def test_a_slow_reader_holds_the_app_back():
+async def test_a_slow_reader_applies_backpressure():
     sent = []
 
     async def app(scope, receive, send):

@@ -1,4 +1,4 @@
-"""The suite as a whole: ours passes it, and it says all that is wrong at once."""
+"""The transport suite: our transport passes it, and it reports all failures together."""
 
 import subprocess
 import sys

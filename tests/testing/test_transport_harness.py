@@ -1,4 +1,4 @@
-"""What checks of transports work with."""
+"""The harness that transport checks use."""
 
 import pytest
 
@@ -11,7 +11,7 @@ def bench(**capabilities):
     return TransportHarness(MemoryTransport, Capabilities(**capabilities), 0.05)
 
 
-async def test_a_reader_notes_each_event_once_and_each_attempt():
+async def test_a_reader_records_each_event_once_and_each_attempt():
     subject = bench()
     async with subject.started() as transport:
         reader = await subject.subscribe(transport, "a")

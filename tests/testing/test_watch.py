@@ -1,4 +1,4 @@
-"""The client that checks the chain: what it accepts, and what it calls a problem."""
+"""The client that checks continuity: the sequences that it accepts, and those that it reports."""
 
 import json
 

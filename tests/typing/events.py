@@ -1,4 +1,4 @@
-"""What a user's type checker sees of domain events. Checked by ``make check``, never run."""
+"""The types of domain events in users' code. Checked by ``make check``, never run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a user's type checker sees of the public names. Checked by ``make check``, never run."""
+"""The types of the public names in users' code. Checked by ``make check``, never run."""
 
 from __future__ import annotations
 

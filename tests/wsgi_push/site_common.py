@@ -1,4 +1,4 @@
-"""What the Flask and the Django site share. Each runs in a directory with a ``setup.json``."""
+"""Code shared by the Flask and Django sites. Each runs in a directory with a ``setup.json``."""
 
 import json
 import logging

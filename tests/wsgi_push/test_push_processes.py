@@ -1,4 +1,4 @@
-"""What ``wsgi_push`` does to a worker process, and what happens when that ends."""
+"""The effects of ``wsgi_push`` on a worker process, and on streams when the worker exits."""
 
 import logging
 import os

@@ -1,4 +1,4 @@
-"""The turns that streams get for their reconnects."""
+"""Scheduling the reconnects of streams."""
 
 import random
 
@@ -17,7 +17,7 @@ def find_longest_wait(arrivals):
 
 
 @pytest.mark.parametrize("costs", [[0.003], [0.05], [0.002, 0.002, 0.2], [0.002] * 20 + [0.5]])
-def test_turns_keep_the_queue_short_while_streams_come_and_go(costs):
+def test_scheduling_keeps_the_queue_short_under_stream_churn(costs):
     rng = random.Random(1)
     schedule = ReconnectSchedule(rng.random)
     held = [schedule.reserve(rng.choice(costs)) for _ in range(300)]

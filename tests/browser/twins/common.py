@@ -1,4 +1,4 @@
-"""What the three sites share. Each runs in its own directory, and reads its setup from there.
+"""Code shared by the three sites. Each runs in its own directory, and reads its setup there.
 
 They have the same routes, and differ from their twins only where they test `IS_LIVE`.
 """

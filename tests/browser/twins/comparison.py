@@ -31,7 +31,7 @@ async def play(site, browser):
 
 
 def list_differences(plain, live):
-    """Return a sentence for each thing by which the application could tell."""
+    """Describe each difference by which the application could detect Tidegate."""
     found = [
         f"{name}: {plain.seen[name]!r} without Tidegate, but {value!r} with it"
         for name, value in live.seen.items()

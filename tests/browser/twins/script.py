@@ -1,4 +1,4 @@
-"""What two users do on a site. Ada has tabs open in Chromium, and Bob is an HTTP client.
+"""The scripted steps of two users. Ada has tabs open in Chromium, and Bob is an HTTP client.
 
 A step records what it sees and asserts nothing, so that one run shows every difference.
 """

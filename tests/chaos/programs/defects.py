@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 
 def disable_repair(*, channels):
-    """Break either channels or consumer streams, so that it is known who will miss an event."""
+    """Disable repair for channels or for consumer streams, so the test knows which loses events."""
     from tidegate.events.outbox.relay.checkpoint_sender import CheckpointSender
 
     resend = CheckpointSender._resend

@@ -1,4 +1,4 @@
-"""What every durable transport does."""
+"""Delivery behaviour common to all durable transports."""
 
 import asyncio
 import base64

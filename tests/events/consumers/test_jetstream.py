@@ -1,4 +1,4 @@
-"""What is specific to the JetStream transport."""
+"""Behaviour specific to the JetStream transport."""
 
 import asyncio
 

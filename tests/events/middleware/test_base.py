@@ -1,4 +1,4 @@
-"""The order of middlewares, and that one costs nothing where it does nothing."""
+"""The order of middlewares, their validation, and skipping the hooks that they do not define."""
 
 import re
 
@@ -36,7 +36,7 @@ def test_middlewares_sort_stably_by_order():
     assert [middleware.name for middleware in in_order(given)] == ["a", "b", "c", "d"]
 
 
-async def test_the_outermost_sees_a_publish_first_and_may_change_it():
+async def test_the_outermost_middleware_sees_a_publish_first_and_may_change_it():
     notes, published = [], []
 
     async def publish(frames):
@@ -50,7 +50,7 @@ async def test_the_outermost_sees_a_publish_first_and_may_change_it():
     assert notes == ["a before memory", "b before memory", "b after", "a after"]
 
 
-async def test_the_outermost_sees_a_delivery_first():
+async def test_the_outermost_middleware_sees_a_delivery_first():
     notes = []
 
     async def handle(delivery):

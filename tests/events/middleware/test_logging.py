@@ -1,4 +1,4 @@
-"""What stands in the log of publishes and handlers."""
+"""Log records of publishes and handler calls."""
 
 import logging
 

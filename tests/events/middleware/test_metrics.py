@@ -1,4 +1,4 @@
-"""What is counted and timed, and who is told."""
+"""The counters and timings of the metrics middleware, and its recorders."""
 
 import sys
 
@@ -76,7 +76,7 @@ async def test_a_recorder_that_fails_changes_nothing_and_is_logged_once(caplog):
     assert [record.exc_info[0] for record in caplog.records] == [OSError]
 
 
-async def test_prometheus_has_true_histograms_and_buses_share_them():
+async def test_prometheus_uses_histograms_that_buses_share():
     registry = CollectorRegistry()
     for _ in range(2):
         bus = EventBus(recorder=PrometheusRecorder(registry))
@@ -97,7 +97,7 @@ async def test_prometheus_has_true_histograms_and_buses_share_them():
     assert [sample.value for sample in handled] == [2]
 
 
-def test_opentelemetry_gets_the_attributes_of_its_conventions():
+def test_opentelemetry_attributes_follow_semantic_conventions():
     class Histogram:
         def record(self, seconds, attributes):
             seen.append(attributes)

@@ -1,4 +1,4 @@
-"""What a handler raises, as those around it see it."""
+"""The recover middleware wraps a handler's exception in `HandlerCrashed`."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Traces: from the ambient one into events, from events into handlers, and on."""
+"""Trace propagation: from the current span into events, and from events into handlers."""
 
 import sys
 
@@ -26,7 +26,7 @@ def library(request, monkeypatch):
 
 @pytest.fixture
 def sdk():
-    """A real one."""
+    """A real OpenTelemetry SDK."""
     provider = TracerProvider()
     provider.exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(provider.exporter))
@@ -35,13 +35,13 @@ def sdk():
 
 @pytest.fixture
 def spans(monkeypatch, sdk):
-    """Those of an SDK that is not the process's."""
+    """The spans of an SDK that is not installed globally."""
     monkeypatch.setattr(trace, "get_tracer", sdk.get_tracer)
     return sdk.exporter
 
 
 async def chain(bus, publish):
-    """Publish an event whose handler publishes another; the envelopes of both."""
+    """Publish an event whose handler publishes another, and return both envelopes."""
     seen = []
 
     @bus.on("user.created")

@@ -66,7 +66,7 @@ async def test_growth_is_bounded_in_channels(url):
 
 
 @sqlite_only
-async def test_grown_batch_is_cut_when_rows_have_more_channels(url):
+async def test_grown_batch_shrinks_when_rows_have_more_channels(url):
     async with live_bus(url, LiveTransport(), relay=False) as writer:
         await writer.publish_batch(to_channels(n, "a", "ab"[n >= 100]) for n in range(950))
     assert await drain(url) == [100, 750, 100]

@@ -44,7 +44,7 @@ async def test_a_stop_keeps_the_backlog_and_the_cancelled_job(url, name):
     assert (after, old.errors) == (list(range(2, 301)), [])
 
 
-async def test_each_subscription_gets_each_event_once_whoever_relays(url):
+async def test_each_subscription_gets_each_event_once_from_any_relay(url):
     script, a, b = make_bus(url), make_bus(url), make_bus(url)
     shared = record(a, group="g"), record(b, group="g")
     same_name, other = record(a, group="g"), record(b, "other", retry=Retry(attempts=None))

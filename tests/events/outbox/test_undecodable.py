@@ -67,7 +67,7 @@ async def test_the_new_release_takes_over(url):
     ids=["no policy", "attempts used", "other errors", "raised by the handler"],
 )
 @sqlite_only
-async def test_otherwise_the_event_is_dead_and_frees_its_key(url, retry, data):
+async def test_an_undecodable_event_becomes_dead_and_frees_its_key(url, retry, data):
     bus = make_bus(url, pattern="renamed.item")
     seen = subscribe(bus, Old, retry)
     async with bus:

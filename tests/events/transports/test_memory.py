@@ -1,4 +1,4 @@
-"""The transport in this process: queues, what happens when they are full, and the end."""
+"""The memory transport: queues, overflow policies and shutdown."""
 
 import asyncio
 
@@ -38,7 +38,7 @@ async def test_each_subscription_gets_each_event_that_matches():
     assert [handler.data for handler in handlers] == [[1, 2], [1, 2], [], [1, 2, 3]]
 
 
-async def test_a_full_queue_refuses_an_event_for_all_and_the_rest_of_its_key():
+async def test_a_full_queue_rejects_the_event_for_all_subscribers_and_the_rest_of_its_key():
     transport = MemoryTransport(queue_size=2)
     slow, _, _ = await subscribed(transport, "user.slow")
     quick, _, _ = await subscribed(transport, "user.*")
@@ -58,7 +58,7 @@ async def test_a_full_queue_refuses_an_event_for_all_and_the_rest_of_its_key():
     assert quick.data == [1, 2, 3, "c", "d"]
 
 
-async def test_a_publisher_that_never_waits_does_not_fill_the_queue_of_a_quick_handler():
+async def test_a_tight_publish_loop_does_not_overflow_a_fast_handler():
     transport = MemoryTransport(queue_size=16)
     handler, _, _ = await subscribed(transport)
     assert await publish(transport, *range(1000)) == [None] * 1000
@@ -66,7 +66,7 @@ async def test_a_publisher_that_never_waits_does_not_fill_the_queue_of_a_quick_h
     assert handler.data == list(range(1000))
 
 
-async def test_handlers_have_their_turn_long_before_the_queue_is_full():
+async def test_handlers_run_before_the_queue_fills():
     transport = MemoryTransport()
     handler, _, _ = await subscribed(transport)
     waited = []
@@ -144,7 +144,7 @@ async def test_cancelled_publisher_blocks_no_others():
     assert ended.data == [1]
 
 
-def test_all_events_of_a_call_wait_for_room_until_one_deadline():
+def test_a_batch_waits_for_queue_space_with_one_deadline():
     async def main():
         transport = MemoryTransport(queue_size=1, full_policy="block", publish_timeout=5)
         slow, _, _ = await subscribed(transport, "user.slow")
@@ -237,7 +237,7 @@ async def test_failed_event_reaches_dead_letter_subscribers():
     assert letter.envelope.headers["tidegate.error"] == "OSError: no"
 
 
-async def test_a_dead_letter_that_finds_no_room_is_reported():
+async def test_a_dead_letter_is_reported_if_the_queue_is_full():
     transport = MemoryTransport(queue_size=1)
     handler, _, _ = await subscribed(transport, "user.created")
     reader, unread, _ = await subscribed(transport, "tidegate-dlq.*")

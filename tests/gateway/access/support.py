@@ -1,4 +1,4 @@
-"""Keys, tokens and servers of others for tests of access."""
+"""Keys, tokens and stub third-party servers for the access tests."""
 
 import time
 from functools import cache
@@ -20,7 +20,7 @@ SECRET = "a-shared-secret-of-more-than-32-characters"
 
 @cache
 def private_key(kind="RSA", number=0):
-    """A key; another one for each number, made once."""
+    """Return a cached key, which differs for each number."""
     if kind == "RSA":
         return rsa.generate_private_key(public_exponent=65537, key_size=2048)
     if kind == "short RSA":
@@ -39,7 +39,7 @@ def public_pem(key):
 
 
 def jwk(key, **more):
-    """The public part of a key, as a JWKS has it."""
+    """Return the public part of a key in JWKS format."""
     algorithm = {
         "RSAPrivateKey": jwt.algorithms.RSAAlgorithm,
         "ECPrivateKey": jwt.algorithms.ECAlgorithm,
@@ -53,7 +53,7 @@ def rights(*subscribe, **more):
 
 
 def token(key=SECRET, algorithm="HS256", *, headers=None, **claims):
-    """A token of ada that lasts an hour."""
+    """Return a token for ada that is valid for an hour."""
     return jwt.encode(
         {"sub": "ada", "exp": int(time.time()) + 3600, **claims},
         key,
@@ -67,11 +67,11 @@ def bearer(text):
 
 
 class Answering:
-    """An app that answers as it is told, and remembers what it was asked.
+    """An app that gives scripted responses, and records the requests' bodies.
 
     Attributes:
         answer: called with each request and its body; returns a response.
-        asked: the bodies.
+        asked: the request bodies.
     """
 
     def __init__(self, answer):

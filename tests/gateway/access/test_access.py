@@ -1,4 +1,4 @@
-"""What each request may do, over a real server: the answer in both forms, and a quiet log."""
+"""Authorization of each route on a real server: both forms of a denial, and a clean log."""
 
 import hashlib
 import json
@@ -40,7 +40,7 @@ API = {"Accept": "application/json"}
 
 
 class Served:
-    """A server, a client of it, and short words for both."""
+    """A server and its client, with shorthand methods."""
 
     def __init__(self, app, url, client):
         self.app = app
@@ -54,7 +54,7 @@ class Served:
         return Stream(open_stream(self.url.address, f"/v1/stream?{query}", *headers))
 
     def opened(self, query, *headers):
-        """Open a stream and return what its first frame says."""
+        """Open a stream, and return the data of its first frame."""
         with self.stream(query, *headers) as stream:
             (first, *_) = stream.until("stream_open")
             return json.loads(first.data)["data"]
@@ -89,7 +89,7 @@ def public():
 
 @pytest.fixture(autouse=True)
 def _quiet(caplog):
-    """Whatever clients send, the log stays free of tracebacks and of what is not escaped."""
+    """Check that no client input puts a traceback or unescaped text in the log."""
     caplog.set_level(logging.INFO)
     yield
     for record in caplog.get_records("call"):
@@ -137,7 +137,7 @@ def test_missing_or_invalid_credentials_get_401(served, headers, code, form):
 
 
 def forged(algorithm, key):
-    """Sign as PyJWT refuses to: with a public key as the shared secret, or with nothing."""
+    """Sign a token in a way that PyJWT refuses: with a public key as the secret, or not at all."""
     import base64
     import hmac
 

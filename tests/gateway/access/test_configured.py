@@ -39,7 +39,7 @@ def test_configured_credentials_are_required():
 
 
 def signed_alike(signer, other):
-    """Whether a ticket of one is valid for another."""
+    """Return whether a ticket that `signer` issues is valid for `other`."""
     ticket, _ = signer.make_ticket(Grant(user="ada"), ["a"], 60)
     try:
         return other.grant_now(scope(f"ticket={ticket}")).user == "ada"

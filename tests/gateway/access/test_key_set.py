@@ -14,7 +14,7 @@ from tidegate.gateway.access.tokens import TokenVerifier
 
 
 class Issuer:
-    """Stands at the other end of a URL: what it says, and how often it was asked."""
+    """A stub JWKS endpoint with a scripted response. It counts its requests."""
 
     def __init__(self, *keys):
         self.now = 1000.0

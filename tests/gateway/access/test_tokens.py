@@ -73,7 +73,7 @@ def test_verified_token_is_cached_until_expiry():
 
 
 def test_public_key_is_rejected_as_hmac_secret():
-    """The classic: HS256 with the public key, which everybody can read, as the secret."""
+    """The algorithm confusion attack: HS256 with the public key as the secret."""
     pem = public_pem(private_key())
     for secret in (pem, pem.strip()):
         signed = f"{part({'alg': 'HS256', 'typ': 'JWT'})}.{part({'sub': 'eve'})}"

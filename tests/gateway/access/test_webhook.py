@@ -9,7 +9,7 @@ from tidegate.gateway.access.webhook import Webhook
 
 
 class Other:
-    """Stands at the other end of a URL."""
+    """A stub webhook endpoint."""
 
     def __init__(self, status=200, claims=None, **options):
         self.now = 1000.0

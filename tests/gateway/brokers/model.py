@@ -1,4 +1,4 @@
-"""Stores against a model that is as simple as the words of `tidegate.gateway.brokers.base`."""
+"""Stores compared with a simple model of the contract in `tidegate.gateway.brokers.base`."""
 
 import pytest
 from hypothesis import strategies as st
@@ -30,7 +30,7 @@ def request(channel="a", payload=b'{"data":1}', **options):
 
 
 class Collector:
-    """A sink that keeps what it is told."""
+    """A sink that records its calls."""
 
     def __init__(self):
         self.told = []
@@ -67,7 +67,7 @@ class ModelChannel:
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Give `make` in a subclass: it returns a store with the methods of `MemoryStore`."""
+    """A subclass defines `make`, which returns a store with the methods of `MemoryStore`."""
 
     keeping_is_use = False  # whether a sweep restarts the lifetime of the channels in `keep`
 
@@ -84,7 +84,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.store = self.make()
 
     def known(self, name, epoch=None):
-        """The model's channel; one that is new takes the epoch that the store says."""
+        """Return the model's channel. A new channel adopts the store's epoch."""
         if name not in self.channels:
             epoch = epoch or self.store.head(name, self.now).epoch
             assert epoch not in self.epochs
@@ -98,9 +98,9 @@ class StoreMachine(RuleBasedStateMachine):
         return channel
 
     def settle(self, name):
-        """Ask what is left of a history that was over before the clock went back.
+        """Read what remains of a history that expired before the clock went back.
 
-        A store may have forgotten it, or not yet.
+        The store may or may not have deleted it yet.
         """
         channel = self.channels.get(name)
         if channel is not None and self.now < channel.expires <= self.latest:

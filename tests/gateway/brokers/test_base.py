@@ -1,4 +1,4 @@
-"""What the memory and SQLite brokers guarantee beyond `check_broker`."""
+"""Guarantees of the memory and SQLite brokers beyond `check_broker`."""
 
 import asyncio
 
@@ -59,7 +59,7 @@ async def test_event_is_delivered_before_publish_returns(broker, sink):
     assert [p for _, p in sink.told] == list(page.publications)
 
 
-async def test_a_subscribe_among_publishes_misses_nothing_after_its_head(broker, sink):
+async def test_subscribe_during_publishes_misses_nothing_after_its_head(broker, sink):
     async def publisher():
         for _ in range(50):
             await broker.publish([request(), request()])

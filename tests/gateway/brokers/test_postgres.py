@@ -116,7 +116,7 @@ async def test_another_schema_and_a_serializable_default(url):
     await until_rows(url, channel=0)
 
 
-async def test_the_size_levels_off(url):
+async def test_table_size_stays_bounded(url):
     sizes, sink = [], RecordingSink()
     measure = "SELECT sum(pg_total_relation_size(relid)) FROM pg_stat_user_tables"
     async with running(url, sink, sweep_interval=0.02) as broker:

@@ -1,4 +1,4 @@
-"""What libraries do around Django's statements. Usage: URL WATCHED SCENARIO"""
+"""Libraries' hooks around Django's statements. Usage: URL WATCHED SCENARIO"""
 
 import io
 import json

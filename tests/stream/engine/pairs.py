@@ -1,4 +1,4 @@
-"""Detached sockets without a server: one end of a connection is the engine's."""
+"""Detached sockets without a server: the engine writes to one end of each connection."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ BOTH_WRITES = {"argvalues": [_writes.write_each, write_each_in_python], "ids": [
 
 
 class Client:
-    """The other end: what a client has read so far."""
+    """The client's end of a connection, and the bytes that it has read."""
 
     def __init__(self, sock, *, chunked):
         self.sock = sock
@@ -35,7 +35,7 @@ class Client:
         self._chunked = chunked
 
     def read(self):
-        """Read what is there."""
+        """Read the available bytes."""
         while not self.over:
             try:
                 data = self.sock.recv(65536)
@@ -71,7 +71,7 @@ class Client:
 
 
 def dechunked(raw):
-    """Take the chunked encoding off a body, as far as it was read."""
+    """Remove the chunked encoding from the part of a body that was read."""
     body, at = b"", 0
     while (end := raw.find(b"\r\n", at)) >= 0:
         size = int(raw[at:end], 16)
@@ -86,7 +86,7 @@ def feed_of(channel, **options):
 
 @contextmanager
 def clients_of(engine: Engine):
-    """Make clients whose other ends the engine writes to; at the end all are closed."""
+    """Create clients of the engine, and close them all at the end."""
     made = []
 
     def add(
@@ -123,7 +123,7 @@ def _connection(buffer, room):
 
 
 async def turns_until(condition):
-    """Give the event loop one turn after the other, to stop in the middle of something."""
+    """Run the event loop one iteration at a time, so that a test can stop mid-operation."""
     for _ in range(1_000_000):
         if condition():
             return
@@ -132,11 +132,11 @@ async def turns_until(condition):
 
 
 def filled(**options):
-    """Make a channel for many."""
+    """Create a channel that admits many subscribers."""
     return Channel("c", max_subscribers=100_000, **options)
 
 
 def ignore_all_that_comes(sock):
-    """Let the kernel drop every segment to a socket: no answer, no end, no reset comes of it."""
+    """Make the kernel drop every segment to a socket, so the peer gets no ACK, FIN or RST."""
     # 21 is Linux's IP_MINTTL, which needs no privileges. Segments arrive with a TTL of 64.
     sock.setsockopt(socket.IPPROTO_IP, 21, 255)

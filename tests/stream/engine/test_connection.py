@@ -255,7 +255,7 @@ async def test_writable_eviction_closes_gracefully(add):
 
 @pytest.mark.parametrize("size", [40_000, 3_000_000])
 async def test_blocked_eviction_sends_frame_or_resets(add, size):
-    """At once: by the clock of its engine, which stands still."""
+    """It happens immediately: the engine's clock is frozen."""
     channel = filled(max_queued=64, max_queued_bytes=10**9)
     client = add(feed_of(channel), buffer=4096)
     engine = client.record.engine
@@ -317,7 +317,7 @@ async def test_slow_reader_receives_ended_stream_completely(add, monkeypatch):
 async def test_slot_is_released_before_socket_is_drained(
     add,
 ):
-    """Its client comes back as soon as he has the end: he is not to find his own place taken."""
+    """A client may reconnect as soon as it reads the end, and must find its slot free."""
     channel, told = filled(), []
     place = SimpleNamespace(
         began=lambda _: told.append("began"), ended=lambda: told.append("ended")
@@ -419,7 +419,7 @@ async def test_token_expiry_closes_lagging_stream_gracefully(add):
 
 
 class Draining:
-    """A drain that is under way."""
+    """A drain in progress."""
 
     draining = True
 
@@ -430,7 +430,7 @@ class Draining:
 
 
 async def behind(add, channel, drain=None):
-    """A client that is slow, and not blocked: the kernel has taken all that it has yet to read."""
+    """Return a slow client that is not blocked: its unread data fits in the kernel's buffers."""
     client = add(feed_of(channel), room=64 * 1024, buffer=4096, drain=drain)
     for _ in range(20):
         channel.publish("n", "x" * 1000)

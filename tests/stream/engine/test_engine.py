@@ -158,12 +158,12 @@ def test_closed_loop_is_garbage_collected():
 
 
 def descriptors():
-    """Count the open ones."""
+    """Count the open descriptors."""
     return sum(1 for _ in Path("/proc/self/fd").iterdir())
 
 
 def objects(*kinds):
-    """Count the objects of some kinds that there are."""
+    """Count the live objects of these types."""
     gc.collect()
     # isinstance() would evaluate lazy proxies such as Django's settings.
     return sum(issubclass(type(candidate), kinds) for candidate in gc.get_objects())

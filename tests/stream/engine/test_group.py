@@ -55,7 +55,7 @@ async def test_a_stream_that_replays_joins_when_it_has_caught_up(engine, add):
 
 
 @pytest.mark.slow
-async def test_a_stream_in_replay_is_in_no_sweep(engine, add):
+async def test_a_replaying_stream_is_excluded_from_sweeps(engine, add):
     channel = filled(max_queued=10_000, max_queued_bytes=10**9)
     for _ in range(300):
         channel.publish("n", "x" * 2000)
@@ -127,7 +127,7 @@ async def test_slow_member_is_evicted_without_affecting_others(engine, add):
     assert slow.ids == list(range(1, len(slow.ids) + 1))
 
 
-async def test_a_channel_that_closes_ends_all_with_the_last_chunk(engine, add):
+async def test_channel_close_sends_the_last_chunk_to_all_members(engine, add):
     channel = filled()
     clients = [add(feed_of(channel)) for _ in range(40)]
     await grouped(engine, 40)
@@ -152,7 +152,7 @@ async def test_graceful_close_flushes_group_events_first(engine, add):
     assert channel.statistics().subscribers == 2
 
 
-async def test_heartbeats_reach_all_of_a_group(engine, add):
+async def test_heartbeats_reach_every_group_member(engine, add):
     channel = filled()
     clients = [add(feed_of(channel), heartbeat=0.1) for _ in range(3)]
     await grouped(engine, 3)
@@ -324,7 +324,7 @@ async def test_initially_full_socket_receives_whole_head(engine, add):
 async def test_no_slice_of_a_sweep_is_longer_than_two_milliseconds(
     engine, add, monkeypatch, streams, size, encoding, writing
 ):
-    """By a clock that runs as long as the work takes, and stands still else."""
+    """The fake clock advances only while the engine works."""
     start, spent = engine.now(), 0.0
     engine.now = lambda: start + spent
 

@@ -17,7 +17,7 @@ async def engine():
 
 
 class Reader:
-    """Reads as a stream's task does, when it is let."""
+    """Reads as a stream's task does, whenever the test allows it."""
 
     def __init__(self, engine, channel, **options):
         self.start = channel.last_event_id
@@ -30,7 +30,7 @@ class Reader:
         self.woken = True
 
     def read(self):
-        """Take all there is, and wait for more."""
+        """Take all available frames, and wait for more."""
         while self.woken:
             self.woken = False
             self.body += self.feed.chunk()

@@ -16,7 +16,7 @@ async def engine(request, monkeypatch):
 
 
 def publish_while_it_breaks(channel, client):
-    """Let the write to a client fail before the engine is told that its connection has gone."""
+    """Make the write to a client fail before the engine is notified of its disconnect."""
     with socket.socket(fileno=os.dup(client.record.fd)) as sock:
         channel.publish("n")
         sock.shutdown(socket.SHUT_WR)

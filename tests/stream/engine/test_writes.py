@@ -15,7 +15,7 @@ def write_each(request):
 
 @pytest.fixture
 def pairs():
-    """Five connections; what is written to the first end of one is read from its other."""
+    """Five connections. Tests write to the first end of each, and read from the second."""
     with ExitStack() as opened:
         made = [socket.socketpair() for _ in range(5)]
         for ours, theirs in made:
@@ -31,7 +31,7 @@ def fds_of(pairs):
 
 
 def read(pairs):
-    """What has come out of each; nothing is an empty string."""
+    """Return the bytes received on each connection, which may be empty."""
     got = []
     for _, theirs in pairs:
         try:

@@ -1,4 +1,4 @@
-"""Each check of the delivery catches brokers that are wrong, and lets a right one pass."""
+"""Each delivery check catches a faulty broker and passes a correct one."""
 
 import asyncio
 
@@ -90,7 +90,7 @@ class ClaimsToBeShared(MemoryBroker):
         (ClaimsToBeShared, "nodes_share_one_history"),
     ],
 )
-async def test_a_wrong_broker_is_caught(broker, check):
+async def test_a_faulty_broker_is_caught(broker, check):
     assert await failures(broker, check) == {check}
 
 

@@ -1,4 +1,4 @@
-"""Each check of publishing catches brokers that are wrong, and lets a right one pass."""
+"""Each publishing check catches a faulty broker and passes a correct one."""
 
 import asyncio
 
@@ -139,7 +139,7 @@ class ForgetsVersions(MemoryBroker):
         (ForgetsVersions, "versions_only_go_up"),
     ],
 )
-async def test_a_wrong_broker_is_caught(broker, check):
+async def test_a_faulty_broker_is_caught(broker, check):
     assert await failures(broker, check) == {check}
 
 

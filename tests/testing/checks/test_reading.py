@@ -1,4 +1,4 @@
-"""Each check of reading catches brokers that are wrong, and lets a right one pass."""
+"""Each reading check catches a faulty broker and passes a correct one."""
 
 import asyncio
 
@@ -85,11 +85,11 @@ class ReadsTheHeadLater(MemoryBroker):
         (ReadsTheHeadLater, "page_and_head_are_read_at_once"),
     ],
 )
-async def test_a_wrong_broker_is_caught(broker, check):
+async def test_a_faulty_broker_is_caught(broker, check):
     assert await failures(broker, check) == {check}
 
 
-async def test_a_page_without_a_bound_of_bytes_is_caught(monkeypatch):
+async def test_a_page_without_a_byte_limit_is_caught(monkeypatch):
     monkeypatch.setattr(memory, "PAGE_BYTES", 1 << 40)
     check = "a_page_ends_by_its_bytes"
     assert await failures(MemoryBroker, check) == {check}

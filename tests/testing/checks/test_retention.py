@@ -1,4 +1,4 @@
-"""Each check of what is kept catches brokers that are wrong, and lets a right one pass."""
+"""Each retention check catches a faulty broker and passes a correct one."""
 
 import asyncio
 import contextlib
@@ -60,7 +60,7 @@ class ForgetsKeysWithTheHistory(Sized):
 
 
 class ForgetsTheHead(MemoryBroker):
-    """When its events are dropped a channel begins anew."""
+    """Forgets a channel's head once its events are dropped."""
 
     async def history(self, channel, **options):
         page = await super().history(channel, **options)
@@ -107,7 +107,7 @@ class LeavesATask(MemoryBroker):
         (LeavesATask, "stop_leaves_no_task_behind"),
     ],
 )
-async def test_a_wrong_broker_is_caught(broker, check):
+async def test_a_faulty_broker_is_caught(broker, check):
     try:
         assert await failures(broker, check) == {check}
     finally:
@@ -118,7 +118,7 @@ async def test_a_wrong_broker_is_caught(broker, check):
                 await task
 
 
-async def test_numbers_that_follow_the_clock_alone_are_caught(monkeypatch):
+async def test_purely_clock_based_positions_are_caught(monkeypatch):
     monkeypatch.setattr(memory, "next_number", lambda last, now_ms: max(now_ms, 1))
     check = "a_clock_that_goes_back_breaks_nothing"
     assert await failures(MemoryBroker, check) == {check}

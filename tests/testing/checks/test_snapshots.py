@@ -1,4 +1,4 @@
-"""Each check of snapshots catches brokers that are wrong, and lets a right one pass."""
+"""Each snapshot check catches a faulty broker and passes a correct one."""
 
 import msgspec
 import pytest
@@ -37,7 +37,7 @@ class CutsTheState(MemoryBroker):
         (GoesBack, "a_snapshot_only_moves_forward"),
     ],
 )
-async def test_a_wrong_broker_is_caught(broker, check):
+async def test_a_faulty_broker_is_caught(broker, check):
     assert await failures(broker, check) == {check}
 
 

@@ -1,4 +1,4 @@
-"""The checks of a store that is hurt: a sound store passes, and what would deceive is caught."""
+"""The fault-injection checks pass a correct store, and catch one that hides a loss."""
 
 import random
 import shutil
@@ -14,7 +14,7 @@ NAMES = [check.__name__ for check in store_faults.CHECKS]
 
 
 class StoreHarm(BrokerFaults):
-    """What can be done to a `FaultyStore`."""
+    """The faults that can be injected into a `FaultyStore`."""
 
     def __init__(self, store):
         self._store = store
@@ -45,7 +45,7 @@ class StoreHarm(BrokerFaults):
 
 
 class FileHarm(BrokerFaults):
-    """A backup of a database file that is put back."""
+    """Restores a database file from a backup."""
 
     offline = True
 
@@ -61,7 +61,7 @@ class FileHarm(BrokerFaults):
 
 
 class ForgetfulHarm(StoreHarm):
-    """A kill that takes what was acknowledged with it."""
+    """A kill that loses acknowledged events."""
 
     async def kill(self):
         await super().kill()
@@ -69,7 +69,7 @@ class ForgetfulHarm(StoreHarm):
 
 
 @pytest.mark.parametrize("check", NAMES)
-async def test_a_sound_store_passes(check):
+async def test_a_correct_store_passes(check):
     store = FaultyStore()
     faults = StoreHarm(store)
     assert await failures(store.broker, check, faults=faults, patience=20.0) == set()

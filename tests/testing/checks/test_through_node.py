@@ -1,4 +1,4 @@
-"""Each check through a node catches brokers that are wrong, and lets a right one pass."""
+"""Each check through a node catches a faulty broker and passes a correct one."""
 
 import msgspec
 import pytest
@@ -12,7 +12,7 @@ replace = msgspec.structs.replace
 
 
 class HasHoles(MemoryBroker):
-    """An event in ten is told to nodes, and is not in the history."""
+    """Delivers one event in ten to nodes without storing it in the history."""
 
     async def history(self, channel, **options):
         page = await super().history(channel, **options)
@@ -30,7 +30,7 @@ class LinksAcrossEpochs(MemoryBroker):
 
 
 class LinksBehindATrim(MemoryBroker):
-    """The oldest event that is left names what came before all that was dropped."""
+    """Hides a trim by linking a page's first event to the requested position."""
 
     async def history(self, channel, **options):
         page = await super().history(channel, **options)
@@ -56,7 +56,7 @@ class ClaimsToBeDurable(MemoryBroker):
     ],
 )
 @pytest.mark.slow
-async def test_a_wrong_broker_is_caught(broker, check):
+async def test_a_faulty_broker_is_caught(broker, check):
     assert await failures(broker, check, patience=2.0) == {check}
 
 

@@ -1,4 +1,4 @@
-"""Each check of transports finds the fault that it is there for."""
+"""Each transport check finds the fault that it targets."""
 
 import asyncio
 from functools import partial
@@ -13,7 +13,7 @@ ORDERED = Capabilities(ordered=True)
 
 
 class Wrapped(MemoryTransport):
-    """Does something else with what a subscription is given."""
+    """Alters the deliveries of a subscription."""
 
     def deliver(self, spec, deliver):
         return deliver
@@ -85,7 +85,7 @@ class RefusesAtRandom(MemoryTransport):
 
 
 class AsksOneByOne(MemoryTransport):
-    """Accepts an event behind one of its key that was refused, if there is room again."""
+    """Accepts an event once there is room, although an earlier event of its key was refused."""
 
     async def publish(self, frames):
         answers = []

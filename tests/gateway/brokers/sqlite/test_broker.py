@@ -30,7 +30,7 @@ async def in_writer(broker, statement):
 
 
 class Gate:
-    """Holds the writing thread up."""
+    """Blocks the writing thread."""
 
     def __init__(self, broker):
         self.entered = threading.Event()
@@ -235,7 +235,7 @@ async def test_non_sqlite_file_is_rejected_unchanged(path):
 
 
 def damage(path):
-    """Write over every page but the first."""
+    """Overwrite every page but the first."""
     content = bytearray(path.read_bytes())
     content[4096:] = b"\xa5" * (len(content) - 4096)
     path.write_bytes(content)
@@ -333,7 +333,7 @@ asyncio.run(main(sys.argv[1]))
 
 @pytest.mark.slow
 async def test_disk_error_is_reported_and_retried(path):
-    """Real errors of the system's calls: files may not grow in that process."""
+    """The system calls really fail, because that process has a file size limit."""
     with spawn(LIMITED, path) as process:
         assert process.stdout.read() == "good\n"
     assert process.returncode == 0

@@ -17,7 +17,7 @@ from tidegate.gateway.brokers.sqlite.store import SqliteStore
 
 
 class Transacted:
-    """A store each of whose calls is a transaction, for the model's machine."""
+    """A store that runs each call in a transaction, for the model's state machine."""
 
     def __init__(self, path):
         self.path = path
@@ -71,7 +71,7 @@ class SqliteMachine(StoreMachine):
 
     @rule(name=st.sampled_from(["a", "b"]))
     def roll_back(self, name):
-        """What was rolled back was never there."""
+        """A rolled-back transaction leaves no trace."""
         self.store.head(name, self.now)
         self.known(name)
         store = self.store.store

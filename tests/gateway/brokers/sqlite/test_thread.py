@@ -10,7 +10,7 @@ from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
 
 
 class Bench:
-    """A context that keeps what happened."""
+    """A context that records its calls."""
 
     def __init__(self, *, problem=None):
         self.problem = problem
@@ -130,7 +130,7 @@ async def test_the_queue_is_bounded_in_items_and_bytes(thread):
 
 
 class Turns:
-    """Counts what is handed out in each turn of the loop."""
+    """Counts the results that are delivered in each iteration of the event loop."""
 
     def __init__(self):
         self.counts = [0]

@@ -1,4 +1,4 @@
-"""What the threads do, without threads: time and failures come when a test wants them."""
+"""The workers' logic, run without threads so that tests control time and failures."""
 
 import os
 import sqlite3
