@@ -67,7 +67,7 @@ asyncio.run(ProjectService().flush())
 print(django.db.connection.cursor().execute("SELECT count(*) FROM tidegate_outbox").fetchone()[0])
 """
 ONLY_LIVE_EXTRA = f"sys.modules.update(dict.fromkeys({UNNEEDED.split()}))"
-COMMANDS = "from tidegate.cli.app import run; print(*(run(one.split()) for one in sys.argv[1:]))"
+COMMANDS = "from tidegate.cli.app import run; print(*(run(line.split()) for line in sys.argv[1:]))"
 
 on_both = pytest.mark.parametrize("database_url", ["sqlite", "postgresql"], indirect=True)
 

@@ -97,7 +97,7 @@ async function runTwins(seed, steps) {
   }
   function describe(page) {
     const data = [...new FormData(page.forms[0])].filter(([name]) => !name.startsWith("csrf"));
-    const layout = [...page.querySelectorAll("b, [name]")].map((one) => one.name ?? one.textContent);
+    const layout = [...page.querySelectorAll("b, [name]")].map((field) => field.name ?? field.textContent);
     return `${page.forms.length} ${page.forms[0].getAttribute("action")} ${data.join(" ")}\n${layout}`;
   }
   const history = [render()];
@@ -130,7 +130,7 @@ async function runTwins(seed, steps) {
     check(document.querySelector("h1").textContent, `Outside ${version}`);
     // A form with another record's action keeps its text too.
     if (!/\d/.test(form.getAttribute("action"))) check(document.querySelector("h2").textContent, `Inside ${version}`);
-    if (twin) check(kept.find((one) => !one.isConnected)?.outerHTML, undefined);
+    if (twin) check(kept.find((node) => !node.isConnected)?.outerHTML, undefined);
   }
 }
 

@@ -92,9 +92,9 @@ function runRandom(seed, steps) {
   for (let step = 0; step <= steps; step++) {
     root.querySelectorAll(".row").forEach((element, index) => {
       const row = rows[index];
-      for (const one of [element, ...element.querySelectorAll("*")]) {
-        check((owners.get(one) ?? row.n) === row.n, `${one.outerHTML} stood for ${owners.get(one)}`);
-        owners.set(one, row.n);
+      for (const part of [element, ...element.querySelectorAll("*")]) {
+        check((owners.get(part) ?? row.n) === row.n, `${part.outerHTML} stood for ${owners.get(part)}`);
+        owners.set(part, row.n);
       }
       if (row.element && row.element !== element) {
         const isUnchanged = style === "text" && !row.changed;
@@ -116,7 +116,7 @@ function runRandom(seed, steps) {
       const [row, place] = [rows[random(rows.length)], random(rows.length + 1)];
       const kind = row ? random(6) : 0;
       if (kind === 0) rows.splice(place, 0, createRow());
-      if (kind === 1 || kind === 2) rows = rows.filter((one) => one !== row);
+      if (kind === 1 || kind === 2) rows = rows.filter((other) => other !== row);
       if (kind === 2) rows.splice(place, 0, row);
       if (kind === 3) {
         row.version++;

@@ -257,7 +257,7 @@ async def test_panel_keeps_its_elements(page, card, stays):
     await show(page, html)
     await page.evaluate("window.elements = [...document.body.querySelectorAll('*')]")
     await update(page, html)
-    assert set(await page.evaluate("elements.map(one => one.isConnected)")) == {stays}
+    assert set(await page.evaluate("elements.map(element => element.isConnected)")) == {stays}
     assert "4" not in re.sub("<!--.*?>", "", await page.inner_html("body"))
 
 
@@ -281,7 +281,9 @@ async def test_changed_wrapper_waits_for_an_edited_form(page, html):
         await update(page, html)
         assert await read_data(page) == ["stamp=1&note=x"]
         assert await page.text_content("body") == "Elm "
-        assert await page.evaluate("elements.every(one => one.contains(document.activeElement))")
+        assert await page.evaluate(
+            "elements.every(element => element.contains(document.activeElement))"
+        )
     await page.fill("[name=note]", "")
     await update(page, html)
     shown = re.sub('<!--.*?>|=""', "", await page.inner_html("body"))

@@ -71,7 +71,7 @@ def render(row, numbers, suffix=""):
 
 
 async def read_fields(page):
-    return await page.locator(FIELDS).evaluate_all("all => all.map(one => one.value)")
+    return await page.locator(FIELDS).evaluate_all("all => all.map(field => field.value)")
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ async def test_input_never_moves_to_another_row(page, kind):
     ]
     for before, after in changes:
         await show(page, render(row, before))
-        fill = "(all, names) => all.forEach((one, index) => { one.value = names[index] })"
+        fill = "(all, names) => all.forEach((field, index) => { field.value = names[index] })"
         await page.locator(FIELDS).evaluate_all(fill, [NAMES[n] for n in before])
         await update(page, render(row, after))
         for n, value in zip(after, await read_fields(page), strict=True):

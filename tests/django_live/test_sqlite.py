@@ -180,7 +180,7 @@ def read_versions():
 
 async def serve():
     async with (service := ProjectService()).lifespan():
-        print(*sorted(one.type for one in (await service.gateway.history("news")).publications))
+        print(*sorted(entry.type for entry in (await service.gateway.history("news")).publications))
     await (outbox := OutboxTransport("sqlite:///other.db")).start()
     print((await outbox.admin.status()).pending)
     await outbox.stop(0)

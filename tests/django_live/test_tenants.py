@@ -85,7 +85,7 @@ for schema, host in ("north", "127.0.0.1"), ("south", "localhost"):
         User.objects.create_user("ada", password="password")
 
 def check(**options):
-    return [(one.id, one.obj) for one in run_checks(tags=["tidegate"], **options)]
+    return [(issue.id, issue.obj) for issue in run_checks(tags=["tidegate"], **options)]
 
 broadcasts("firms")(Firm)
 assert check(databases=["default"]) == []

@@ -43,7 +43,7 @@ async function play(url) {
   if (direct) return result;
   if (action === "reload") {
     // The page persisted its messages a little before it closed.
-    agent = create(agent.messages.map((one) => ({ ...one, content: one.content?.slice(0, 8) })));
+    agent = create(agent.messages.map((message) => ({ ...message, content: message.content?.slice(0, 8) })));
     result = await run(() => setGate("open"));
   }
   // A stop must cancel the model, although its gate is still closed.
