@@ -24,9 +24,9 @@ QUICK_AND_SLOW := -m "not backends and not long"
 
 # `make cover` requires 100 % branch coverage of these modules.
 EVENTS := src/tidegate/events
-GATED := src/tidegate/sse/*,src/tidegate/channel/*,$(EVENTS)/codec.py,$(EVENTS)/declaration.py,$(EVENTS)/dlq.py
-GATED := $(GATED),$(EVENTS)/envelope.py,$(EVENTS)/inspector.py,$(EVENTS)/lossless.py,$(EVENTS)/patterns.py
-GATED := $(GATED),$(EVENTS)/retry.py,$(EVENTS)/router.py,$(EVENTS)/middleware/*
+GATED := src/tidegate/sse/*,src/tidegate/channel/*,$(EVENTS)/codec.py,$(EVENTS)/model/declaration.py,$(EVENTS)/dlq.py
+GATED := $(GATED),$(EVENTS)/model/envelope.py,$(EVENTS)/inspector.py,$(EVENTS)/model/lossless.py,$(EVENTS)/model/patterns.py
+GATED := $(GATED),$(EVENTS)/consume/retry.py,$(EVENTS)/publish/router.py,$(EVENTS)/middleware/*
 GATED_TESTS := tests/sse tests/channel tests/events
 
 # `make test-orms` runs these on the other versions of Django and SQLAlchemy.

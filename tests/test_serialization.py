@@ -15,7 +15,7 @@ import pytest
 from tidegate import Channel
 from tidegate._internal.serialization import dump_json
 from tidegate.events import Envelope, RawEvent, codec, event
-from tidegate.events.declaration import declaration_of
+from tidegate.events.model.declaration import declaration_of
 from tidegate.gateway.http.payloads import PublishBody
 from tidegate.stream.requests import BadInput, decoded
 

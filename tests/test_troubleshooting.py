@@ -59,7 +59,7 @@ BUILT_ELSEWHERE = {
         "so the sink is ignored",
         "loses its events when the process exits",
     ],
-    "gateway/side_effects.py": [
+    "gateway/publish/side_effects.py": [
         "and another refresh had caused it",
         "A poll or the opening of a stream at",
         "reconnects for ever",

@@ -12,7 +12,7 @@ from tests.support.nats_servers import nats_cluster, nats_server
 from tests.support.servers import eventually
 from tidegate.checkpoints import Append, Checkpoint
 from tidegate.errors import TransportUnavailable
-from tidegate.events.envelope import Envelope
+from tidegate.events.model.envelope import Envelope
 from tidegate.events.transports.base import Frame
 from tidegate.events.transports.jetstream import JetStreamTransport
 from tidegate.events.transports.relay_target import Entry

@@ -10,9 +10,9 @@ import random
 import pytest
 
 from tests.chaos.gateway_chaos import KEPT, Chaos, bad_relay
-from tidegate.gateway.continuity import Chain
 from tidegate.gateway.node import ring
 from tidegate.gateway.subscription.follower import ChannelFollower
+from tidegate.gateway.wire.continuity import Chain
 
 
 def seeds(default):

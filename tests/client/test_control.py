@@ -12,7 +12,7 @@ from tidegate.client.control import (
     ChannelSnapshot,
     is_event_type,
 )
-from tidegate.gateway import frames as gateway_frames
+from tidegate.gateway.wire import frames as gateway_frames
 
 
 def test_reserved_types_match_those_of_the_channel():

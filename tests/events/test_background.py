@@ -8,7 +8,7 @@ import pytest
 from tests.events.support import Undone, frame
 from tests.support.servers import eventually
 from tidegate.errors import BusStopped, ShutdownTimeout
-from tidegate.events.background import Background
+from tidegate.events.publish.background import Background
 from tidegate.testing import run_simulated
 
 

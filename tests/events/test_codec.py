@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from tidegate.errors import UnknownPayload
 from tidegate.events.codec import decode, encode
-from tidegate.events.declaration import Declaration, declaration_of, event
-from tidegate.events.envelope import Envelope, check_envelope
+from tidegate.events.model.declaration import Declaration, declaration_of, event
+from tidegate.events.model.envelope import Envelope, check_envelope
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, 678901, UTC)
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"

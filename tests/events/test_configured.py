@@ -12,8 +12,8 @@ from tidegate.config.events import DatabaseConfig, MemoryTransportConfig, Transp
 from tidegate.errors import InvalidConfig, TransportNotFound
 from tidegate.events import EventBus, Middleware, Route, transports
 from tidegate.events.configured import build_middlewares, build_transports, read_events_config
-from tidegate.events.envelope import check_envelope
 from tidegate.events.middleware import PrometheusRecorder
+from tidegate.events.model.envelope import check_envelope
 from tidegate.events.transports import Capabilities, MemoryTransport
 from tidegate.testing import RecordingBus
 

@@ -8,7 +8,7 @@ from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 
 from tidegate.events import RawEvent
-from tidegate.events.correlation import CorrelationMiddleware, correlation_id, sanitize_id
+from tidegate.events.model.correlation import CorrelationMiddleware, correlation_id, sanitize_id
 from tidegate.testing import RecordingBus
 
 

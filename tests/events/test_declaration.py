@@ -11,7 +11,7 @@ import pydantic
 import pytest
 
 from tidegate.errors import InvalidEventClass, InvalidEventType, UnknownPayload
-from tidegate.events.declaration import (
+from tidegate.events.model.declaration import (
     Declaration,
     RawEvent,
     declaration_of,

@@ -12,7 +12,7 @@ from tests.events.support import Handled, Undone, frame
 from tests.support.servers import eventually
 from tidegate.errors import ShutdownTimeout
 from tidegate.events import Permanent, Retry
-from tidegate.events.dispatch import Dispatcher, finish
+from tidegate.events.consume.dispatch import Dispatcher, finish
 from tidegate.testing import run_simulated
 
 AGAIN = Retry(attempts=3, base=0)

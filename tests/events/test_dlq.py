@@ -2,7 +2,7 @@ from datetime import UTC, datetime
 
 from tidegate.errors import HandlerCrashed
 from tidegate.events.dlq import dead_letter, is_dead_letter
-from tidegate.events.envelope import Envelope, check_envelope
+from tidegate.events.model.envelope import Envelope, check_envelope
 
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
 EVENT = Envelope(

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from tidegate.errors import InvalidEventType, PayloadTooLarge
-from tidegate.events.envelope import (
+from tidegate.events.model.envelope import (
     DLQ_PREFIX,
     OWN_HEADERS,
     Envelope,

@@ -11,8 +11,8 @@ from typing_extensions import TypeAliasType
 from tests.events.support import UserCreated, frame
 from tidegate.errors import InvalidConfig
 from tidegate.events import Envelope
-from tidegate.events.handlers import build_caller, name_of
-from tidegate.events.threads import DaemonThreads
+from tidegate.events.consume.handlers import build_caller, name_of
+from tidegate.events.consume.threads import DaemonThreads
 
 ENVELOPE = frame("event").envelope
 

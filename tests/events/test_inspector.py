@@ -3,7 +3,7 @@ import pytest
 from tests.events.support import UserCreated
 from tidegate.errors import InvalidEventClass, InvalidEventType
 from tidegate.events.inspector import Inspector
-from tidegate.events.router import Route, Router
+from tidegate.events.publish.router import Route, Router
 from tidegate.events.transports.base import Capabilities
 
 INSPECTOR = Inspector(

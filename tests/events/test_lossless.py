@@ -14,8 +14,8 @@ from pydantic import AliasChoices, AliasGenerator, AliasPath, ConfigDict, Field
 
 from tests.events.support import UserCreated
 from tidegate.errors import InvalidEventClass, UnknownPayload
-from tidegate.events.declaration import Declaration, RawEvent
-from tidegate.events.lossless import check_fields, is_plain
+from tidegate.events.model.declaration import Declaration, RawEvent
+from tidegate.events.model.lossless import check_fields, is_plain
 
 # -- fields ------------------------------------------------------------------------------
 

@@ -5,7 +5,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from tidegate.errors import InvalidConfig
-from tidegate.events.patterns import Pattern, is_pattern
+from tidegate.events.model.patterns import Pattern, is_pattern
 
 
 def matches(pattern, text):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tests.events.support import UserCreated
 from tidegate.errors import InvalidEventType, MissingExtra, PayloadTooLarge
 from tidegate.events import Middleware, RawEvent
-from tidegate.events.publisher import Options, Preparer, encode_frame
+from tidegate.events.publish.publisher import Options, Preparer, encode_frame
 
 
 class Change(Middleware):

@@ -7,7 +7,7 @@ import pytest
 from tests.events.support import frame
 from tidegate.errors import EventBusError
 from tidegate.events import Middleware
-from tidegate.events.publisher import Senders
+from tidegate.events.publish.publisher import Senders
 
 
 class Transport:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.events.support import frame
 from tidegate.events import EventBus, RawEvent, event
-from tidegate.events.reporting import Reporter, log_error
+from tidegate.events.consume.reporting import Reporter, log_error
 from tidegate.events.transports import Frame
 
 

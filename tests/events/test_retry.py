@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate.errors import HandlerCrashed, Permanent
-from tidegate.events.retry import Retry
+from tidegate.events.consume.retry import Retry
 
 retries = st.builds(
     Retry,

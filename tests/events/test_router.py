@@ -1,7 +1,7 @@
 import pytest
 
 from tidegate.errors import InvalidConfig, NoRouteMatched, TransportNotFound, TxRequired
-from tidegate.events.router import Route, Router
+from tidegate.events.publish.router import Route, Router
 from tidegate.events.transports.base import Capabilities
 
 TRANSPORTS = {

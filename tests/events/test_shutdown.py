@@ -6,7 +6,7 @@ import pytest
 
 from tests.events.support import Undone
 from tidegate.errors import ShutdownTimeout
-from tidegate.events.background import Background
+from tidegate.events.publish.background import Background
 from tidegate.events.shutdown import combine_errors, stop_all, stop_in_order
 from tidegate.events.transports import Capabilities, MemoryTransport
 

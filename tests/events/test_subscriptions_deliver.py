@@ -2,8 +2,8 @@
 
 from tests.events.support import UserCreated, frame
 from tidegate.events import Envelope, Middleware, correlation_id
-from tidegate.events.subscriptions import HandlerSubscription, deliver_to
-from tidegate.events.threads import DaemonThreads
+from tidegate.events.consume.subscriptions import HandlerSubscription, deliver_to
+from tidegate.events.consume.threads import DaemonThreads
 
 
 def deliver(handler, *middlewares):

@@ -10,8 +10,8 @@ import threading
 import pytest
 
 from tests.support.servers import eventually
-from tidegate.events import threads
-from tidegate.events.threads import DaemonThreads, call_in_loop
+from tidegate.events.consume import threads
+from tidegate.events.consume.threads import DaemonThreads, call_in_loop
 
 VARIABLE = contextvars.ContextVar("VARIABLE", default="")
 

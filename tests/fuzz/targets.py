@@ -8,11 +8,17 @@ import msgspec
 
 from tidegate.errors import InvalidChannelName, InvalidEvent, SseLimitExceeded, UnknownPayload
 from tidegate.events import codec
-from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash, parse_cursor
 from tidegate.gateway.http.payloads import parse_publish
 from tidegate.gateway.namespaces import Namespaces
-from tidegate.gateway.position import make_position
-from tidegate.gateway.publishing import encode_event
+from tidegate.gateway.publish.publishing import encode_event
+from tidegate.gateway.wire.cursor import (
+    CursorWriter,
+    epoch_hash,
+    make_slot,
+    name_hash,
+    parse_cursor,
+)
+from tidegate.gateway.wire.position import make_position
 from tidegate.server.fast_path import Call, read_request
 from tidegate.sse import Decoder
 from tidegate.stream.requests import BODY, BadInput

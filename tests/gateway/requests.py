@@ -4,7 +4,7 @@ import asyncio
 import json
 
 from tests.support.servers import unchunked
-from tidegate.gateway.polling import poll_channels
+from tidegate.gateway.streams.polling import poll_channels
 from tidegate.gateway.subscription.subscription import StreamRequest
 from tidegate.sse import Decoder
 

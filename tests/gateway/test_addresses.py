@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.gateway.addresses import UNKNOWN, Proxies, is_loopback, limit_key
+from tidegate.gateway.streams.addresses import UNKNOWN, Proxies, is_loopback, limit_key
 
 PROXIES = Proxies(["10.0.0.0/8", "127.0.0.1", "fd00::/8"])
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import msgspec
 
 from tidegate.gateway.brokers.base import Publication
-from tidegate.gateway.frames import build_frames
-from tidegate.gateway.position import make_position
 from tidegate.gateway.subscription.backlog import Entry, ReplayEntry, StreamBacklog
+from tidegate.gateway.wire.frames import build_frames
+from tidegate.gateway.wire.position import make_position
 
 numbers = itertools.count(1)
 

@@ -272,7 +272,7 @@ async def test_lagging_node_catches_up_before_checking_cursor():
         page = await other.history("a")
         # A client that another node has brought as far as 2: this one knows none of the three.
         local = h.node.channels()[0]
-        from tidegate.gateway.cursor import CursorWriter
+        from tidegate.gateway.wire.cursor import CursorWriter
 
         cursor = CursorWriter([local.locate(positions[1], page.epoch)]).text()
         back = await read(h, "a", cursor=cursor)

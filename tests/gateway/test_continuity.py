@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from tidegate.gateway.brokers.base import Head, HistoryPage, Publication
-from tidegate.gateway.continuity import Chain, Link, classify_gap, find
-from tidegate.gateway.position import make_position
+from tidegate.gateway.wire.continuity import Chain, Link, classify_gap, find
+from tidegate.gateway.wire.position import make_position
 
 
 def at(number, salt=0):

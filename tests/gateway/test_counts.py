@@ -2,9 +2,9 @@ import msgspec
 import pytest
 
 from tidegate.gateway.brokers.base import Publication, PublishError, PublishResult
-from tidegate.gateway.frames import ControlFrame, build_frames
 from tidegate.gateway.subscription.backlog import Entry, ReplayEntry
 from tidegate.gateway.subscription.counts import NodeCounts
+from tidegate.gateway.wire.frames import ControlFrame, build_frames
 
 MS = 1_800_000_000_000
 

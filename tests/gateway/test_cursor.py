@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.gateway import cursor as module
-from tidegate.gateway.cursor import (
+from tidegate.gateway.wire import cursor as module
+from tidegate.gateway.wire.cursor import (
     MAX_SLOTS,
     CursorWriter,
     epoch_hash,
@@ -14,7 +14,7 @@ from tidegate.gateway.cursor import (
     name_hash,
     parse_cursor,
 )
-from tidegate.gateway.position import ALPHABET, make_position
+from tidegate.gateway.wire.position import ALPHABET, make_position
 
 HEAD = 7
 SLOT = 24

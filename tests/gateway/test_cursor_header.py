@@ -11,9 +11,9 @@ from tests.gateway.requests import decode, poll
 from tests.gateway.support import Namespace, hub, simulated
 from tests.multinode.support import ONE_PER_BROKER
 from tests.support.servers import serve_process
-from tidegate.gateway.gaps import encode_gap
-from tidegate.gateway.streams import StreamSubscription
+from tidegate.gateway.streams.source import StreamSubscription
 from tidegate.gateway.subscription.subscription import StreamRequest
+from tidegate.gateway.wire.gaps import encode_gap
 
 
 async def resume(h, *channels, cursor):

@@ -1,7 +1,7 @@
 import msgspec
 
-from tidegate.gateway.frames import ControlFrame
 from tidegate.gateway.subscription.events import GatewayEvent
+from tidegate.gateway.wire.frames import ControlFrame
 
 
 def test_a_control_frame_has_no_id_and_its_state_is_decoded():

@@ -4,8 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate.gateway.brokers.base import Publication, Snapshot
-from tidegate.gateway.cursor import epoch_hash, name_hash
-from tidegate.gateway.frames import (
+from tidegate.gateway.wire.cursor import epoch_hash, name_hash
+from tidegate.gateway.wire.frames import (
     StreamOpening,
     build_frames,
     build_location,
@@ -16,7 +16,7 @@ from tidegate.gateway.frames import (
     stream_error,
     stream_open,
 )
-from tidegate.gateway.position import make_position
+from tidegate.gateway.wire.position import make_position
 from tidegate.sse import Decoder
 
 PREFIX = name_hash("room:1") + epoch_hash("e")

@@ -23,7 +23,7 @@ from tidegate.gateway import Gateway, GatewayEvent, GatewaySubscription, Namespa
 from tidegate.gateway.brokers.base import BrokerCapabilities
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.sqlite import SqliteBroker
-from tidegate.gateway.publishing import Publishable, Published
+from tidegate.gateway.publish.publishing import Publishable, Published
 from tidegate.stream import Drain, EventStream
 
 

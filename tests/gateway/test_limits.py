@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.gateway.limits import Limits, Rate, StreamLimits
+from tidegate.gateway.streams.limits import Limits, Rate, StreamLimits
 
 HERE = "127.0.0.1"
 A, B = "203.0.113.7", "203.0.113.8"

@@ -18,8 +18,8 @@ from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.brokers.memory import MemoryStore
-from tidegate.gateway.cursor import CursorWriter
 from tidegate.gateway.node.local import MAX_UNLINKED
+from tidegate.gateway.wire.cursor import CursorWriter
 from tidegate.testing import ManualClock
 
 pytestmark = simulated

@@ -7,8 +7,8 @@ from tidegate.channel.names import is_event_type
 from tidegate.errors import InvalidEvent
 from tidegate.gateway.http.openapi import document
 from tidegate.gateway.names import is_channel_name
-from tidegate.gateway.position import is_position
-from tidegate.gateway.publishing import checked_tags
+from tidegate.gateway.publish.publishing import checked_tags
+from tidegate.gateway.wire.position import is_position
 
 
 def references(value):

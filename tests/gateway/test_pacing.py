@@ -2,7 +2,7 @@ import asyncio
 
 import pytest
 
-from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS, Pacer
+from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS, Pacer
 
 
 class Turns:

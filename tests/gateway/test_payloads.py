@@ -15,7 +15,7 @@ from tidegate.gateway.http.payloads import (
     parse_stream_body,
     parse_stream_query,
 )
-from tidegate.gateway.position import make_position
+from tidegate.gateway.wire.position import make_position
 from tidegate.stream.requests import BadInput
 from tidegate.stream.responses import json_response
 

@@ -8,7 +8,7 @@ import pytest
 from tests.gateway.requests import decode, poll
 from tests.gateway.support import Namespace, hub, simulated, unavailable
 from tidegate.errors import StreamDenied
-from tidegate.gateway.gaps import encode_gap
+from tidegate.gateway.wire.gaps import encode_gap
 
 pytestmark = simulated
 

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.gateway.position import (
+from tidegate.gateway.wire.position import (
     ALPHABET,
     LENGTH,
     NONE,

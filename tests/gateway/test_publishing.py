@@ -14,7 +14,7 @@ from tests.support.nesting import find_max_depth
 from tidegate.channel import RESERVED_TYPES
 from tidegate.errors import InvalidChannelName, InvalidEvent, UnknownNamespace
 from tidegate.gateway.namespaces import Namespace, Namespaces
-from tidegate.gateway.publishing import (
+from tidegate.gateway.publish.publishing import (
     Publishable,
     checked_tags,
     encode_event,

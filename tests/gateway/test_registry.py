@@ -14,8 +14,8 @@ from tests.support.servers import eventually
 from tidegate.gateway import Gateway
 from tidegate.gateway.access import Grant
 from tidegate.gateway.access.revocation import Revocations
-from tidegate.gateway.limits import StreamLimits
-from tidegate.gateway.registry import OpenStream, StreamRegistry
+from tidegate.gateway.streams.limits import StreamLimits
+from tidegate.gateway.streams.registry import OpenStream, StreamRegistry
 from tidegate.stream.detach import DetachedSocket
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
 from tidegate.stream.requests import GRANT

@@ -23,7 +23,7 @@ from tests.support.servers import (
     wait_until,
 )
 from tidegate.gateway import Gateway, Namespace
-from tidegate.gateway.position import make_position
+from tidegate.gateway.wire.position import make_position
 from tidegate.sse import Decoder
 
 POSITION = make_position(7, b"rand")

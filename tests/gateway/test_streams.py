@@ -7,10 +7,10 @@ import pytest
 from tests.gateway.support import HeldBroker, Namespace, hub, unavailable
 from tests.stream.driver import Exchange
 from tests.support.servers import eventually
-from tidegate.gateway.cursor import parse_cursor
 from tidegate.gateway.node.ring import BURST
-from tidegate.gateway.streams import StreamSubscription
+from tidegate.gateway.streams.source import StreamSubscription
 from tidegate.gateway.subscription.subscription import StreamRequest
+from tidegate.gateway.wire.cursor import parse_cursor
 from tidegate.sse import Decoder
 from tidegate.stream import Drain, EventStream
 from tidegate.stream.asgi_writer import _BLOCKED_SECONDS
@@ -124,7 +124,7 @@ async def test_headers_wait_for_the_broker():
 
 
 async def test_headers_are_sent_after_broker_timeout(monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.streams._HEAD_SECONDS", 0.01)
+    monkeypatch.setattr("tidegate.gateway.streams.source._HEAD_SECONDS", 0.01)
     broker = HeldBroker()
     gate = broker.gates["subscribe"] = asyncio.Event()
     async with hub(broker=broker) as h, Wire(h, "a") as wire:
@@ -181,7 +181,7 @@ async def test_unavailable_broker_is_a_retryable_error(accept, status):
 
 
 async def test_broker_failure_after_headers_ends_stream(monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.streams._HEAD_SECONDS", 0.01)
+    monkeypatch.setattr("tidegate.gateway.streams.source._HEAD_SECONDS", 0.01)
     broker = HeldBroker()
     gate = broker.gates["subscribe"] = asyncio.Event()
     broker.failures["subscribe"] = unavailable()
@@ -196,7 +196,7 @@ async def test_broker_failure_after_headers_ends_stream(monkeypatch):
 
 @pytest.mark.parametrize(("accept", "status"), [(b"text/event-stream", 200), (b"*/*", 503)])
 async def test_resume_during_outage_is_a_retryable_error(monkeypatch, accept, status):
-    monkeypatch.setattr("tidegate.gateway.streams._HEAD_SECONDS", 0.05)
+    monkeypatch.setattr("tidegate.gateway.streams.source._HEAD_SECONDS", 0.05)
     broker = HeldBroker()
     async with hub(broker=broker) as h:
         holder = await h.joined("a")

@@ -15,7 +15,7 @@ from tests.live.flask_polls import poll
 from tests.live.helpers import on_sqlite
 from tests.live.routes import add_stream, publish
 from tests.support.servers import open_stream, read_until, serve_app, wait_until
-from tidegate.gateway.audience import round_audience
+from tidegate.gateway.wire.audience import round_audience
 from tidegate.live.service import LiveService
 from tidegate.live.streams.poll_meter import PollMeter
 from tidegate.stream import DetachProtocol

@@ -15,7 +15,7 @@ from tests.support.servers import serve_app, wait_until
 from tidegate import Live
 from tidegate.errors import ConfigError
 from tidegate.gateway import Gateway, Grant
-from tidegate.gateway.gaps import encode_gap
+from tidegate.gateway.wire.gaps import encode_gap
 from tidegate.stream import DetachProtocol
 
 CHANNELS = [*(f"team:{n}" for n in range(20)), "user:1"]

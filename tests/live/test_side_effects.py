@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from tests.live.helpers import list_event_sources, on_sqlite, read_stream
 from tests.support.servers import serve_app
-from tidegate.gateway.side_effects import choose_mark
+from tidegate.gateway.publish.side_effects import choose_mark
 
 pytestmark = on_sqlite
 

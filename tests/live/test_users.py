@@ -18,7 +18,7 @@ from tests.support.servers import wait_until
 from tidegate import Live, Namespace
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway import Grant
-from tidegate.gateway.limits import StreamLimits
+from tidegate.gateway.streams.limits import StreamLimits
 from tidegate.live.streams.grants import to_grant
 from tidegate.live.streams.shares import StreamShares
 from tidegate.stream.dependencies import release_dependencies

@@ -69,7 +69,7 @@ def test_doctor_checks_a_relay_through_its_probe_port(tmp_path, request, capfd):
 
 
 async def test_a_stuck_handler_is_named_until_it_returns(redis_url, monkeypatch):
-    monkeypatch.setattr("tidegate.events.handler_health._STUCK_SECONDS", 0.1)
+    monkeypatch.setattr("tidegate.events.consume.handler_health._STUCK_SECONDS", 0.1)
     routes = [{"pattern": "*", "transports": ["redis_stream"]}]
     bus = EventBus(routes=routes, transports=[RedisStreamTransport(redis_url)])
     faults, released = bus.inspector.health.faults, asyncio.Event()

@@ -102,7 +102,7 @@ def test_a_call_that_has_timed_out_starts_no_run_later(site, monkeypatch):
     loop.call_soon_threadsafe(unblocked.wait, 60)
     try:
         with monkeypatch.context() as patch:
-            patch.setattr("tidegate.gateway.hosted._TIMEOUT", 0.01)
+            patch.setattr("tidegate.gateway.hosting.hosted._TIMEOUT", 0.01)
             with site.post() as response:
                 assert response.status_code == 503
         assert site.answer.closes == 1

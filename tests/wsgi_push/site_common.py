@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tidegate.config.namespace import Namespace
 from tidegate.gateway import Grant
-from tidegate.gateway.limits import StreamLimits
+from tidegate.gateway.streams.limits import StreamLimits
 
 SETUP = json.loads(Path("setup.json").read_text())
 OPTIONS = {

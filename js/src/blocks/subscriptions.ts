@@ -14,7 +14,7 @@ const USUAL_LAG_MS = 1500;
 const LAG_MARGIN_MS = 1000;
 /** Stands in for the signature of a block that follows a route. */
 const ROUTE = "route";
-/** The mark of an event that a refresh has published; see gateway/side_effects.py. */
+/** The mark of an event that a refresh has published; see gateway/publish/side_effects.py. */
 const FROM_REFRESH = 1;
 
 export type Timer = ReturnType<typeof setTimeout> | undefined;

@@ -13,7 +13,7 @@ import { STALL_MS, withTimeout } from "./waits.js";
 const OPEN_WAIT_MS = 1000;
 /** The same for a page that is probably current. */
 const CURRENT_WAIT_MS = 5000;
-/** Marks what refreshes and polls have published; see gateway/side_effects.py. */
+/** Marks what refreshes and polls have published; see gateway/publish/side_effects.py. */
 const SIDE_EFFECT = "tidegate-side-effect";
 /** A restarted server counts too few clients until they have all reconnected. */
 const RECONNECT_MS = 5000;

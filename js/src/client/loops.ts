@@ -1,4 +1,4 @@
-// Slows down the loads that may be feeding themselves; see gateway/side_effects.py.
+// Slows down the loads that may be feeding themselves; see gateway/publish/side_effects.py.
 //
 // A poll or a repeated refresh can write to the database. That write may be a single change, or it
 // may recur with every load. The client cannot tell which, so it always loads the change, but after

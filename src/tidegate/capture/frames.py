@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from tidegate.capture.channels import check_explicit_name, encode_channel
 from tidegate.channel.names import event_type_problem
 from tidegate.errors import InvalidEvent
-from tidegate.events.declaration import RawEvent
+from tidegate.events.model.declaration import RawEvent
 from tidegate.events.outbox.writer import build_row
-from tidegate.events.publisher import Options, Preparer, encode_frame
-from tidegate.gateway.reauthorization import REAUTHORIZE
-from tidegate.gateway.side_effects import SIDE_EFFECT, choose_mark
+from tidegate.events.publish.publisher import Options, Preparer, encode_frame
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE
+from tidegate.gateway.publish.side_effects import SIDE_EFFECT, choose_mark
 
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame

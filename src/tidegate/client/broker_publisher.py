@@ -114,7 +114,7 @@ class BrokerPublisher:
             RuntimeError: the publisher is not started.
             UnknownNamespace: a namespace is not configured; nothing was published.
         """
-        from tidegate.gateway.publishing import (  # noqa: PLC0415 - lazy
+        from tidegate.gateway.publish.publishing import (  # noqa: PLC0415 - lazy
             Publishable,
             encode_event,
             publish_all,

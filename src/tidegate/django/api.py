@@ -13,13 +13,13 @@ from msgspec.structs import replace
 from tidegate._internal.clock import monotonic
 from tidegate.django.requests import note_stream
 from tidegate.django.users import identify_user
-from tidegate.gateway.reauthorization import STARTED
+from tidegate.gateway.publish.reauthorization import STARTED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from tidegate.gateway import Grant
-    from tidegate.gateway.hosted import HostedGateway
+    from tidegate.gateway.hosting.hosted import HostedGateway
     from tidegate.runs import Runs
 
     class Gateway(HostedGateway):

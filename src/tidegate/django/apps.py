@@ -19,7 +19,7 @@ from tidegate.django.publishing import forget_checks
 from tidegate.django.requests import finish_request, start_request
 from tidegate.django.schema import keep_tables_current
 from tidegate.django.unwatched import start_refresh
-from tidegate.gateway.reauthorization import note_request_start
+from tidegate.gateway.publish.reauthorization import note_request_start
 
 _TAGS: Final = "tidegate.django.templatetags.tidegate"
 

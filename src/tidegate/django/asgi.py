@@ -13,7 +13,7 @@ from django.urls import resolve
 
 from tidegate.django.runtime import get_runtime
 from tidegate.django.streaming import OWN_STREAM
-from tidegate.gateway.reauthorization import note_request_start
+from tidegate.gateway.publish.reauthorization import note_request_start
 from tidegate.integrations.django import StreamMiddleware
 from tidegate.live.asgi.routes import wait_for_login_turn
 from tidegate.stream.responses import accepts_event_stream

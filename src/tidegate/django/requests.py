@@ -8,7 +8,7 @@ from typing import Any
 from django.apps import apps
 from django.db.models.signals import post_init
 
-from tidegate.gateway.side_effects import context_origin, find_origin, thread_origin
+from tidegate.gateway.publish.side_effects import context_origin, find_origin, thread_origin
 from tidegate.live.pages.requests import (
     TrackedRequest,
     find_tracked,

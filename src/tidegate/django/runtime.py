@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     import asyncio
     from concurrent.futures import Future
 
-    from tidegate.gateway.hosted import Operation
+    from tidegate.gateway.hosting.hosted import Operation
 
 
 @dataclass

@@ -12,7 +12,7 @@ from django.http import HttpResponse, StreamingHttpResponse
 from tidegate.django.push_response import PushResponse
 from tidegate.django.runtime import get_runtime
 from tidegate.django.sync_views import get_loop, release_connections
-from tidegate.gateway.reauthorization import STARTED
+from tidegate.gateway.publish.reauthorization import STARTED
 from tidegate.integrations.django import DeferredResponse, can_defer
 from tidegate.live.pipe import TIMEOUT, Pipe
 from tidegate.live.wsgi.polling import respond_to_poll

@@ -10,7 +10,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connections
 from django.http import HttpResponse, StreamingHttpResponse
 
-from tidegate.gateway.side_effects import context_origin, thread_origin
+from tidegate.gateway.publish.side_effects import context_origin, thread_origin
 from tidegate.integrations.django import DeferredResponse, can_defer
 from tidegate.live.pages.requests import TrackedRequest
 from tidegate.live.wsgi.views import TestableViews, admit_request, open_response
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from starlette.responses import Response
 
-    from tidegate.gateway.hosted import HostedGateway
+    from tidegate.gateway.hosting.hosted import HostedGateway
     from tidegate.live.wsgi.push.answers import AnswerBody
 
 

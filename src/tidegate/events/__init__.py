@@ -35,18 +35,18 @@ from tidegate.errors import (
     TxRequired,
     UnknownPayload,
 )
-from tidegate.events.correlation import CorrelationMiddleware, correlation_id
-from tidegate.events.declaration import Declaration, RawEvent, event
-from tidegate.events.envelope import Envelope
+from tidegate.events.consume.reporting import ErrorSink
+from tidegate.events.consume.retry import Retry
 from tidegate.events.middleware import Delivery, MetricsRecorder, Middleware
-from tidegate.events.publisher import SendResult
-from tidegate.events.reporting import ErrorSink
-from tidegate.events.retry import Retry
+from tidegate.events.model.correlation import CorrelationMiddleware, correlation_id
+from tidegate.events.model.declaration import Declaration, RawEvent, event
+from tidegate.events.model.envelope import Envelope
+from tidegate.events.publish.publisher import SendResult
 
 if TYPE_CHECKING:
     from tidegate.events.bus import EventBus
+    from tidegate.events.consume.handler_subscription import HandlerSubscription
     from tidegate.events.dlq_admin import DeadLetter
-    from tidegate.events.handler_subscription import HandlerSubscription
     from tidegate.events.sql import outbox_metadata as outbox_metadata
 
 __all__ = [
@@ -100,7 +100,7 @@ __all__ = [
 _MODULES: Final = {
     "DeadLetter": "tidegate.events.dlq_admin",
     "EventBus": "tidegate.events.bus",
-    "HandlerSubscription": "tidegate.events.handler_subscription",
+    "HandlerSubscription": "tidegate.events.consume.handler_subscription",
     "outbox_metadata": "tidegate.events.sql",
 }
 

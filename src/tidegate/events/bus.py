@@ -25,7 +25,6 @@ from tidegate.errors import (
     ShutdownTimeout,
     TxBackgroundConflict,
 )
-from tidegate.events.background import Background
 from tidegate.events.configured import (
     build_middlewares,
     build_transports,
@@ -33,11 +32,15 @@ from tidegate.events.configured import (
     resolve_config,
     resolve_routes,
 )
+from tidegate.events.consume.handler_subscription import HandlerSubscription, wanted
+from tidegate.events.consume.pipelines import Pipelines
+from tidegate.events.consume.reporting import Reporter, log_error
+from tidegate.events.consume.subscriptions import Attachments
+from tidegate.events.consume.threads import DaemonThreads, call_in_loop, running_loop
 from tidegate.events.dlq_admin import DeadLetterQueue
-from tidegate.events.handler_subscription import HandlerSubscription, wanted
 from tidegate.events.inspector import Inspector, StreamInspector
-from tidegate.events.pipelines import Pipelines
-from tidegate.events.publisher import (
+from tidegate.events.publish.background import Background
+from tidegate.events.publish.publisher import (
     NO_OPTIONS,
     NO_TX,
     Options,
@@ -48,11 +51,8 @@ from tidegate.events.publisher import (
     check_tx,
     encode_frame,
 )
-from tidegate.events.reporting import Reporter, log_error
-from tidegate.events.router import Route, Router
+from tidegate.events.publish.router import Route, Router
 from tidegate.events.shutdown import check_caller, combine_errors, stop_all, stop_in_order
-from tidegate.events.subscriptions import Attachments
-from tidegate.events.threads import DaemonThreads, call_in_loop, running_loop
 from tidegate.events.transports.base import BusContext, PreparesRelay
 from tidegate.events.transports.hooks import find_bind, find_channel_resolver, find_problems
 from tidegate.events.transports.memory import MemoryTransport
@@ -63,10 +63,10 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from tidegate.config.events import EventsConfig
-    from tidegate.events.handlers import Handler
+    from tidegate.events.consume.handlers import Handler
+    from tidegate.events.consume.reporting import ErrorSink
+    from tidegate.events.consume.retry import Retry
     from tidegate.events.middleware import MetricsRecorder, Middleware
-    from tidegate.events.reporting import ErrorSink
-    from tidegate.events.retry import Retry
     from tidegate.events.transports.base import Frame, RelayTransport, Transport
 
 

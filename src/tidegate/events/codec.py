@@ -22,8 +22,8 @@ from msgspec.structs import replace
 
 from tidegate._internal.serialization import convert_to_base, decode_frozen_time
 from tidegate.errors import UnknownPayload
-from tidegate.events.declaration import Declaration
-from tidegate.events.envelope import Envelope
+from tidegate.events.model.declaration import Declaration
+from tidegate.events.model.envelope import Envelope
 
 __all__ = ["CONTENT_TYPE", "decode", "encode"]
 
@@ -143,7 +143,7 @@ def decode(
     """Decode a CloudEvents JSON object from any producer.
 
     Unknown attributes become headers. Naive times are read as UTC. The limits in
-    `tidegate.events.envelope` are not enforced.
+    `tidegate.events.model.envelope` are not enforced.
 
     Args:
         frame: the JSON.

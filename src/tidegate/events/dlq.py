@@ -9,12 +9,12 @@ from uuid import UUID, uuid5
 from msgspec.structs import replace
 
 from tidegate.errors import HandlerCrashed
-from tidegate.events.envelope import DLQ_PREFIX, OWN_HEADERS
+from tidegate.events.model.envelope import DLQ_PREFIX, OWN_HEADERS
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from tidegate.events.envelope import Envelope
+    from tidegate.events.model.envelope import Envelope
 
 
 _NAMESPACE: Final = UUID("0192d5a4-6f3e-7c1b-9a80-5d1e3f2b7c46")

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tidegate._internal.health import Health
-from tidegate.events.declaration import declaration_of
-from tidegate.events.envelope import check_type
+from tidegate.events.model.declaration import declaration_of
+from tidegate.events.model.envelope import check_type
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from tidegate.events.router import ResolvedRoute, Router
+    from tidegate.events.publish.router import ResolvedRoute, Router
     from tidegate.events.transports.base import StreamInfo, StreamTransport, Transport
 
 

@@ -6,16 +6,16 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
 from tidegate.errors import EventBusError, ShutdownTimeout
-from tidegate.events.consumer import ConsumerTransport
-from tidegate.events.dispatch import finish
+from tidegate.events.consume.consumer import ConsumerTransport
+from tidegate.events.consume.dispatch import finish
 from tidegate.events.transports.hooks import find_bind
 from tidegate.events.transports.memory import MemoryTransport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
 
-    from tidegate.events.background import Background
-    from tidegate.events.dispatch import Dispatcher
+    from tidegate.events.consume.dispatch import Dispatcher
+    from tidegate.events.publish.background import Background
     from tidegate.events.transports.base import RelayTransport, Transport
 
 

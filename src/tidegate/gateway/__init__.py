@@ -9,9 +9,9 @@ from tidegate._internal.extras import build_lazy_getattr, require_modules
 if TYPE_CHECKING:
     from tidegate.gateway.access.grant import Grant
     from tidegate.gateway.gateway import Gateway
-    from tidegate.gateway.limits import StreamLimits
     from tidegate.gateway.namespaces import Namespace
-    from tidegate.gateway.publishing import Publishable, Published
+    from tidegate.gateway.publish.publishing import Publishable, Published
+    from tidegate.gateway.streams.limits import StreamLimits
     from tidegate.gateway.subscription.events import GatewayEvent
     from tidegate.gateway.subscription.iteration import GatewaySubscription
 
@@ -32,9 +32,9 @@ _HOMES: Final = {
     "GatewaySubscription": "tidegate.gateway.subscription.iteration",
     "Grant": "tidegate.gateway.access.grant",
     "Namespace": "tidegate.gateway.namespaces",
-    "Publishable": "tidegate.gateway.publishing",
-    "Published": "tidegate.gateway.publishing",
-    "StreamLimits": "tidegate.gateway.limits",
+    "Publishable": "tidegate.gateway.publish.publishing",
+    "Published": "tidegate.gateway.publish.publishing",
+    "StreamLimits": "tidegate.gateway.streams.limits",
 }
 # Lazy, so that brokers can be imported without the server's dependencies.
 _import_name: Final = build_lazy_getattr(__name__, _HOMES)

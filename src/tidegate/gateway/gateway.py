@@ -14,12 +14,12 @@ from tidegate.channel.options import checked_integer
 from tidegate.config import AccessConfig, Config, load_config
 from tidegate.gateway.access.access import is_own_origin
 from tidegate.gateway.access.configured import build_access
-from tidegate.gateway.addresses import LOOPBACK, Proxies
-from tidegate.gateway.cursor import MAX_SLOTS
 from tidegate.gateway.http.admission import StreamAdmission
 from tidegate.gateway.http.routes import DEFERRED_STREAM, GatewayRoutes
-from tidegate.gateway.limits import StreamLimits
 from tidegate.gateway.service import GatewayService
+from tidegate.gateway.streams.addresses import LOOPBACK, Proxies
+from tidegate.gateway.streams.limits import StreamLimits
+from tidegate.gateway.wire.cursor import MAX_SLOTS
 from tidegate.stream import STATE_KEY, Drain
 from tidegate.stream.engine import MAX_BACKLOG_BYTES
 from tidegate.stream.options import StreamOptions
@@ -40,9 +40,9 @@ if TYPE_CHECKING:
         Broker,
     )
     from tidegate.gateway.cluster.presence import Callback
-    from tidegate.gateway.listings import StreamInspector
     from tidegate.gateway.namespaces import Namespace
-    from tidegate.gateway.registry import OpenStream
+    from tidegate.gateway.streams.listings import StreamInspector
+    from tidegate.gateway.streams.registry import OpenStream
     from tidegate.stream import EventStream
     from tidegate.stream.responses import RefusalForm
 

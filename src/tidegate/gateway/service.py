@@ -13,18 +13,16 @@ from tidegate.channel.event import encode_json
 from tidegate.channel.options import checked_integer
 from tidegate.errors import BrokerUnavailable, ConfigError, InvalidEvent
 from tidegate.gateway.access.grant import id_to_text
-from tidegate.gateway.appending import BrokerAppender, overrides
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.brokers.urls import broker_from_url
 from tidegate.gateway.cluster.coordinator import Coordinator, open_stores
 from tidegate.gateway.cluster.presence import PresenceOptions
-from tidegate.gateway.cursor import MAX_SLOTS
-from tidegate.gateway.listings import ChannelState
 from tidegate.gateway.names import checked_name
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.node.node import Node
 from tidegate.gateway.node.snapshots import strip_line_breaks
-from tidegate.gateway.publishing import (
+from tidegate.gateway.publish.appending import BrokerAppender, overrides
+from tidegate.gateway.publish.publishing import (
     Pacer,
     Publishable,
     checked_tags,
@@ -32,11 +30,13 @@ from tidegate.gateway.publishing import (
     publish_all,
     published,
 )
-from tidegate.gateway.reauthorization import REAUTHORIZE
-from tidegate.gateway.registry import StreamRegistry
-from tidegate.gateway.side_effects import add_mark
-from tidegate.gateway.streams import StreamSubscription
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE
+from tidegate.gateway.publish.side_effects import add_mark
+from tidegate.gateway.streams.listings import ChannelState
+from tidegate.gateway.streams.registry import StreamRegistry
+from tidegate.gateway.streams.source import StreamSubscription
 from tidegate.gateway.subscription.subscription import StreamRequest
+from tidegate.gateway.wire.cursor import MAX_SLOTS
 from tidegate.stream import Drain
 from tidegate.stream.engine import engine_of_loop
 
@@ -55,10 +55,10 @@ if TYPE_CHECKING:
     )
     from tidegate.gateway.cluster.base import PresencePage
     from tidegate.gateway.cluster.presence import Callback
-    from tidegate.gateway.limits import StreamLimits
-    from tidegate.gateway.listings import StreamInspector
     from tidegate.gateway.namespaces import Namespace
-    from tidegate.gateway.publishing import Published
+    from tidegate.gateway.publish.publishing import Published
+    from tidegate.gateway.streams.limits import StreamLimits
+    from tidegate.gateway.streams.listings import StreamInspector
     from tidegate.metrics import Metrics, Readings
 
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import sqlalchemy as sa
 
     from tidegate.capture.sqlalchemy.graph import Declaration
-    from tidegate.gateway.hosted import Operation
+    from tidegate.gateway.hosting.hosted import Operation
     from tidegate.live.service import LiveService
 
 

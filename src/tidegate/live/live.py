@@ -52,12 +52,12 @@ if TYPE_CHECKING:
     from starlette.routing import Router
 
     from tidegate.events import EventBus
-    from tidegate.events.router import Route
+    from tidegate.events.publish.router import Route
     from tidegate.events.transports.base import Transport
     from tidegate.gateway.brokers.base import Broker
 
     # Users know it as a `Gateway`. Type checkers need the subclass, which adds ``sync``.
-    from tidegate.gateway.hosted import HostedGateway as Gateway
+    from tidegate.gateway.hosting.hosted import HostedGateway as Gateway
     from tidegate.live.outbox import Outbox
     from tidegate.live.service import LiveService
     from tidegate.runs import Runs

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from concurrent.futures import Future
 
-    from tidegate.gateway.hosted import HostedGateway, Operation
+    from tidegate.gateway.hosting.hosted import HostedGateway, Operation
     from tidegate.live.runtime import Runtime
     from tidegate.live.service import LiveService
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Container, Coroutine
     from concurrent.futures import Future
 
-    from tidegate.gateway.hosted import HostedGateway, RunCloser
+    from tidegate.gateway.hosting.hosted import HostedGateway, RunCloser
 
 
 class _Stoppable(Protocol):

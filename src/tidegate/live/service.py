@@ -26,12 +26,12 @@ from tidegate.errors import (
     TidegateError,
 )
 from tidegate.events.bus import EventBus
-from tidegate.events.envelope import MAX_BODY_BYTES
+from tidegate.events.model.envelope import MAX_BODY_BYTES
 from tidegate.events.outbox import OutboxTransport
 from tidegate.events.transports.live import LiveTransport
 from tidegate.gateway import Gateway, Grant
-from tidegate.gateway.hosted import HostedGateway
-from tidegate.gateway.limits import StreamLimits
+from tidegate.gateway.hosting.hosted import HostedGateway
+from tidegate.gateway.streams.limits import StreamLimits
 from tidegate.live.brokers.default import choose_log, create_default_gateway
 from tidegate.live.logs import enable_loggers
 from tidegate.live.options import (
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-    from tidegate.events.router import Route
+    from tidegate.events.publish.router import Route
     from tidegate.events.transports.base import Transport
     from tidegate.gateway.brokers.base import Broker
     from tidegate.gateway.brokers.postgres import PostgresBroker

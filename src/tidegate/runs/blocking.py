@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from starlette.responses import Response
 
-    from tidegate.gateway.hosted import HostedGateway
+    from tidegate.gateway.hosting.hosted import HostedGateway
 
 # ruff: noqa: SLF001 - this is the blocking half of Runs and Run
 

@@ -33,7 +33,7 @@ from tidegate.config.namespace import HistoryPolicy, Namespace
 from tidegate.errors import BrokerUnavailable, RunFailed
 from tidegate.gateway.brokers.base import HISTORY_LIMIT
 from tidegate.gateway.namespaces import Namespaces
-from tidegate.gateway.publishing import Publishable, encode_event, published
+from tidegate.gateway.publish.publishing import Publishable, encode_event, published
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Sequence

@@ -19,7 +19,7 @@ from tidegate.errors import RunFailed
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
-    from tidegate.gateway.views import ThreadScope
+    from tidegate.gateway.hosting.framework_views import ThreadScope
 
 
 Source = AsyncIterable[Any] | Iterable[Any]

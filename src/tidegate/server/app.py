@@ -20,8 +20,8 @@ from tidegate.errors import ConfigError
 from tidegate.gateway import Gateway
 from tidegate.gateway.access.configured import build_access
 from tidegate.gateway.access.grant import Grant
-from tidegate.gateway.limits import StreamLimits
 from tidegate.gateway.node.node import STANDING_BY
+from tidegate.gateway.streams.limits import StreamLimits
 from tidegate.server.dashboard import Dashboard
 from tidegate.server.event_routes import build_event_routes
 from tidegate.server.events import ServerEvents

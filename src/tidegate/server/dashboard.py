@@ -17,7 +17,7 @@ from tidegate.channel import Channel
 from tidegate.errors import AccessDenied, BrokerUnavailable
 from tidegate.gateway.access.policy import AccessPolicy, denial_response
 from tidegate.gateway.cluster.stats import TOP_CHANNELS
-from tidegate.gateway.registry import DASHBOARD_CHANNELS
+from tidegate.gateway.streams.registry import DASHBOARD_CHANNELS
 from tidegate.server.event_routes import build_event_routes
 from tidegate.server.health_report import list_faults
 from tidegate.stream import EventStream

@@ -140,7 +140,8 @@ class ServerEvents:
 
     def _find_route(self, event_type: str) -> Route | None:
         """Return the route of a presence event, if it leads out of this process."""
-        from tidegate.events import Route, patterns  # noqa: PLC0415
+        from tidegate.events import Route  # noqa: PLC0415
+        from tidegate.events.model import patterns  # noqa: PLC0415
 
         events = self._config.events
         routes = *events.routing, Route("*", [events.default_transport])
@@ -152,7 +153,8 @@ class ServerEvents:
         return None if set(route.transports) == {"memory"} else route
 
     async def _publish(self, event_type: str, field: str, name: str) -> None:
-        from tidegate.events import RawEvent, envelope  # noqa: PLC0415
+        from tidegate.events import RawEvent  # noqa: PLC0415
+        from tidegate.events.model import envelope  # noqa: PLC0415
 
         await self._started.wait()  # the gateway limits the time of a callback
         if self.bus is not None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import build_error
-from tidegate.gateway.publishing import TURN_EVENTS
+from tidegate.gateway.publish.publishing import TURN_EVENTS
 from tidegate.stream.responses import INTERNAL, error_response, interrupted_response
 
 if TYPE_CHECKING:

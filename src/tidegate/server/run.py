@@ -19,7 +19,7 @@ import uvicorn
 from tidegate._internal.extras import needs_extra, require_posix
 from tidegate._internal.pid_file import held_pid_file
 from tidegate.errors import ServeError, TidegateError
-from tidegate.gateway.addresses import LOOPBACK
+from tidegate.gateway.streams.addresses import LOOPBACK
 from tidegate.server.app import create_app
 from tidegate.server.events import StartInterrupted
 from tidegate.server.supervisor import Supervisor

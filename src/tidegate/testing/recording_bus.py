@@ -14,9 +14,9 @@ from tidegate.config.events import EventsConfig
 from tidegate.errors import HandlerCrashed, InvalidEvent, TidegateError
 from tidegate.events.bus import EventBus
 from tidegate.events.configured import resolve_config
-from tidegate.events.declaration import RawEvent, declaration_of
+from tidegate.events.consume.threads import running_loop
 from tidegate.events.middleware import Middleware
-from tidegate.events.threads import running_loop
+from tidegate.events.model.declaration import RawEvent, declaration_of
 from tidegate.events.transports import Capabilities, MemoryTransport
 from tidegate.gateway.names import checked_name
 
@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from datetime import datetime
     from types import TracebackType
 
-    from tidegate.events.envelope import Envelope
     from tidegate.events.middleware import Answers, Delivery, Handle, Send
-    from tidegate.events.publisher import Options
+    from tidegate.events.model.envelope import Envelope
+    from tidegate.events.publish.publisher import Options
     from tidegate.events.transports import Deliver, Frame, SubscriptionSpec, TransportSubscription
 
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from tidegate._internal.clock import monotonic
-from tidegate.events.envelope import Envelope
-from tidegate.events.retry import Retry
+from tidegate.events.consume.retry import Retry
+from tidegate.events.model.envelope import Envelope
 from tidegate.events.transports.base import Frame, SubscriptionSpec
 from tidegate.testing.report import CheckSkipped
 

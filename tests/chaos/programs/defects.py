@@ -29,7 +29,7 @@ def disable_replay():
 
 
 def disable_continuity_check():
-    from tidegate.gateway.continuity import Chain, Link
+    from tidegate.gateway.wire.continuity import Chain, Link
 
     def offer(chain, item):
         if chain.holds(item.position):

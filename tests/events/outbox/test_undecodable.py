@@ -10,7 +10,7 @@ from tests.events.outbox.durable import make_bus
 from tests.events.outbox.support import sqlite_only, until_status
 from tidegate import event
 from tidegate.events import RawEvent, Retry, UnknownPayload
-from tidegate.events.attempts import delay_undecodable
+from tidegate.events.consume.attempts import delay_undecodable
 
 
 @event("renamed.item")

@@ -12,7 +12,7 @@ from tidegate.gateway.brokers.base import (
     PublishRequest,
     PublishResult,
 )
-from tidegate.gateway.position import NONE, is_position, make_position, number_of
+from tidegate.gateway.wire.position import NONE, is_position, make_position, number_of
 
 NAMES = st.sampled_from(["a", "b"])
 DAY = 86400.0

@@ -13,7 +13,7 @@ from tidegate.gateway.brokers.base import (
 )
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.sqlite import SqliteBroker
-from tidegate.gateway.position import NONE, number_of
+from tidegate.gateway.wire.position import NONE, number_of
 
 
 class Clock:

@@ -11,7 +11,7 @@ from tests.support.nats_servers import nats_server
 from tests.support.servers import eventually
 from tidegate.gateway.brokers.nats import NatsBroker
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, Revocation
-from tidegate.gateway.continuity import find
+from tidegate.gateway.wire.continuity import find
 from tidegate.testing import RecordingSink
 from tidegate.testing.broker_harness import assert_linked, read_all, requests_for, stored
 

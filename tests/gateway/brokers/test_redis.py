@@ -21,9 +21,9 @@ from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.node.node import Node
-from tidegate.gateway.position import number_of
-from tidegate.gateway.publishing import Publishable
+from tidegate.gateway.publish.publishing import Publishable
 from tidegate.gateway.subscription.subscription import StreamRequest
+from tidegate.gateway.wire.position import number_of
 from tidegate.testing.broker_harness import assert_linked, requests_for, stored
 from tidegate.testing.sinks import RecordingSink
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tidegate.config.events import EventsConfig
-    from tidegate.events.threads import DaemonThreads
+    from tidegate.events.consume.threads import DaemonThreads
 
 
 _LOG: Final = logging.getLogger("tidegate.events")

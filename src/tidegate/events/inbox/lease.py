@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
 from tidegate.errors import InboxInProgress, InboxLockLost
-from tidegate.events.consumer import InboxUnavailable, Message
+from tidegate.events.consume.consumer import InboxUnavailable, Message
 from tidegate.events.dlq import deduplication_id
 from tidegate.events.inbox.store import ABANDONED_AFTER, storable
 from tidegate.events.middleware.base import Middleware

@@ -20,9 +20,9 @@ from tidegate.backends.sql.database import TIMEOUT, Database, describe_connectio
 from tidegate.backends.sql.pool import borrow_connection
 from tidegate.backends.sql.watchdog import SILENT
 from tidegate.errors import EventBusError, InboxInProgress, InvalidConfig
-from tidegate.events.consumer import InboxUnavailable
+from tidegate.events.consume.consumer import InboxUnavailable
+from tidegate.events.consume.handlers import bind_arguments, is_async
 from tidegate.events.dlq import deduplication_id
-from tidegate.events.handlers import bind_arguments, is_async
 from tidegate.events.inbox.store import InboxStore, storable
 
 if TYPE_CHECKING:
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
     from sqlalchemy.orm import SessionTransaction
 
-    from tidegate.events.envelope import Envelope
-    from tidegate.events.handlers import Handler
-    from tidegate.events.threads import DaemonThreads
+    from tidegate.events.consume.handlers import Handler
+    from tidegate.events.consume.threads import DaemonThreads
+    from tidegate.events.model.envelope import Envelope
 
 
 # How to read and set the lock timeout, and its units per second.

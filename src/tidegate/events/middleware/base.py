@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
-from tidegate.events.envelope import Envelope  # noqa: TC001 - msgspec reads it
+from tidegate.events.model.envelope import Envelope  # noqa: TC001 - msgspec reads it
 from tidegate.events.transports.base import Receipt  # noqa: TC001 - msgspec reads it
 
 if TYPE_CHECKING:

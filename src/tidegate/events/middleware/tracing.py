@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from tidegate.events.envelope import MAX_HEADER_VALUE_BYTES
 from tidegate.events.middleware.base import Middleware
+from tidegate.events.model.envelope import MAX_HEADER_VALUE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from tidegate.events.envelope import Envelope
     from tidegate.events.middleware.base import Answers, Delivery, Handle, Send
+    from tidegate.events.model.envelope import Envelope
     from tidegate.events.transports.base import Frame
 
 

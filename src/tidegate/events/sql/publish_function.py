@@ -7,7 +7,7 @@ from typing import Final
 
 from tidegate.backends.postgres.schema import quote_name
 from tidegate.channel.names import RESERVED_TYPES
-from tidegate.events.envelope import DLQ_PREFIX, MAX_BODY_BYTES, MAX_KEY_BYTES, MAX_TYPE
+from tidegate.events.model.envelope import DLQ_PREFIX, MAX_BODY_BYTES, MAX_KEY_BYTES, MAX_TYPE
 
 _MAX_DATA: Final = MAX_BODY_BYTES - 128  # the gateway's default limit includes its metadata
 _MAX_DIGITS: Final = 4300  # Python refuses to parse a longer integer

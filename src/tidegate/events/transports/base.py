@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, NotRequired, Protocol, TypedDict
 import msgspec
 
 from tidegate.config import Config  # noqa: TC001 - msgspec reads it
-from tidegate.events.capabilities import Capabilities
-from tidegate.events.envelope import Envelope  # noqa: TC001 - msgspec reads it
-from tidegate.events.retry import Retry  # noqa: TC001 - msgspec reads it
-from tidegate.events.router import Router  # noqa: TC001 - msgspec reads it
+from tidegate.events.consume.retry import Retry  # noqa: TC001 - msgspec reads it
+from tidegate.events.model.envelope import Envelope  # noqa: TC001 - msgspec reads it
+from tidegate.events.publish.capabilities import Capabilities
+from tidegate.events.publish.router import Router  # noqa: TC001 - msgspec reads it
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

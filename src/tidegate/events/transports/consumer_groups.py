@@ -8,13 +8,13 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from tidegate._internal.health import Health, Monitored, Problems
-from tidegate.events.consumer import Consumer
+from tidegate.events.consume.consumer import Consumer
 from tidegate.events.shutdown import combine_errors
 from tidegate.events.transports.base import Capabilities
 from tidegate.events.transports.relay_target import RelayTarget
 
 if TYPE_CHECKING:
-    from tidegate.events.dispatch import Dispatcher
+    from tidegate.events.consume.dispatch import Dispatcher
     from tidegate.events.transports.base import Deliver, SubscriptionSpec
 
 

@@ -10,7 +10,7 @@ import inspect
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate._internal.health import Monitored, Problems
-from tidegate.events.consumer import ConsumerTransport
+from tidegate.events.consume.consumer import ConsumerTransport
 from tidegate.events.transports.relay_target import RelayTarget
 
 if TYPE_CHECKING:

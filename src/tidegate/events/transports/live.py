@@ -28,23 +28,23 @@ from tidegate.errors import (
     UnknownNamespace,
     UnknownPayload,
 )
-from tidegate.events.declaration import RawEvent, declaration_of
+from tidegate.events.model.declaration import RawEvent, declaration_of
 from tidegate.events.transports.base import Capabilities, rounds_by_key
 from tidegate.events.transports.relay_target import RelayTarget
-from tidegate.gateway.appending import (
+from tidegate.gateway.brokers.urls import broker_from_url
+from tidegate.gateway.names import checked_name, is_channel_name, namespace_of
+from tidegate.gateway.namespaces import Namespaces
+from tidegate.gateway.publish.appending import (
     BrokerAppender,
     RelayedEvent,
     cursor_lifetime,
     overrides,
     send_in_rounds,
 )
-from tidegate.gateway.brokers.urls import broker_from_url
-from tidegate.gateway.gaps import GAP
-from tidegate.gateway.names import checked_name, is_channel_name, namespace_of
-from tidegate.gateway.namespaces import Namespaces
-from tidegate.gateway.publishing import Publishable, publish_all
-from tidegate.gateway.reauthorization import REAUTHORIZE
-from tidegate.gateway.side_effects import read_mark
+from tidegate.gateway.publish.publishing import Publishable, publish_all
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE
+from tidegate.gateway.publish.side_effects import read_mark
+from tidegate.gateway.wire.gaps import GAP
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -63,8 +63,8 @@ if TYPE_CHECKING:
     from tidegate.events.transports.live_http import HttpAppender
     from tidegate.events.transports.relay_target import Entry
     from tidegate.gateway import Gateway
-    from tidegate.gateway.appending import RelayStatus
     from tidegate.gateway.brokers.base import PublishError
+    from tidegate.gateway.publish.appending import RelayStatus
 
 
 _FIELD: Final = re.compile(r"\{([^{}]*)\}")

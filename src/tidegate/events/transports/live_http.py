@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from tidegate.client.http import DEADLINE, Poster
 from tidegate.client.target import gateway_url, redact_url
 from tidegate.errors import ClientError, PublishRefused
-from tidegate.gateway.appending import UNAVAILABLE, Errors, RelayStatus, append_in_chunks
 from tidegate.gateway.brokers.base import PublishError
+from tidegate.gateway.publish.appending import UNAVAILABLE, Errors, RelayStatus, append_in_chunks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tidegate.checkpoints import Append
-    from tidegate.gateway.appending import RelayedEvent
+    from tidegate.gateway.publish.appending import RelayedEvent
 
 
 _log = logging.getLogger("tidegate.events")

@@ -9,10 +9,10 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Literal, Protocol
 
 from tidegate.errors import BusStopped, EventBusError, QueueFull
-from tidegate.events.dispatch import Dispatcher, finish
+from tidegate.events.consume.dispatch import Dispatcher, finish
+from tidegate.events.consume.retry import Retry
 from tidegate.events.dlq import dead_letter
-from tidegate.events.patterns import Pattern, is_pattern
-from tidegate.events.retry import Retry
+from tidegate.events.model.patterns import Pattern, is_pattern
 from tidegate.events.transports.base import Capabilities, Frame
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 
 from tidegate.config.namespace import SNAPSHOT_TTL, HistoryPolicy
-from tidegate.gateway.position import number_of
+from tidegate.gateway.wire.position import number_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable

@@ -34,7 +34,7 @@ from tidegate.gateway.brokers.base import (
     find_newest_number,
     lookup_policy,
 )
-from tidegate.gateway.position import NONE, is_position, make_position, next_number
+from tidegate.gateway.wire.position import NONE, is_position, make_position, next_number
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping, Sequence

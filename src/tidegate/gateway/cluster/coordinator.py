@@ -34,7 +34,7 @@ from tidegate.gateway.cluster.presence import PresenceTracker
 from tidegate.gateway.cluster.revocations import RevocationSync
 from tidegate.gateway.cluster.stats import NodeStats, read_stats
 from tidegate.gateway.cluster.user_limit import UserLimit
-from tidegate.gateway.listings import ChannelList, ChannelState, StreamList, describe_stream
+from tidegate.gateway.streams.listings import ChannelList, ChannelState, StreamList, describe_stream
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.cluster.messages import Request
     from tidegate.gateway.cluster.presence import PresenceOptions
     from tidegate.gateway.node.node import Node
-    from tidegate.gateway.registry import OpenStream, StreamRegistry
+    from tidegate.gateway.streams.registry import OpenStream, StreamRegistry
     from tidegate.stream import Drain
 
 

@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from tidegate.gateway.cluster.stats import NodeStats  # noqa: TC001
-from tidegate.gateway.listings import (
+from tidegate.gateway.streams.listings import (
     ChannelState,  # noqa: TC001
     StreamState,  # noqa: TC001 - msgspec reads the hints
 )

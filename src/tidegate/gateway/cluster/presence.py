@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import BrokerUnavailable, InvalidChannelName, InvalidEvent, UnknownNamespace
-from tidegate.gateway.addresses import is_loopback
 from tidegate.gateway.cluster.base import USER_GROUP, Member, Membership
 from tidegate.gateway.names import checked_name
-from tidegate.gateway.publishing import Publishable
+from tidegate.gateway.publish.publishing import Publishable
+from tidegate.gateway.streams.addresses import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Iterator, Sequence
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.cluster.base import PresenceStore
     from tidegate.gateway.cluster.user_limit import UserLimit
     from tidegate.gateway.namespaces import Namespace, Namespaces
-    from tidegate.gateway.registry import OpenStream, StreamRegistry
+    from tidegate.gateway.streams.registry import OpenStream, StreamRegistry
 
 
 _log = logging.getLogger("tidegate.gateway")

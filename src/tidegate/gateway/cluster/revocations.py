@@ -9,7 +9,7 @@ from tidegate.gateway.cluster.base import SharedRevocationStore
 if TYPE_CHECKING:
     from tidegate.gateway.access.revocation import Revocations
     from tidegate.gateway.cluster.base import Revocation, RevocationStore
-    from tidegate.gateway.registry import StreamRegistry
+    from tidegate.gateway.streams.registry import StreamRegistry
 
 
 class RevocationSync:

@@ -13,7 +13,7 @@ from tidegate.stream.requests import BadInput, decoded
 if TYPE_CHECKING:
     from starlette.datastructures import QueryParams
 
-    from tidegate.gateway.listings import StreamInspector
+    from tidegate.gateway.streams.listings import StreamInspector
 
 
 class EventGroupState(msgspec.Struct):

@@ -17,8 +17,8 @@ from tidegate.gateway.http.payloads import (
     parse_stream_query,
 )
 from tidegate.gateway.node.node import STANDING_BY
-from tidegate.gateway.registry import OpenStream
-from tidegate.gateway.streams import denial
+from tidegate.gateway.streams.registry import OpenStream
+from tidegate.gateway.streams.source import denial
 from tidegate.stream import EventStream
 from tidegate.stream.cursor import given_cursor, read_query_cursor
 from tidegate.stream.event_stream import SHORT_QUERY
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from tidegate.gateway.access.grant import Grant
-    from tidegate.gateway.addresses import Proxies
     from tidegate.gateway.service import GatewayService
+    from tidegate.gateway.streams.addresses import Proxies
     from tidegate.gateway.subscription.subscription import StreamRequest
 
 

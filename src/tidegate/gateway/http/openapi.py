@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from tidegate.channel.names import RESERVED_TYPES
-from tidegate.gateway.appending import RelayStatus
 from tidegate.gateway.brokers.base import HISTORY_LIMIT
 from tidegate.gateway.cluster.base import PresencePage
 from tidegate.gateway.http.admin_payloads import (
@@ -35,7 +34,8 @@ from tidegate.gateway.http.payloads import (
     TicketBody,
 )
 from tidegate.gateway.http.relay_routes import AppendBody, RelayBody
-from tidegate.gateway.listings import ChannelList, ChannelState, StreamList
+from tidegate.gateway.publish.appending import RelayStatus
+from tidegate.gateway.streams.listings import ChannelList, ChannelState, StreamList
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

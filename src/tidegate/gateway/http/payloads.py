@@ -14,11 +14,11 @@ from msgspec import UNSET, UnsetType
 from tidegate.errors import InvalidChannelName, InvalidEvent
 from tidegate.gateway.access.grant import SESSION
 from tidegate.gateway.brokers.base import HISTORY_LIMIT, PublishResult
-from tidegate.gateway.cursor import CursorWriter, epoch_hash, make_slot, name_hash
 from tidegate.gateway.names import checked_name
-from tidegate.gateway.position import is_position
-from tidegate.gateway.publishing import checked_tags
+from tidegate.gateway.publish.publishing import checked_tags
 from tidegate.gateway.subscription.subscription import StreamRequest
+from tidegate.gateway.wire.cursor import CursorWriter, epoch_hash, make_slot, name_hash
+from tidegate.gateway.wire.position import is_position
 from tidegate.stream.requests import BadInput, decoded, is_raw_format, shown
 
 if TYPE_CHECKING:

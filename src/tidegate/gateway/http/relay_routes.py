@@ -10,9 +10,9 @@ import msgspec
 from tidegate.checkpoints import MAX_CHECKPOINT, Append
 from tidegate.errors import AccessDenied, InvalidEvent
 from tidegate.gateway.access.grant import EVERYTHING
-from tidegate.gateway.appending import RelayedEvent  # noqa: TC001 - msgspec reads it
 from tidegate.gateway.cluster.presence import JOIN, LEAVE
 from tidegate.gateway.http.payloads import MAX_ITEMS
+from tidegate.gateway.publish.appending import RelayedEvent  # noqa: TC001 - msgspec reads it
 from tidegate.stream.requests import BadInput, decoded, read_body
 from tidegate.stream.responses import json_response
 

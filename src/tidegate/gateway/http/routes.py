@@ -25,8 +25,6 @@ from tidegate.gateway.access.grant import EVERYTHING
 from tidegate.gateway.access.policy import denial_response
 from tidegate.gateway.brokers.base import PublishError
 from tidegate.gateway.cluster.presence import JOIN, LEAVE
-from tidegate.gateway.frames import build_frames
-from tidegate.gateway.gaps import precedes_gap
 from tidegate.gateway.http.admin_routes import AdminRoutes
 from tidegate.gateway.http.openapi import document
 from tidegate.gateway.http.payloads import (
@@ -46,8 +44,10 @@ from tidegate.gateway.http.payloads import (
 )
 from tidegate.gateway.http.relay_routes import RelayRoutes
 from tidegate.gateway.names import checked_name
-from tidegate.gateway.publishing import encode_event, encode_request
-from tidegate.gateway.reauthorization import REAUTHORIZE, reauthorizes
+from tidegate.gateway.publish.publishing import encode_event, encode_request
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE, reauthorizes
+from tidegate.gateway.wire.frames import build_frames
+from tidegate.gateway.wire.gaps import precedes_gap
 from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.opening import OpeningDenied
 from tidegate.stream.requests import BadInput, BodyError, body_error_response, read_body

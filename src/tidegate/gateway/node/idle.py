@@ -6,10 +6,10 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final
 
-from tidegate.gateway.appending import overrides
 from tidegate.gateway.brokers.base import ChangeLog
 from tidegate.gateway.node.reader import CALL_SECONDS
 from tidegate.gateway.node.ring import Phase
+from tidegate.gateway.publish.appending import overrides
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -18,9 +18,9 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
-from tidegate.gateway.audience import AudienceFrame, round_audience
 from tidegate.gateway.node.reader import ChannelReader, ReaderHost
 from tidegate.gateway.node.ring import ChannelRing, Phase
+from tidegate.gateway.wire.audience import AudienceFrame, round_audience
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -18,9 +18,9 @@ import msgspec
 
 from tidegate.gateway.brokers.base import HISTORY_LIMIT, PublishError
 from tidegate.gateway.brokers.memory import keep_seconds
-from tidegate.gateway.continuity import find
-from tidegate.gateway.gaps import encode_gap
 from tidegate.gateway.node.reader import CALL_SECONDS
+from tidegate.gateway.wire.continuity import find
+from tidegate.gateway.wire.gaps import encode_gap
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

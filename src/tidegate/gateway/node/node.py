@@ -19,7 +19,6 @@ from tidegate._internal.health import Health, Problems, RecentError, describe_pr
 from tidegate._internal.tasks import is_periodic, on_the_second, wait_for_event
 from tidegate.errors import BrokerUnavailable, UnknownNamespace
 from tidegate.gateway.brokers.memory import list_channels
-from tidegate.gateway.cursor import make_slot, name_hash, parse_cursor
 from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.node.hub import BATCH, Hub
 from tidegate.gateway.node.idle import IdleChannels
@@ -34,6 +33,7 @@ from tidegate.gateway.subscription.subscription import (
     StreamRequest,
     Subscription,
 )
+from tidegate.gateway.wire.cursor import make_slot, name_hash, parse_cursor
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -47,11 +47,11 @@ if TYPE_CHECKING:
         PublishRequest,
         Snapshot,
     )
-    from tidegate.gateway.cursor import CursorSlot, ParsedCursor
     from tidegate.gateway.namespaces import Namespaces
     from tidegate.gateway.node.local import LocalChannel
     from tidegate.gateway.node.ring import ChannelRing
     from tidegate.gateway.subscription.counts import NodeStatistics
+    from tidegate.gateway.wire.cursor import CursorSlot, ParsedCursor
 
 __all__ = ["STANDING_BY", "Node"]
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tidegate.gateway.frames import EventFrame
+    from tidegate.gateway.wire.frames import EventFrame
 
 
 _MAX_BYTES: Final = 8 * 1024 * 1024

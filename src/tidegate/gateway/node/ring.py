@@ -26,12 +26,12 @@ import logging
 from typing import TYPE_CHECKING, ClassVar, Final, Literal
 
 from tidegate.channel.budget import history_budget
-from tidegate.gateway.continuity import Chain, Link, classify_gap
-from tidegate.gateway.cursor import HASH_LENGTH, epoch_hash, name_hash
-from tidegate.gateway.frames import ChannelLocation, EventFrame, build_frames, build_location
-from tidegate.gateway.gaps import GAP
 from tidegate.gateway.node.page_cache import PageCache
-from tidegate.gateway.reauthorization import reauthorizes
+from tidegate.gateway.publish.reauthorization import reauthorizes
+from tidegate.gateway.wire.continuity import Chain, Link, classify_gap
+from tidegate.gateway.wire.cursor import HASH_LENGTH, epoch_hash, name_hash
+from tidegate.gateway.wire.frames import ChannelLocation, EventFrame, build_frames, build_location
+from tidegate.gateway.wire.gaps import GAP
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence

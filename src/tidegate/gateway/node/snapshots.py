@@ -13,7 +13,7 @@ from tidegate._internal.serialization import MAX_DEPTH, is_too_deep, repair_json
 from tidegate.channel.event import encode_json
 from tidegate.gateway.access.fetch import Fetcher
 from tidegate.gateway.brokers.base import Snapshot
-from tidegate.gateway.position import is_position
+from tidegate.gateway.wire.position import is_position
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable

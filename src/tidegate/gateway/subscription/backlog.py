@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 import msgspec
 
 from tidegate.channel.watermarks import Watermarks
-from tidegate.gateway.frames import EventFrame
+from tidegate.gateway.wire.frames import EventFrame
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tidegate.channel.frames import EvictionReason
-    from tidegate.gateway.frames import ChannelLocation, ControlFrame
+    from tidegate.gateway.wire.frames import ChannelLocation, ControlFrame
 
 
 _UNCOUNTED: Final = -1

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from tidegate.gateway.brokers.base import PublishResult
-from tidegate.gateway.frames import EventFrame
 from tidegate.gateway.subscription.backlog import ReplayEntry
+from tidegate.gateway.wire.frames import EventFrame
 from tidegate.stream.deliveries import Deliveries
 
 if TYPE_CHECKING:

@@ -37,9 +37,11 @@ import msgspec
 
 from tidegate.channel.names import CLIENT_EVICTED, SLOW_CLIENT_WARNING
 from tidegate.errors import BrokerUnavailable, StreamDenied
-from tidegate.gateway.audience import encode_audiences
-from tidegate.gateway.cursor import CursorWriter, encode_cursor
-from tidegate.gateway.frames import (
+from tidegate.gateway.subscription.backlog import Entry, StreamBacklog
+from tidegate.gateway.subscription.follower import ReplayForecast
+from tidegate.gateway.wire.audience import encode_audiences
+from tidegate.gateway.wire.cursor import CursorWriter, encode_cursor
+from tidegate.gateway.wire.frames import (
     ControlFrame,
     EventFrame,
     StreamOpening,
@@ -49,18 +51,16 @@ from tidegate.gateway.frames import (
     stream_error,
     stream_open,
 )
-from tidegate.gateway.subscription.backlog import Entry, StreamBacklog
-from tidegate.gateway.subscription.follower import ReplayForecast
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from tidegate.channel.frames import EvictionReason, ResyncReason, StreamErrorKind, Threshold
-    from tidegate.gateway.cursor import CursorSlot
-    from tidegate.gateway.frames import ChannelLocation
     from tidegate.gateway.subscription.counts import NodeCounts
     from tidegate.gateway.subscription.follower import ChannelFollower
     from tidegate.gateway.subscription.stream_request import StreamRequest
+    from tidegate.gateway.wire.cursor import CursorSlot
+    from tidegate.gateway.wire.frames import ChannelLocation
 
 
 _JOIN_SECONDS: Final = 15.0
@@ -711,7 +711,7 @@ class BaseSubscription(Generic[_Host]):
         self.end()
 
     def reauthorize(self) -> None:
-        """End a client's stream; see `tidegate.gateway.reauthorization`."""
+        """End a client's stream; see `tidegate.gateway.publish.reauthorization`."""
         if self.has_client and self._has_joined:
             self.end()
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 if TYPE_CHECKING:
-    from tidegate.gateway.frames import ControlFrame, EventFrame
+    from tidegate.gateway.wire.frames import ControlFrame, EventFrame
 
 
 class GatewayEvent(msgspec.Struct, frozen=True, kw_only=True):

@@ -51,22 +51,22 @@ from bisect import bisect_right
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
-from tidegate.gateway.continuity import find
-from tidegate.gateway.frames import channel_snapshot, replay_complete, state_resync_required
-from tidegate.gateway.gaps import GAP
 from tidegate.gateway.subscription.backlog import Entry, ReplayEntry
+from tidegate.gateway.wire.continuity import find
+from tidegate.gateway.wire.frames import channel_snapshot, replay_complete, state_resync_required
+from tidegate.gateway.wire.gaps import GAP
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from tidegate.channel.frames import ResyncReason
-    from tidegate.gateway.audience import AudienceFrame
     from tidegate.gateway.brokers.base import HistoryPage, Snapshot
-    from tidegate.gateway.continuity import Chain
-    from tidegate.gateway.frames import ChannelLocation, EventFrame
     from tidegate.gateway.namespaces import Namespace
     from tidegate.gateway.subscription.backlog import StreamBacklog
     from tidegate.gateway.subscription.counts import NodeCounts
+    from tidegate.gateway.wire.audience import AudienceFrame
+    from tidegate.gateway.wire.continuity import Chain
+    from tidegate.gateway.wire.frames import ChannelLocation, EventFrame
 
 
 _position: Final = attrgetter("position")

@@ -5,9 +5,6 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from tidegate.gateway.audience import AudienceFrame
-from tidegate.gateway.cursor import encode_cursor
-from tidegate.gateway.frames import ControlFrame, EventFrame, StreamOpening, poll_open
 from tidegate.gateway.subscription.backlog import Entry
 from tidegate.gateway.subscription.delivery import (
     BaseSubscription,
@@ -17,14 +14,17 @@ from tidegate.gateway.subscription.delivery import (
 )
 from tidegate.gateway.subscription.events import GatewayEvent
 from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.gateway.wire.audience import AudienceFrame
+from tidegate.gateway.wire.cursor import encode_cursor
+from tidegate.gateway.wire.frames import ControlFrame, EventFrame, StreamOpening, poll_open
 from tidegate.sse.encoder import append_id
 from tidegate.stream.feed import LEADING_BYTES, LEADING_FRAMES
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Mapping, Sequence
 
-    from tidegate.gateway.cursor import CursorWriter
     from tidegate.gateway.subscription.follower import ChannelFollower, FollowerSource
+    from tidegate.gateway.wire.cursor import CursorWriter
 
 __all__ = [
     "ReplaySubscription",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from litestar.connection import ASGIConnection
 from litestar.middleware.session.base import BaseBackendConfig
 
-from tidegate.gateway.side_effects import find_origin
+from tidegate.gateway.publish.side_effects import find_origin
 from tidegate.live.pages.requests import TrackedRequest, find_tracked
 from tidegate.live.pages.session_changes import RequestKind, should_store
 

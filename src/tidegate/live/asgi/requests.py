@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from starlette.requests import HTTPConnection
 
-from tidegate.gateway.side_effects import context_origin
+from tidegate.gateway.publish.side_effects import context_origin
 from tidegate.live.pages.requests import find_tracked, track_asgi_request
 from tidegate.live.pages.session_changes import RequestKind, should_store
 from tidegate.live.pages.timing import format_server_timing

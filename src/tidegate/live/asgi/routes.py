@@ -19,7 +19,7 @@ from starlette.routing import Mount, NoMatchFound, Router
 
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant
-from tidegate.gateway.reauthorization import note_request_start
+from tidegate.gateway.publish.reauthorization import note_request_start
 from tidegate.live.asgi.requests import describe_route, note_stream, serve_script, track_requests
 from tidegate.live.pages.blocks import PageRequest
 from tidegate.live.pages.requests import find_tracked

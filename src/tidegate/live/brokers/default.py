@@ -12,13 +12,13 @@ from tidegate.backends.sql.drivers import parse_url
 from tidegate.events.outbox.log import Log
 
 if TYPE_CHECKING:
-    from tidegate.gateway.hosted import HostedGateway
+    from tidegate.gateway.hosting.hosted import HostedGateway
 
 
 def create_default_gateway(url: str, schema: str | None, **options: Any) -> HostedGateway:
     """Return a gateway with the default broker of a database."""
     # A process that only writes imports no gateway, and one on PostgreSQL no history file.
-    from tidegate.gateway.hosted import HostedGateway  # noqa: PLC0415
+    from tidegate.gateway.hosting.hosted import HostedGateway  # noqa: PLC0415
 
     parsed = parse_url(url)
     dialect = DIALECTS.get(parsed.get_backend_name())

@@ -19,7 +19,7 @@ from tidegate.events.outbox.relay.journal import Sent
 from tidegate.events.outbox.relay.partitions import CheckpointValue
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.sqlite.shared import SharedSqliteBroker
-from tidegate.gateway.hosted import HostedGateway
+from tidegate.gateway.hosting.hosted import HostedGateway
 from tidegate.gateway.node.losses import LossMonitor
 
 if TYPE_CHECKING:

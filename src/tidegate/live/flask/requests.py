@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import flask
 
-from tidegate.gateway.side_effects import context_origin
+from tidegate.gateway.publish.side_effects import context_origin
 from tidegate.live.flask.context import check_internals, has_own_app_context
 from tidegate.live.flask.sessions import keep_message_queue, protect_session
 from tidegate.live.pages.requests import find_tracked, track_wsgi_request

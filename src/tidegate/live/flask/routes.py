@@ -16,7 +16,7 @@ from werkzeug.routing import BuildError
 from werkzeug.wrappers import Response
 
 from tidegate.errors import ConfigError
-from tidegate.gateway.reauthorization import STARTED, note_request_start
+from tidegate.gateway.publish.reauthorization import STARTED, note_request_start
 from tidegate.live.flask.requests import mark_view, track_requests
 from tidegate.live.flask.unwatched import check_refreshes, note_channels
 from tidegate.live.pages.blocks import REFRESH_HEADER, PageRequest

@@ -6,7 +6,7 @@ import logging
 from functools import lru_cache
 from typing import Final
 
-from tidegate.gateway.side_effects import find_origin
+from tidegate.gateway.publish.side_effects import find_origin
 from tidegate.live.pages.requests import TrackedRequest
 
 _LOG: Final = logging.getLogger("tidegate.live")

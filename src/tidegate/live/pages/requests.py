@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate._internal.clock import monotonic
-from tidegate.gateway.side_effects import FIRST_ORDER, SECOND_ORDER, Origin, log_loop
+from tidegate.gateway.publish.side_effects import FIRST_ORDER, SECOND_ORDER, Origin, log_loop
 from tidegate.live.pages import timing
 from tidegate.live.pages.session_changes import RequestKind
 

@@ -11,9 +11,9 @@ import msgspec
 from tidegate.capture.channels import encode_channel
 from tidegate.errors import InvalidChannelName
 from tidegate.gateway.access.grant import EVERYTHING, Grant
-from tidegate.gateway.cursor import MAX_SLOTS
-from tidegate.gateway.publishing import checked_tags
+from tidegate.gateway.publish.publishing import checked_tags
 from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.gateway.wire.cursor import MAX_SLOTS
 from tidegate.queries.declaration import BoundQuery
 from tidegate.stream.opening import OpeningDenied
 

@@ -7,7 +7,7 @@ import threading
 from collections import Counter, deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidegate.gateway.audience import round_audience
+from tidegate.gateway.wire.audience import round_audience
 from tidegate.live.options import POLL_INTERVAL
 
 if TYPE_CHECKING:

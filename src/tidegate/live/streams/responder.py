@@ -15,10 +15,10 @@ from starlette.responses import Response
 
 from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
-from tidegate.gateway.audience import encode_audiences
-from tidegate.gateway.polling import Polled, poll_channels
-from tidegate.gateway.reauthorization import STARTED
-from tidegate.gateway.streams import denial
+from tidegate.gateway.publish.reauthorization import STARTED
+from tidegate.gateway.streams.polling import Polled, poll_channels
+from tidegate.gateway.streams.source import denial
+from tidegate.gateway.wire.audience import encode_audiences
 from tidegate.live.streams.grants import Selection, select_channels
 from tidegate.live.streams.poll_meter import PollMeter
 from tidegate.live.streams.quiet import asks_for_quiet, build_quiet_header
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
     from tidegate.gateway import Grant
-    from tidegate.gateway.hosted import HostedGateway
+    from tidegate.gateway.hosting.hosted import HostedGateway
     from tidegate.queries.evaluation.results import Results
 
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final, cast
 from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.brokers.base import Head
-from tidegate.gateway.gaps import GAP
-from tidegate.gateway.reauthorization import read_meta, reauthorizes
-from tidegate.gateway.streams import StreamSubscription, build_start_headers, denial
+from tidegate.gateway.publish.reauthorization import read_meta, reauthorizes
+from tidegate.gateway.streams.source import StreamSubscription, build_start_headers, denial
+from tidegate.gateway.wire.gaps import GAP
 from tidegate.live.streams.quiet import build_quiet_header
 from tidegate.queries.delivery.feed import QueryFeed
 from tidegate.queries.delivery.polling import split_cursor

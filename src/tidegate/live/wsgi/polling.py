@@ -16,7 +16,7 @@ from tidegate._internal.clock import monotonic
 from tidegate._internal.serialization import dump_json
 from tidegate.channel.frames import stream_error
 from tidegate.errors import TidegateError
-from tidegate.gateway.reauthorization import STARTED
+from tidegate.gateway.publish.reauthorization import STARTED
 from tidegate.live.logs import enable_loggers
 from tidegate.live.options import POLL_INTERVAL
 from tidegate.live.streams.grants import select_channels

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from starlette.datastructures import Headers
 
-from tidegate.gateway.hosted import HostedGateway
-from tidegate.gateway.views import Views
+from tidegate.gateway.hosting.framework_views import Views
+from tidegate.gateway.hosting.hosted import HostedGateway
 from tidegate.live.runtime import Runtime
 from tidegate.live.wsgi.push.answers import AnswerBody, check_capacity
 from tidegate.live.wsgi.push.opening import build_scope
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
     from starlette.types import Scope
 
-    from tidegate.gateway.views import ThreadScope
+    from tidegate.gateway.hosting.framework_views import ThreadScope
 
 _START_SECONDS: Final = 10.0
 

@@ -15,7 +15,7 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate._internal.clock import monotonic
-from tidegate.gateway.frames import stream_cursor
+from tidegate.gateway.wire.frames import stream_cursor
 from tidegate.queries.delivery.sync import encode_end, encode_pending
 from tidegate.queries.evaluation.outcomes import DIGEST_CHARS, FAILED
 

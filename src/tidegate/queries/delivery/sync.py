@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from tidegate.gateway.frames import ControlFrame
+from tidegate.gateway.wire.frames import ControlFrame
 
 if TYPE_CHECKING:
     from tidegate.queries.evaluation.outcomes import Outcome

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tidegate.gateway.frames import ControlFrame
+from tidegate.gateway.wire.frames import ControlFrame
 from tidegate.queries.evaluation.difference import compute_edit
 
 FAILED: Final = "failed"

@@ -23,8 +23,8 @@ import msgspec
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.tasks import wait_for_event
-from tidegate.gateway.audience import AudienceFrame
 from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.gateway.wire.audience import AudienceFrame
 from tidegate.queries.errors import ResultError
 from tidegate.queries.evaluation.calls import ThreadFailure, start_evaluation, start_thread
 from tidegate.queries.evaluation.outcomes import (

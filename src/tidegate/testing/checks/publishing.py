@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from tidegate.gateway.brokers.base import PublishError, PublishResult
-from tidegate.gateway.position import is_position, unpack
+from tidegate.gateway.wire.position import is_position, unpack
 from tidegate.testing.broker_harness import assert_linked, read_all, requests_for, stored
 
 if TYPE_CHECKING:

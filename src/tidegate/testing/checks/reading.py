@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from tidegate.gateway.brokers.base import HISTORY_LIMIT, PAGE_BYTES
-from tidegate.gateway.position import make_position, number_of
+from tidegate.gateway.wire.position import make_position, number_of
 from tidegate.testing.broker_harness import assert_linked, read_all, requests_for, stored
 
 if TYPE_CHECKING:

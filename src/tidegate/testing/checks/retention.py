@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from tidegate.gateway.position import number_of
+from tidegate.gateway.wire.position import number_of
 from tidegate.testing.broker_harness import assert_linked, requests_for, stored
 from tidegate.testing.report import CheckSkipped
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import SnapshotAhead
-from tidegate.gateway.position import make_position, number_of
+from tidegate.gateway.wire.position import make_position, number_of
 from tidegate.testing.broker_harness import requests_for, stored
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.brokers.memory import KEEP_SECONDS
 from tidegate.gateway.brokers.sqlite import SqliteBroker
 from tidegate.gateway.brokers.sqlite.thread import Job
-from tidegate.gateway.position import number_of
+from tidegate.gateway.wire.position import number_of
 
 
 async def in_writer(broker, statement):

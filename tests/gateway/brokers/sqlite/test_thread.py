@@ -6,7 +6,7 @@ import pytest
 from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
-from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
 
 
 class Bench:

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final
 from tidegate._internal.clock import monotonic
 from tidegate._internal.health import Health, Problems
 from tidegate.errors import DatabaseUnavailable
-from tidegate.events.dispatch import finish
-from tidegate.events.envelope import DLQ_PREFIX
+from tidegate.events.consume.dispatch import finish
+from tidegate.events.model.envelope import DLQ_PREFIX
+from tidegate.events.model.patterns import Pattern
 from tidegate.events.outbox.handlers.jobs import JobStore
 from tidegate.events.outbox.handlers.registry import Identity
 from tidegate.events.outbox.handlers.worker import Worker
-from tidegate.events.patterns import Pattern
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from tidegate.events.outbox.relay.lease import Lease
     from tidegate.events.outbox.row import Row
     from tidegate.events.outbox.sqlalchemy_writer import Writer
-    from tidegate.events.router import Router
+    from tidegate.events.publish.router import Router
     from tidegate.events.sql.database import BackgroundDatabase
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec

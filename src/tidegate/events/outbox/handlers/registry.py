@@ -17,8 +17,8 @@ from uuid import uuid4
 import sqlalchemy as sa
 
 from tidegate.backends.sql.database import TIMEOUT
+from tidegate.events.model.patterns import Pattern
 from tidegate.events.outbox.writer import EVENT_COLUMNS, build_row
-from tidegate.events.patterns import Pattern
 from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
 
 if TYPE_CHECKING:

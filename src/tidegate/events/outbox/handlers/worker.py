@@ -22,12 +22,12 @@ from tidegate.errors import (
     TidegateError,
     UnknownPayload,
 )
-from tidegate.events.attempts import delay_undecodable, judge_failure
 from tidegate.events.codec import decode
-from tidegate.events.dispatch import Dispatcher
+from tidegate.events.consume.attempts import delay_undecodable, judge_failure
+from tidegate.events.consume.dispatch import Dispatcher
+from tidegate.events.consume.handler_health import HandlerHealth
+from tidegate.events.consume.retry import Retry
 from tidegate.events.dlq import dead_letter, describe_error
-from tidegate.events.handler_health import HandlerHealth
-from tidegate.events.retry import Retry
 from tidegate.events.transports.base import Frame
 
 if TYPE_CHECKING:

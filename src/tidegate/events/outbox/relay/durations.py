@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tidegate.events.retry import Retry
+from tidegate.events.consume.retry import Retry
 
 if TYPE_CHECKING:
     from tidegate.config.events import OutboxTransportConfig

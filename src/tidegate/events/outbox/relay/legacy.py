@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from tidegate.events.outbox.relay.claims import Claim
     from tidegate.events.outbox.relay.lease import View
-    from tidegate.events.router import Router
+    from tidegate.events.publish.router import Router
 
 
 _LOG: Final = logging.getLogger("tidegate.events")

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from tidegate.backends.nats.jetstream import Stream
-    from tidegate.events.envelope import Envelope
+    from tidegate.events.model.envelope import Envelope
 
 
 _MAX_SUBJECTS: Final = 50_000

@@ -25,10 +25,10 @@ from tidegate.backends.nats.jetstream import (
 )
 from tidegate.errors import BrokerUnavailable, UnknownPayload
 from tidegate.events.codec import decode
-from tidegate.events.consumer import Message
+from tidegate.events.consume.consumer import Message
 from tidegate.events.dlq import describe_error
 from tidegate.events.dlq_admin import DeadLetter
-from tidegate.events.patterns import Pattern
+from tidegate.events.model.patterns import Pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.jetstream.dead_letters import store_letter
 from tidegate.events.transports.jetstream.ordering import HeldMessage, KeyOrder, Survey
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from tidegate.backends.nats.connection import Incoming
     from tidegate.config.events import JetStreamTransportConfig
-    from tidegate.events.envelope import Envelope
+    from tidegate.events.model.envelope import Envelope
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
     from tidegate.events.transports.jetstream.store import JetStreamStore
 

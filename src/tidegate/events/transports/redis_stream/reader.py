@@ -15,7 +15,7 @@ import msgspec
 from tidegate._internal.clock import monotonic
 from tidegate.errors import TransportUnavailable, UnknownPayload
 from tidegate.events.codec import decode, encode
-from tidegate.events.consumer import Message
+from tidegate.events.consume.consumer import Message
 from tidegate.events.dlq import describe_error
 from tidegate.events.transports.redis_stream.dead_letters import LetterMetadata
 from tidegate.events.transports.redis_stream.store import MAX_SEQUENCE
@@ -23,8 +23,8 @@ from tidegate.events.transports.redis_stream.store import MAX_SEQUENCE
 if TYPE_CHECKING:
     import asyncio
 
-    from tidegate.events.consumer import Consumer
-    from tidegate.events.envelope import Envelope
+    from tidegate.events.consume.consumer import Consumer
+    from tidegate.events.model.envelope import Envelope
     from tidegate.events.transports.base import Frame
     from tidegate.events.transports.redis_stream.store import RedisStreamStore
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from tidegate.backends.redis.client import RedisUrl
     from tidegate.config.events import RedisStreamTransportConfig
-    from tidegate.events.envelope import Envelope
+    from tidegate.events.model.envelope import Envelope
 
 
 MAX_SEQUENCE: Final = 2**64 - 1

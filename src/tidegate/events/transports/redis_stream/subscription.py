@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
 from tidegate._internal.clock import monotonic
-from tidegate.events.patterns import Pattern, is_pattern
+from tidegate.events.model.patterns import Pattern, is_pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.redis_stream.reader import GroupReader
 

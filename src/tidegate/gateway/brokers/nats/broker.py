@@ -28,7 +28,7 @@ from tidegate.gateway.brokers.nats.records import decode_record
 from tidegate.gateway.brokers.nats.retention import Retention
 from tidegate.gateway.brokers.nats.store import ChannelStore
 from tidegate.gateway.cluster.nats import open_nats_stores
-from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -23,7 +23,7 @@ import msgspec
 
 from tidegate.gateway.brokers.base import Head, HistoryPolicy, Publication, PublishResult
 from tidegate.gateway.brokers.memory import keep_seconds
-from tidegate.gateway.position import NONE, make_position, number_of
+from tidegate.gateway.wire.position import NONE, make_position, number_of
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import PublishRequest

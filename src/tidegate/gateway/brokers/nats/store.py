@@ -27,7 +27,7 @@ from tidegate.backends.nats.jetstream import (
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import Snapshot
 from tidegate.gateway.brokers.nats.records import State, decode_record
-from tidegate.gateway.position import is_position
+from tidegate.gateway.wire.position import is_position
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence

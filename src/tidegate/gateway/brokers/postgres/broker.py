@@ -57,7 +57,7 @@ from tidegate.gateway.cluster.postgres import (
     PostgresPresence,
     PostgresRevocations,
 )
-from tidegate.gateway.position import NONE, is_position, number_of, pack, unpack
+from tidegate.gateway.wire.position import NONE, is_position, number_of, pack, unpack
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -10,7 +10,7 @@ import msgspec
 
 from tidegate.gateway.brokers.base import Publication, PublishError, PublishResult, build_error
 from tidegate.gateway.brokers.memory import keep_seconds
-from tidegate.gateway.position import pack
+from tidegate.gateway.wire.position import pack
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -15,8 +15,8 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head
 from tidegate.gateway.brokers.postgres.rows import decode_event
 from tidegate.gateway.brokers.postgres.summary import decode_summary, hash_channel
-from tidegate.gateway.position import NONE
-from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.wire.position import NONE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -35,7 +35,7 @@ from tidegate.gateway.brokers.redis.publisher import BatchPublisher
 from tidegate.gateway.brokers.redis.router import Router, gather_all
 from tidegate.gateway.brokers.redis.subscriber import Subscriber
 from tidegate.gateway.cluster.redis import open_redis_stores
-from tidegate.gateway.position import NONE, is_position
+from tidegate.gateway.wire.position import NONE, is_position
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -17,7 +17,7 @@ from tidegate.gateway.brokers.redis.layout import (
     to_position,
     to_stream_id,
 )
-from tidegate.gateway.position import ZERO
+from tidegate.gateway.wire.position import ZERO
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.redis.layout import Partition

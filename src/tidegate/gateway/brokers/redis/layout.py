@@ -30,7 +30,7 @@ import msgspec
 
 from tidegate.gateway.brokers.base import Publication
 from tidegate.gateway.brokers.memory import keep_seconds
-from tidegate.gateway.position import NONE, pack, unpack
+from tidegate.gateway.wire.position import NONE, pack, unpack
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

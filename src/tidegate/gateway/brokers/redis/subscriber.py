@@ -12,8 +12,8 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.brokers.redis.layout import decode_message
 from tidegate.gateway.brokers.redis.router import gather_all
-from tidegate.gateway.position import NONE
-from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.wire.position import NONE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

@@ -14,7 +14,7 @@ from tidegate.gateway.brokers.base import (
     Publication,
     Snapshot,
 )
-from tidegate.gateway.position import NONE, number_of
+from tidegate.gateway.wire.position import NONE, number_of
 
 if TYPE_CHECKING:
     import sqlite3

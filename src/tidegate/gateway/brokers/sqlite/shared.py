@@ -28,7 +28,7 @@ from tidegate.gateway.cluster.sqlite import (
     SqlitePresence,
     SqliteRevocations,
 )
-from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
 
 if TYPE_CHECKING:
     import os

@@ -38,7 +38,7 @@ from tidegate.gateway.brokers.sqlite.rows import (
 )
 from tidegate.gateway.brokers.sqlite.schema import CHECKPOINTS, read_pragma
 from tidegate.gateway.cluster.base import Revocation
-from tidegate.gateway.position import NONE, is_position, make_position, next_number
+from tidegate.gateway.wire.position import NONE, is_position, make_position, next_number
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator

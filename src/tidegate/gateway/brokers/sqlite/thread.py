@@ -11,7 +11,7 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from starlette.requests import Request
 
 from tidegate._internal.clock import monotonic
-from tidegate.gateway.reauthorization import STARTED
+from tidegate.gateway.publish.reauthorization import STARTED
 from tidegate.live.wsgi.push import sockets
 from tidegate.live.wsgi.push.probe import HOP_BY_HOP
 from tidegate.stream.detach import EXTENSION, VERSION

@@ -6,8 +6,8 @@ import random
 from typing import Final, NamedTuple
 
 from tidegate.errors import HandlerCrashed, InboxInProgress, UnknownPayload
-from tidegate.events.handler_health import InboxUnavailable
-from tidegate.events.retry import Retry
+from tidegate.events.consume.handler_health import InboxUnavailable
+from tidegate.events.consume.retry import Retry
 
 NOT_AN_ATTEMPT: Final = (InboxInProgress, InboxUnavailable)
 """The inbox kept the handler from running."""

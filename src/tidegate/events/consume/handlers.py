@@ -12,12 +12,12 @@ from types import CodeType, SimpleNamespace, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
 
 from tidegate.errors import InvalidConfig
-from tidegate.events.declaration import named_by
-from tidegate.events.envelope import Envelope
+from tidegate.events.model.declaration import named_by
+from tidegate.events.model.envelope import Envelope
 
 if TYPE_CHECKING:
-    from tidegate.events.declaration import Declaration
-    from tidegate.events.threads import DaemonThreads
+    from tidegate.events.consume.threads import DaemonThreads
+    from tidegate.events.model.declaration import Declaration
 
 
 Handler = Callable[..., Any]

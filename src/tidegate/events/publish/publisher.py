@@ -17,11 +17,11 @@ from msgspec import Struct
 from tidegate._internal.clock import utc_now
 from tidegate._internal.extras import needs_extra
 from tidegate.errors import EventBusError, TxRequired
-from tidegate.events.correlation import correlation_id as ambient_correlation_id
-from tidegate.events.correlation import sanitize_id
-from tidegate.events.declaration import RawEvent, declaration_of
-from tidegate.events.envelope import MAX_KEY_BYTES, Envelope, check_body, check_envelope
 from tidegate.events.middleware.base import Answers, fitting, overriding, send_through
+from tidegate.events.model.correlation import correlation_id as ambient_correlation_id
+from tidegate.events.model.correlation import sanitize_id
+from tidegate.events.model.declaration import RawEvent, declaration_of
+from tidegate.events.model.envelope import MAX_KEY_BYTES, Envelope, check_body, check_envelope
 from tidegate.events.transports.base import Frame
 from tidegate.events.transports.memory import MemoryTransport
 

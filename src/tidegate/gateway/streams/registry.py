@@ -10,7 +10,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
-from tidegate.gateway.limits import Limits, StreamLimits
+from tidegate.gateway.streams.limits import Limits, StreamLimits
 from tidegate.stream.frames import jittered, retry_bytes, revoked_bytes
 from tidegate.stream.opening import OpeningDenied, OpeningRefused
 from tidegate.stream.responses import REVOKED

@@ -20,8 +20,8 @@ from tidegate.channel.names import (
     STREAM_OPEN,
 )
 from tidegate.gateway.brokers.base import ENVELOPE_BYTES
-from tidegate.gateway.cursor import PRIME, CursorSlot, checksum
-from tidegate.gateway.position import ZERO
+from tidegate.gateway.wire.cursor import PRIME, CursorSlot, checksum
+from tidegate.gateway.wire.position import ZERO
 from tidegate.sse.raw import encode_raw
 
 if TYPE_CHECKING:

@@ -26,8 +26,8 @@ from typing import (
 
 from tidegate.errors import BrokerUnavailable, TidegateError
 from tidegate.gateway.gateway import Gateway
-from tidegate.gateway.side_effects import context_origin, find_origin
-from tidegate.gateway.views import Views
+from tidegate.gateway.hosting.framework_views import Views
+from tidegate.gateway.publish.side_effects import context_origin, find_origin
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

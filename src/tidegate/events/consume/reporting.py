@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Raw
 from msgspec.structs import replace
 
-from tidegate.events.declaration import RawEvent
-from tidegate.events.envelope import Envelope
-from tidegate.events.handler_subscription import decode_event
-from tidegate.events.handlers import is_async
+from tidegate.events.consume.handler_subscription import decode_event
+from tidegate.events.consume.handlers import is_async
+from tidegate.events.model.declaration import RawEvent
+from tidegate.events.model.envelope import Envelope
 
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame

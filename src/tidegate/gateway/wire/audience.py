@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from tidegate.gateway.frames import ControlFrame
+from tidegate.gateway.wire.frames import ControlFrame
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -14,8 +14,8 @@ import msgspec
 
 from tidegate._internal.serialization import decode_frozen_time, dump_json, to_builtins
 from tidegate.errors import InvalidEventClass, UnknownPayload
-from tidegate.events.envelope import check_type
-from tidegate.events.lossless import check_body, check_fields, is_plain
+from tidegate.events.model.envelope import check_type
+from tidegate.events.model.lossless import check_body, check_fields, is_plain
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -13,11 +13,11 @@ from tidegate.checkpoints import Append, Checkpoint, CheckpointStore, partition_
 from tidegate.errors import InvalidChannelName, InvalidEvent, UnknownNamespace
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRequest, PublishResult
 from tidegate.gateway.brokers.memory import MemoryBroker, keep_seconds
-from tidegate.gateway.gaps import GAP, encode_gap
 from tidegate.gateway.names import is_channel_name
-from tidegate.gateway.publishing import Publishable, encode_request
-from tidegate.gateway.reauthorization import REAUTHORIZE
-from tidegate.gateway.side_effects import SIDE_EFFECT
+from tidegate.gateway.publish.publishing import Publishable, encode_request
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE
+from tidegate.gateway.publish.side_effects import SIDE_EFFECT
+from tidegate.gateway.wire.gaps import GAP, encode_gap
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Sequence

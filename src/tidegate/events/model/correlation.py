@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 from uuid import uuid4
 
-from tidegate.events.envelope import MAX_CORRELATION_ID
+from tidegate.events.model.envelope import MAX_CORRELATION_ID
 
 correlation_id: Final[ContextVar[str]] = ContextVar("tidegate_correlation_id", default="")
 """The default correlation id of published events.

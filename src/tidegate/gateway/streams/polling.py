@@ -14,7 +14,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from tidegate._internal.clock import monotonic
 from tidegate.channel.names import STATE_RESYNC_REQUIRED
 from tidegate.errors import StreamDenied
-from tidegate.gateway.cursor import (
+from tidegate.gateway.node.local import LocalChannel
+from tidegate.gateway.node.ring import UNKNOWN_EPOCH
+from tidegate.gateway.subscription.follower import ChannelFollower, ReplayForecast, StartMode
+from tidegate.gateway.subscription.subscription import Subscription
+from tidegate.gateway.wire.cursor import (
     AFTER_LOSS,
     CursorWriter,
     epoch_hash,
@@ -22,11 +26,7 @@ from tidegate.gateway.cursor import (
     name_hash,
     parse_cursor,
 )
-from tidegate.gateway.frames import ControlFrame, poll_open, replay_complete
-from tidegate.gateway.node.local import LocalChannel
-from tidegate.gateway.node.ring import UNKNOWN_EPOCH
-from tidegate.gateway.subscription.follower import ChannelFollower, ReplayForecast, StartMode
-from tidegate.gateway.subscription.subscription import Subscription
+from tidegate.gateway.wire.frames import ControlFrame, poll_open, replay_complete
 from tidegate.sse.encoder import append_id
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from zlib import crc32
 
 import msgspec
 
-from tidegate.gateway.position import ALPHABET, NONE, ZERO, pack
+from tidegate.gateway.wire.position import ALPHABET, NONE, ZERO, pack
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -10,7 +10,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tidegate.gateway.registry import OpenStream
+    from tidegate.gateway.streams.registry import OpenStream
 
 
 class ChannelState(msgspec.Struct):

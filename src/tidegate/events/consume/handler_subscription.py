@@ -11,19 +11,19 @@ from tidegate.errors import (
     InvalidEventClass,
     UnknownPayload,
 )
-from tidegate.events.declaration import Declaration, declaration_of, declaration_of_type
-from tidegate.events.envelope import DLQ_PREFIX, check_group, check_type
-from tidegate.events.handlers import (
+from tidegate.events.consume.handlers import (
     find_event_classes,
     name_of,
 )
-from tidegate.events.patterns import Pattern, is_pattern
-from tidegate.events.retry import Retry
+from tidegate.events.consume.retry import Retry
+from tidegate.events.model.declaration import Declaration, declaration_of, declaration_of_type
+from tidegate.events.model.envelope import DLQ_PREFIX, check_group, check_type
+from tidegate.events.model.patterns import Pattern, is_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from tidegate.events.handlers import Handler
+    from tidegate.events.consume.handlers import Handler
     from tidegate.events.transports.base import (
         Frame,
         TransportSubscription,

@@ -20,7 +20,7 @@ from tidegate.errors import ShutdownTimeout
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from tidegate.events.retry import Retry
+    from tidegate.events.consume.retry import Retry
     from tidegate.events.transports.base import Deliver, Frame
 
 

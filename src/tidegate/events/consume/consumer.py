@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Final, Protocol, cast, runtime_checkable
 
 from tidegate._internal.clock import monotonic
 from tidegate.errors import BusStopped, Permanent, TransportUnavailable
-from tidegate.events.attempts import NOT_AN_ATTEMPT, judge_failure
-from tidegate.events.dispatch import Dispatcher, finish
+from tidegate.events.consume.attempts import NOT_AN_ATTEMPT, judge_failure
+from tidegate.events.consume.dispatch import Dispatcher, finish
+from tidegate.events.consume.handler_health import HandlerHealth, InboxUnavailable
+from tidegate.events.consume.retry import Retry
 from tidegate.events.dlq import dead_letter, describe_error
-from tidegate.events.handler_health import HandlerHealth, InboxUnavailable
-from tidegate.events.retry import Retry
 from tidegate.events.transports.base import Frame, Receipt, Transport
 
 if TYPE_CHECKING:
     from collections import Counter
     from collections.abc import Callable, Sequence
 
-    from tidegate.events.envelope import Envelope
+    from tidegate.events.model.envelope import Envelope
     from tidegate.events.transports.base import Deliver, SubscriptionSpec
 
 __all__ = [

@@ -8,7 +8,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import InvalidConfig
-from tidegate.events.envelope import DLQ_PREFIX, MAX_TYPE
+from tidegate.events.model.envelope import DLQ_PREFIX, MAX_TYPE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -13,25 +13,25 @@ from tidegate.errors import (
     InvalidConfig,
     TidegateError,
 )
-from tidegate.events.consumer import ConsumerTransport
-from tidegate.events.correlation import correlation_id
-from tidegate.events.handlers import (
+from tidegate.events.consume.consumer import ConsumerTransport
+from tidegate.events.consume.handlers import (
     bind_arguments,
     build_caller,
     takes_tx,
 )
+from tidegate.events.consume.retry import Retry
 from tidegate.events.middleware.base import Delivery, handle_through, in_order
-from tidegate.events.retry import Retry
+from tidegate.events.model.correlation import correlation_id
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from tidegate.config.events import EventsConfig
-    from tidegate.events.envelope import Envelope
-    from tidegate.events.handler_subscription import HandlerSubscription
+    from tidegate.events.consume.handler_subscription import HandlerSubscription
+    from tidegate.events.consume.threads import DaemonThreads
     from tidegate.events.inbox import Inbox
     from tidegate.events.middleware import Middleware
-    from tidegate.events.threads import DaemonThreads
+    from tidegate.events.model.envelope import Envelope
     from tidegate.events.transports.base import (
         Deliver,
         Frame,

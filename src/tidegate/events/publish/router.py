@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from tidegate.config.events import Route
 from tidegate.errors import InvalidConfig, NoRouteMatched, TransportNotFound, TxRequired
-from tidegate.events.envelope import DLQ_PREFIX
-from tidegate.events.patterns import Pattern, is_pattern
+from tidegate.events.model.envelope import DLQ_PREFIX
+from tidegate.events.model.patterns import Pattern, is_pattern
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping, Sequence
 
-    from tidegate.events.capabilities import Capabilities
+    from tidegate.events.publish.capabilities import Capabilities
 
 __all__ = ["ResolvedRoute", "Route", "Router", "Way"]
 

@@ -8,8 +8,8 @@ from collections import Counter, OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import BackgroundQueueFull, BusStopped
-from tidegate.events.dispatch import Dispatcher, finish, settle
-from tidegate.events.retry import Retry
+from tidegate.events.consume.dispatch import Dispatcher, finish, settle
+from tidegate.events.consume.retry import Retry
 from tidegate.events.transports.base import Frame, OnFailure
 
 if TYPE_CHECKING:

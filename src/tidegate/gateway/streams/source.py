@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
-from tidegate.gateway.cursor import AFTER_LOSS
 from tidegate.gateway.subscription.follower import ReplayForecast
 from tidegate.gateway.subscription.iteration import GatewaySubscription
 from tidegate.gateway.subscription.subscription import Subscription, build_share_key
+from tidegate.gateway.wire.cursor import AFTER_LOSS
 from tidegate.stream.engine import engine_of_loop
 from tidegate.stream.opening import Opened, OpeningDenied, OpeningRefused
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.node.local import LocalChannel
     from tidegate.gateway.node.node import Node
-    from tidegate.gateway.registry import OpenStream
+    from tidegate.gateway.streams.registry import OpenStream
     from tidegate.gateway.subscription.subscription import StreamRequest
     from tidegate.stream import Drain
 

@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from tidegate.gateway.reauthorization import REAUTHORIZE
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tidegate.gateway.publishing import Publishable
+    from tidegate.gateway.publish.publishing import Publishable
 
 SIDE_EFFECT: Final = "tidegate-side-effect"
 """The name of the header, and the key in ``_meta``."""

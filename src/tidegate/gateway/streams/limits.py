@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import msgspec
 
-from tidegate.gateway.addresses import is_loopback, limit_key
+from tidegate.gateway.streams.addresses import is_loopback, limit_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -15,15 +15,15 @@ from tidegate.errors import (
     SubscribeUnsupported,
     TransportNotFound,
 )
-from tidegate.events.handler_subscription import HandlerSubscription, decode_event, wanted
-from tidegate.events.patterns import is_pattern
-from tidegate.events.pipelines import Pipelines, deliver_to
+from tidegate.events.consume.handler_subscription import HandlerSubscription, decode_event, wanted
+from tidegate.events.consume.pipelines import Pipelines, deliver_to
+from tidegate.events.model.patterns import is_pattern
 from tidegate.events.transports.base import SubscriptionSpec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tidegate.events.router import Router
+    from tidegate.events.publish.router import Router
     from tidegate.events.transports.base import (
         Deliver,
         Frame,
