@@ -31,7 +31,7 @@ GATED_TESTS := tests/sse tests/channel tests/events
 
 # `make test-orms` runs these on the other versions of Django and SQLAlchemy.
 WRITE_TESTS := watch statements unusual_writes unseen_writes event_order write_properties concurrent_moves deferred_transactions
-WRITE_TESTS := $(WRITE_TESTS:%=tests/live/test_%.py) tests/django_live/test_writes.py tests/capture
+WRITE_TESTS := $(WRITE_TESTS:%=tests/live/writes/test_%.py) tests/django_live/test_writes.py tests/capture
 
 # Debian installs nginx here, which is not on an ordinary user's PATH.
 export PATH := $(PATH):/usr/sbin

@@ -48,27 +48,27 @@ SERVER_TESTS = [
     "tests/events",
     "tests/gateway/access",
     "tests/gateway/brokers/test_redis.py",
-    "tests/gateway/test_payloads.py",
-    "tests/gateway/test_routes.py",
+    "tests/gateway/http/test_payloads.py",
+    "tests/gateway/http/test_routes.py",
     "tests/server/test_fast_path.py",
     "tests/stream/test_detach.py",
     "tests/stream/test_protocol.py",
     "tests/test_metrics.py",
 ]
 LIVE_TESTS = [
-    "tests/live/test_connection_settings.py",
-    "tests/live/test_flask.py",
+    "tests/live/service/test_connection_settings.py",
+    "tests/live/flask/test_flask.py",
     "tests/live/test_installation.py",
-    "tests/live/test_litestar.py",
+    "tests/live/asgi/test_litestar.py",
     "tests/live/test_migrations.py",
     # Only an Alembic with plugins can do that.
     "--deselect=tests/live/test_migrations.py::test_tables_are_kept_even_if_env_py_never",
-    "tests/live/test_routes.py",
-    "tests/live/test_statements.py",
+    "tests/live/asgi/test_routes.py",
+    "tests/live/writes/test_statements.py",
     # The oldest SQLAlchemy itself miscompiles the update of an alias.
-    "--deselect=tests/live/test_statements.py::test_aliases_joins_and_from_statement",
-    "tests/live/test_unusual_writes.py",
-    "tests/live/test_watch.py",
+    "--deselect=tests/live/writes/test_statements.py::test_aliases_joins_and_from_statement",
+    "tests/live/writes/test_unusual_writes.py",
+    "tests/live/writes/test_watch.py",
 ]
 LIVE_EXTRAS = {"live", "live-sqlite", "live-postgres", "live-mysql", "fastapi", "flask", "litestar"}
 

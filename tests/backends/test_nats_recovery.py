@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from tests.events.consumers.support import (
+from tests.events.transports.durable.support import (
     NatsBackend,
     drained,
     groups,

@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from redis import Redis
 
-from tests.events.consumers.support import until
+from tests.events.transports.durable.support import until
 from tests.support.certificates import make_certificate
 from tests.support.redis_servers import HOST, free_port, redis_server
 from tidegate import EventBus, Gateway

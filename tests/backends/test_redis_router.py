@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from tests.events.consumers.support import RedisBackend, item, make_bus, until
+from tests.events.transports.durable.support import RedisBackend, item, make_bus, until
 from tests.gateway.brokers.redis_support import running
 from tests.integration.proxy import proxy_to
 from tests.support.redis_servers import redis_sentinel, redis_server

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from tests.live.conftest import engine, live, models
 from tests.live.helpers import collect_misses, item, on_postgres, on_sqlite, take_events
-from tests.live.statements import items, record_statements, run, with_returning
+from tests.live.writes.statements import items, record_statements, run, with_returning
 from tests.support.servers import wait_until
 from tidegate import Live
 from tidegate.capture.frames import build_outbox_row

@@ -14,7 +14,7 @@ from tests.support.servers import serve_process
 
 pytestmark = pytest.mark.server
 
-# The streams have no end; tests/gateway/test_routes.py tells them what makes no sense.
+# The streams have no end; tests/gateway/http/test_routes.py tells them what makes no sense.
 STREAMS = "/v1/stream"
 DOCUMENT = "/v1/openapi.json"
 # What the others expect of every API is not ours: to JSON Schema 1.0 is an integer, and a history

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from tests.chaos.deployment import SOURCE
 from tests.chaos.processes import Process, start
-from tests.events.consumers.support import record
 from tests.events.outbox import durable
 from tests.events.outbox.repairs import CHANNELS, Around, count, deploy, send
 from tests.events.outbox.support import (
@@ -27,6 +26,7 @@ from tests.events.outbox.support import (
     until_history,
     until_status,
 )
+from tests.events.transports.durable.support import record
 from tests.recovery.configuration import configure
 from tests.support.redis_servers import redis_cluster, redis_server
 from tests.support.servers import eventually

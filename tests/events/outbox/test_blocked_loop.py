@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from tests.events.consumers.support import item
 from tests.events.outbox.durable import make_bus
 from tests.events.outbox.support import sqlite_only, until_status
+from tests.events.transports.durable.support import item
 
 pytestmark = pytest.mark.slow
 LEASE = 4.0

@@ -4,7 +4,6 @@ import secrets
 
 import pytest
 
-from tests.events.consumers.support import NatsBackend, RedisBackend, until
 from tests.events.outbox.durable import make_bus as make_handler_bus
 from tests.events.outbox.support import (
     Sink,
@@ -14,6 +13,7 @@ from tests.events.outbox.support import (
     sqlite_only,
     until_status,
 )
+from tests.events.transports.durable.support import NatsBackend, RedisBackend, until
 from tests.support.nats_servers import nats_server
 from tests.support.redis_servers import redis_server
 from tidegate import EventBus

@@ -7,7 +7,6 @@ from zlib import crc32
 
 import pytest
 
-from tests.events.consumers.support import until
 from tests.events.outbox.durable import make_bus, record
 from tests.events.outbox.support import (
     item,
@@ -18,6 +17,7 @@ from tests.events.outbox.support import (
     sync_engine,
     until_status,
 )
+from tests.events.transports.durable.support import until
 from tidegate import EventBus
 from tidegate.events import RawEvent, Retry, Route, ShutdownTimeout
 from tidegate.events.transports import MemoryTransport, OutboxTransport

@@ -5,9 +5,9 @@ from itertools import count
 
 import pytest
 
-from tests.events.consumers.support import until
 from tests.events.outbox.durable import make_bus
 from tests.events.outbox.support import sqlite_only, until_status
+from tests.events.transports.durable.support import until
 from tidegate import event
 from tidegate.events import RawEvent, Retry, UnknownPayload
 from tidegate.events.consume.attempts import delay_undecodable

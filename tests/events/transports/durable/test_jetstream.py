@@ -4,7 +4,14 @@ import asyncio
 
 import pytest
 
-from tests.events.consumers.support import NatsBackend, drained, item, make_bus, record, until
+from tests.events.transports.durable.support import (
+    NatsBackend,
+    drained,
+    item,
+    make_bus,
+    record,
+    until,
+)
 from tests.support.nats_servers import nats_cluster, nats_server
 from tidegate.errors import EventBusError, TransportUnavailable
 from tidegate.events import RawEvent

@@ -10,7 +10,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.events.consumers.support import RedisBackend, drained, item, make_bus, record, until
+from tests.events.transports.durable.support import (
+    RedisBackend,
+    drained,
+    item,
+    make_bus,
+    record,
+    until,
+)
 from tests.support.redis_servers import redis_cluster, redis_sentinel, redis_server
 from tidegate.events import RawEvent
 

@@ -11,7 +11,6 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Mapped, Session, aliased, mapped_column, relationship
 from sqlalchemy.orm import with_loader_criteria as criteria
 
-from tests.live import statements
 from tests.live.helpers import (
     async_url,
     collect_misses,
@@ -21,7 +20,8 @@ from tests.live.helpers import (
     on_sqlite,
     take_events,
 )
-from tests.live.statements import record_statements, run, with_returning
+from tests.live.writes import statements
+from tests.live.writes.statements import record_statements, run, with_returning
 from tests.support.servers import wait_until
 from tidegate import Live
 

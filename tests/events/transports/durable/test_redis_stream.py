@@ -5,7 +5,8 @@ import enum
 
 import pytest
 
-from tests.events.consumers.support import (
+from tests.events.outbox.support import sql
+from tests.events.transports.durable.support import (
     FAST,
     RedisBackend,
     drained,
@@ -15,7 +16,6 @@ from tests.events.consumers.support import (
     record,
     until,
 )
-from tests.events.outbox.support import sql
 from tests.support.redis_servers import redis_cluster, redis_sentinel
 from tidegate.events import EventBusError, InvalidConfig, RawEvent, Retry, TransportUnavailable
 from tidegate.testing import check_transport

@@ -8,8 +8,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from tests.live.boards import Boards
 from tests.live.helpers import on_each_postgres, take_events
+from tests.live.writes.boards import Boards
 from tidegate.capture.database import Database
 from tidegate.capture.misses import Cause
 

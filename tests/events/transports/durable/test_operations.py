@@ -9,8 +9,15 @@ import jwt
 import pytest
 
 from tests.cli.commands import COMMAND, environment
-from tests.events.consumers.support import behind_outbox, drained, item, make_bus, record, until
 from tests.events.outbox.support import Sink, sql, until_status
+from tests.events.transports.durable.support import (
+    behind_outbox,
+    drained,
+    item,
+    make_bus,
+    record,
+    until,
+)
 from tests.support.manual import ROOT, lay_out
 from tests.support.redis_servers import free_port
 from tests.support.servers import serve_command, serve_process

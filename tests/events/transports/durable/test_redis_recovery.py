@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.events.consumers.support import (
+from tests.events.transports.durable.support import (
     RedisBackend,
     drained,
     groups,

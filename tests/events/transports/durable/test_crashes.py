@@ -11,9 +11,23 @@ from functools import partial
 import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.events.consumers.processes import GROUPS, consumer, kill, poisoned_consumer, relay, spawn
-from tests.events.consumers.support import behind_outbox, groups, item, make_bus, record, until
 from tests.events.outbox.support import ASYNC_DRIVERS, sql, with_driver
+from tests.events.transports.durable.processes import (
+    GROUPS,
+    consumer,
+    kill,
+    poisoned_consumer,
+    relay,
+    spawn,
+)
+from tests.events.transports.durable.support import (
+    behind_outbox,
+    groups,
+    item,
+    make_bus,
+    record,
+    until,
+)
 from tidegate import EventBus
 from tidegate.events import DatabaseUnavailable, TransportUnavailable
 from tidegate.events.sql import upgrade

@@ -1,7 +1,7 @@
 import pytest
 
-from tests.events.consumers.support import NatsBackend, RedisBackend
 from tests.events.outbox.support import create_tables
+from tests.events.transports.durable.support import NatsBackend, RedisBackend
 from tests.support.nats_servers import nats_server
 from tests.support.redis_servers import redis_server
 

@@ -9,7 +9,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
-from tests.events.consumers.support import (
+from tests.events.outbox.support import ASYNC_DRIVERS, by_default_on, sql, sync_engine, with_driver
+from tests.events.transports.durable.support import (
     FAST,
     behind_outbox,
     drained,
@@ -18,7 +19,6 @@ from tests.events.consumers.support import (
     record,
     until,
 )
-from tests.events.outbox.support import ASYNC_DRIVERS, by_default_on, sql, sync_engine, with_driver
 from tidegate import EventBus
 from tidegate.backends.sql.database import Database
 from tidegate.events import (

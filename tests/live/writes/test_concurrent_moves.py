@@ -6,8 +6,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Session, relationship
 
-from tests.live.boards import Boards
 from tests.live.helpers import on_postgres, take_events
+from tests.live.writes.boards import Boards
 from tests.support.servers import wait_until
 from tidegate import Live
 
