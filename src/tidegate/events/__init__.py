@@ -1,4 +1,25 @@
-"""Typed domain events: declared by class, routed by type, carried as CloudEvents."""
+"""Typed domain events: declared by class, routed by type, carried as CloudEvents.
+
+`EventBus` (``bus.py``) assembles the parts. An event goes from ``publish/`` to a transport, which
+may be the outbox, and from there through ``consume/`` to a handler.
+
+===============  ============================================================================
+Folder           Part
+===============  ============================================================================
+``model/``       Event classes, their envelope, and patterns of event types
+``publish/``     Validates an event, selects its route and sends it
+``outbox/``      Stores events in the caller's transaction, and relays them after the commit
+``transports/``  Memory, Redis Streams, JetStream, and the gateway's channels
+``consume/``     Calls handlers in order per key, and retries a handler that fails
+``inbox/``       Drops duplicate deliveries
+``middleware/``  Hooks around publishes and handlers
+``sql/``         The tables of the outbox and the inbox
+===============  ============================================================================
+
+``codec.py`` encodes an envelope as CloudEvents JSON. ``configured.py`` builds a bus's parts from
+the settings, ``standalone.py`` builds a bus without application code, and ``shutdown.py`` stops
+one. ``dlq.py`` creates dead letters. ``dlq_admin.py`` and ``inspector.py`` serve operators.
+"""
 
 from __future__ import annotations
 

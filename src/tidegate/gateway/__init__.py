@@ -1,4 +1,26 @@
-"""The gateway: multi-channel streams that can resume on any node."""
+"""The gateway: multi-channel streams that can resume on any node.
+
+`Gateway` (``gateway.py``) adds the routes of ``http/`` to the operations of ``service.py``. An
+event goes from ``publish/`` to a broker. Each ``node/`` reads it there, and passes it to the
+``subscription/`` of each stream.
+
+=================  ==========================================================================
+Folder             Part
+=================  ==========================================================================
+``hosting/``       Runs a gateway inside an application, for ``Live`` and the Django app
+``http/``          The routes, and the admission of a request
+``access/``        Authentication and authorization
+``cluster/``       What nodes share: presence, revocations and control messages
+``streams/``       Opens streams and polls, and limits them per user and address
+``node/``          This process's channels: their caches, and the checks for lost events
+``subscription/``  One stream: its resume, its backlog, and the eviction of a slow client
+``publish/``       Validates events, and stores them in the broker
+``wire/``          What a client receives: positions, frames, and the cursor with its parser
+``brokers/``       The history of channels, in memory, SQLite, PostgreSQL, Redis or NATS
+=================  ==========================================================================
+
+``names.py`` validates a channel's name, and ``namespaces.py`` finds its options.
+"""
 
 from __future__ import annotations
 

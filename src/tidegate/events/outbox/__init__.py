@@ -1,4 +1,17 @@
-"""The transactional outbox and its relay."""
+"""The transactional outbox and its relay.
+
+`OutboxTransport` (``transport.py``) owns the parts, and their connections (``database.py``).
+
+1. ``writer.py`` inserts a row in the caller's transaction. ``sqlalchemy_writer.py`` does so through
+   SQLAlchemy, and ``sessions.py`` holds the insert back until an ORM session has flushed.
+2. After the commit, ``notifier.py`` wakes the relays. ``backlog_check.py`` notices if none runs.
+3. ``relay/`` sends the row to each target, and records the progress that ``row.py`` describes. On
+   SQLite, events for the default broker take the way of ``log.py`` instead.
+4. For in-process handlers, ``handlers/`` stores a job per subscription, and runs and retries it.
+
+``admin.py`` inspects and repairs an outbox. ``replay.py`` queues delivered events again, in the
+order of ``replay_plan.py``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""A stream's subscription: its position in each channel, its queue and its frames."""
+"""A stream's subscription: its position in each channel, its queue and its frames.
+
+A `stream_request` names the channels and the cursor. Events then take this way:
+
+1. One `follower` per channel resumes, catches up and goes live, or sends a resync.
+2. `delivery` merges the followers, and queues live events in the `backlog`. If that overflows,
+   `BaseSubscription._evict` in `delivery` evicts the slow client.
+3. `subscription` encodes the frames for a writer. In-process readers use `iteration` instead, which
+   yields the objects of `events`.
+
+`counts` has the node's counters, which each of these steps updates.
+"""
 
 from __future__ import annotations
 
