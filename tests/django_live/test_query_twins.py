@@ -279,6 +279,17 @@ class Post(Schema):
 class PlainPage(pydantic.BaseModel):
     items: list[Halved]
 
+class Open(Plain):
+    model_config = pydantic.ConfigDict(extra="allow")
+
+class OpenSubclass(Open):
+    pass
+
+class OpenPost(Post):
+    author: Open
+
+with_extra = OpenSubclass.from_orm(ada)
+with_extra.email = ada.email
 halved = {"id": ada.id / 2, "name": "Ada"}
 masked = {"id": ada.id, "username": "ada", "email": "***"}
 for schema, result, expected in [
@@ -291,6 +302,7 @@ for schema, result, expected in [
     (list[HiddenByMethod], [ShownByMethod.from_orm(ada)], [masked]),
     (list[Post], [{"author": Extended.from_orm(ada)}], [{"author": halved}]),
     (PlainPage, {"items": [Halved.from_orm(ada)]}, {"items": [halved]}),
+    (OpenPost, {"author": with_extra}, {"author": {"id": ada.id, "username": "ada"}}),
 ]:
     for options in {"annotation": schema}, {"response_model": schema}:
         sent = read_query(lambda: result, **options)

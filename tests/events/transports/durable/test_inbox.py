@@ -173,6 +173,21 @@ async def test_expired_leases_are_taken_over_and_old_rows_deleted(redis, url):
     assert await sql(url, "SELECT event_id, status FROM tidegate_inbox") == [("e", "completed")]
 
 
+async def test_a_former_owner_cannot_release_a_lease_that_was_taken_over(url):
+    store = InboxStore(Database(url), 600)
+    former, owner, third = (store.create_lock() for _ in range(3))
+    with sync_engine(url).begin() as connection:
+        assert store.claim(connection, "g", former, ["e"]) == {"e": "acquired"}
+        connection.exec_driver_sql("UPDATE tidegate_inbox SET expires_at = '2001-01-01 00:00:00'")
+        assert store.claim(connection, "g", owner, ["e"]) == {"e": "acquired"}
+
+        store.release(connection, "g", former, ["e"])
+        assert store.claim(connection, "g", third, ["e"]) == {"e": "busy"}
+
+        store.release(connection, "g", owner, ["e"])
+        assert store.claim(connection, "g", third, ["e"]) == {"e": "acquired"}
+
+
 async def test_a_resent_event_does_not_wait_out_a_dead_workers_lease(
     redis, sqlite_url, monkeypatch
 ):
