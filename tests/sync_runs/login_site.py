@@ -3,12 +3,22 @@
 import itertools
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from importlib.metadata import version
 from types import SimpleNamespace
 
 import sqlalchemy as sa
-from flask import Flask, Response, g, request, stream_template_string, stream_with_context
+from flask import (
+    Flask,
+    Response,
+    copy_current_request_context,
+    g,
+    request,
+    stream_template_string,
+    stream_with_context,
+)
 from flask import globals as flask_globals
 from flask_login import LoginManager, current_user, login_required
 
@@ -20,6 +30,7 @@ engine = sa.create_engine("sqlite:///app.db")
 metadata = sa.MetaData()
 live = Live(engine, metadata=metadata)
 metadata.create_all(engine)
+next_request, source_has_read = threading.Event(), threading.Event()
 dropped_sources = []  # keeps a generator from being collected
 
 
@@ -33,6 +44,8 @@ def log_in(request):
 def stay_in_the_request(response):
     if request.method == "POST":
         time.sleep(0.05)  # a source that did not wait would enter the context now
+    if request.path == "/own/in_hook":
+        live.runs.sync.start("title", build_source("plain"), user=current_user.id)
     if "read" in request.args:
         response.get_data()
     if "replace" in request.args:
@@ -137,13 +150,43 @@ def stream_own_response(order):
         yield f"{current_user.id} {request.path} "
         yield "".join(stream_template_string("{{ g.get('is_torn_down', False) }}"))
 
-    if order == "body_first":
+    if order != "run_first":
         body = stream_with_context(generate())
-    if order != "no_run":
+    if order in ("body_first", "run_first"):
         live.runs.sync.start("title", build_source("plain"), user=current_user.id)
-    if order != "body_first":
+    if order == "run_first":
         body = stream_with_context(generate())
-    return Response(body)
+    return "".join(body) if "join" in request.args else Response(body)
+
+
+@app.post("/pool")
+@login_required
+def ask_from_a_pool():
+    start = partial(live.runs.sync.start, "pool", build_source("direct"), user=current_user.id)
+    with ThreadPoolExecutor() as pool:
+        run = pool.submit(copy_current_request_context(start)).result()
+    return run.sync.stream(request)
+
+
+@app.post("/late")
+@login_required
+def read_the_request_late():
+    """The source reads its request while the worker serves another."""
+
+    def generate():
+        yield "started"
+        assert next_request.wait(60)
+        yield request.headers["X-User"]
+        source_has_read.set()
+
+    source = stream_with_context(generate())
+    return live.runs.sync.start("late", source, user=current_user.id).sync.stream(request)
+
+
+@app.post("/next")
+def serve_the_next_request():
+    next_request.set()
+    return {"has_read": source_has_read.wait(60)}
 
 
 @app.post("/wait")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 import sqlalchemy as sa
-from flask import Flask, request
+from flask import Flask, g, request, stream_with_context
 
 from tests.support.servers import wait_until
 from tidegate import Live
@@ -42,6 +42,37 @@ def test_teardown_receives_the_failures_of_the_generator_and_of_on_end(live):
 
     assert "half" in app.test_client().post("/", json={}).text
     wait_until(lambda: {KeyError, ValueError} <= set(failures))
+
+
+def test_a_source_does_not_tear_down_an_outer_contexts_resources(live):
+    app = Flask(__name__)
+    closed = []
+    app.teardown_appcontext(lambda _: closed.append(g.pop("connection", None)))
+
+    @app.post("/")
+    def send():
+        source = stream_with_context(g.connection for _ in range(1))
+        return live.runs.sync.start("chat", source, user=1).sync.stream(request)
+
+    with app.app_context():
+        g.connection = "shared"
+        assert "data: shared" in app.test_client().post("/").text
+        assert "shared" not in closed
+    assert "shared" in closed
+
+
+def test_a_streamed_body_starts_a_run_while_the_client_preserves_the_context(live):
+    app = Flask(__name__)
+
+    @app.post("/")
+    @stream_with_context
+    def send():
+        yield "before "
+        live.runs.sync.start("chat", ["word"], user=1)
+        yield "after"
+
+    with app.test_client() as client:
+        assert client.post("/").text == "before after"
 
 
 async def test_a_loop_that_already_has_the_runs_serves_a_request(live):

@@ -77,8 +77,8 @@ def test_an_answer_works_or_names_the_fix(site, kind):
         wait_until(lambda: "Remove it, and read the request in the view" in site.server.output)
 
 
-@pytest.mark.parametrize("query", ["", "?read", "?replace"])
-@pytest.mark.parametrize("order", ["body_first", "run_first"])
+@pytest.mark.parametrize("query", ["", "?read", "?replace", "?join"])
+@pytest.mark.parametrize("order", ["body_first", "run_first", "in_hook"])
 def test_the_views_own_response_keeps_its_context(site, order, query):
     without_a_run = site.post(f"/own/no_run{query}").text
     assert site.post(f"/own/{order}{query}").text == without_a_run.replace("no_run", order)
@@ -88,6 +88,26 @@ def test_the_views_own_response_keeps_its_context(site, order, query):
 def test_a_plain_generator_does_not_wait_for_its_view(site):
     site.post("/ask/plain/finished")  # starts Tidegate
     assert site.post("/wait").json() == {"has_run": True}
+
+
+def test_a_run_that_another_thread_starts_leaves_no_login(site):
+    for _ in range(5):
+        assert site.post("/pool").status_code == 200
+
+
+@pytest.mark.backends
+def test_a_source_keeps_its_own_headers_under_uwsgi(tmp_path):
+    port = free_port()
+    command = SERVERS["uwsgi"].format(app="tests.sync_runs.login_site:app", port=port).split()
+    with (
+        serve_command("env", "-C", str(tmp_path), *command, port=port, alive="/version") as server,
+        httpx.Client(base_url=str(server), timeout=90, trust_env=False) as http,
+        http.stream("POST", "/late", headers=ALICE) as answer,
+    ):
+        lines = answer.iter_lines()
+        assert "data: started" in lines
+        assert http.post("/next", headers={"X-User": "bob"}).json() == {"has_read": True}
+        assert "data: alice" in lines
 
 
 def test_an_async_view_starts_a_run(site):

@@ -5,10 +5,10 @@ the worker's last pop fails or never comes, the worker's next requests reuse the
 ``stream_with_context`` causes that in two ways, and a wrapper can hide it inside any source:
 
 - Flask 3.1.2 and 3.1.3 push when the generator is first read, in the source's thread, while the
-  view may still run. That thread now waits for the view's end, and then enters a copy.
-- Other versions push in the view, and pop when the generator ends. We pop those pushes at once,
-  and the source fails. If the generator belongs to the view's own response instead, that response
-  gets a push of ours.
+  view may still run. That thread therefore waits for the view's end, and then enters a copy.
+- Other versions push in the view, and pop when the generator ends. We pop those pushes when the
+  view has responded, and the source fails. The generator may belong to the view's own response
+  instead, so a streamed response gets a push of ours.
 
 A plain generator neither pushes nor pops, so nothing here affects it. Only the context objects of
 a request that starts a run are changed.
@@ -16,7 +16,7 @@ a request that starts a run are changed.
 
 from __future__ import annotations
 
-import asyncio
+import io
 import logging
 import sys
 import threading
@@ -25,6 +25,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.live.wsgi.push.answers import AnswerBody
+from tidegate.runs.sources import is_source_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable
@@ -33,16 +34,51 @@ _LOG: Final = logging.getLogger("tidegate.live")
 _VIEW_SECONDS: Final = 10.0
 """The longest that a source waits for its view, which may itself be waiting for the run."""
 
+_HAS_RUN: Final = "tidegate.has_run"
+"""A key of ``environ``, which a thread with a copy of the request's context shares."""
+
+_CANNOT_MOVE: Final = (
+    "a run's source has stream_with_context, which cannot move to the run's thread here. Remove "
+    "it, and read the request in the view. It works only on Flask 3.1.2 and 3.1.3, if the view's "
+    "own thread starts the run before anything reads the source."
+)
+
 
 def protect_request_context() -> None:
-    """Call this in a view, before another thread receives a source."""
+    """Call this before another thread receives a source."""
+    if (flask := sys.modules.get("flask")) is None:
+        return
+    flask.appcontext_pushed.connect(_refuse_unguarded_push)
+    if flask.has_request_context():
+        flask.request.environ[_HAS_RUN] = True
+        flask.request_finished.connect(_finish_request)
+        flask.got_request_exception.connect(_finish_request)
+        _get_guard()
+
+
+def _get_guard() -> _RequestGuard:
     flask_globals = vars(sys.modules["flask.globals"])
     app_proxy = flask_globals["app_ctx"]
     request_proxy = flask_globals.get("request_ctx", app_proxy)  # Flask 3.2 merges the two
     guard = getattr(request_proxy.pop, "__self__", None)
-    if not isinstance(guard, _RequestGuard):
-        guard = _RequestGuard(request_proxy, app_proxy)
-    guard.take_over_pushes()
+    return guard if isinstance(guard, _RequestGuard) else _RequestGuard(request_proxy, app_proxy)
+
+
+def _finish_request(_app: object, response: Any = None, **_: object) -> None:
+    if _HAS_RUN in sys.modules["flask"].request.environ:
+        _get_guard().take_over_pushes(response)
+
+
+def _refuse_unguarded_push(_app: object, **_: object) -> None:
+    """Undo a source's push of a running view's context. Another thread has started that run."""
+    if not is_source_thread():
+        return
+    context = _resolve(sys.modules["flask.globals"].app_ctx)
+    tokens = getattr(context, "_cv_tokens", ())
+    is_shared = len(tokens) > 1 and tokens[-1].old_value is not context
+    if is_shared:
+        context.pop()
+        raise RuntimeError(_CANNOT_MOVE)
 
 
 class _Guard:
@@ -68,16 +104,18 @@ class _Guard:
         if is_worker or _resolve(self._proxy) is self._context:
             type(self._context).push(self._context)
             return
-        if not _is_in_event_loop():
+        if is_source_thread():
             self._view_end.wait(_VIEW_SECONDS)
             self._view_end.set()  # so that the request's other context does not wait again
-        original = self._context
-        copy = original.copy() if hasattr(original, "copy") else original.app.app_context()
+        copy = self._create_copy()
         for name in "g", "flashes":
-            if hasattr(original, name):
-                setattr(copy, name, getattr(original, name))
-        copy.tidegate_original = original
+            if hasattr(self._context, name):
+                setattr(copy, name, getattr(self._context, name))
+        copy.tidegate_original = self._context
         copy.push()
+
+    def _create_copy(self) -> Any:
+        return self._context.app.app_context()
 
     def pop(self, exc: BaseException | None = None) -> None:
         current = _resolve(self._proxy)
@@ -85,13 +123,12 @@ class _Guard:
             self._worker = threading.current_thread()
             self._pop_in_worker(exc)
         elif getattr(current, "tidegate_original", None) is self._context:
+            if hasattr(current, "g") and _count_pushes(self._context):
+                # The original is still in use, so this teardown must not close what `g` holds.
+                current.g = current.app.app_ctx_globals_class()
             current.pop(exc)
         elif not isinstance(exc, GeneratorExit):  # a close or a collection, which harms nothing
-            raise RuntimeError(
-                "a run's source was wrapped in stream_with_context, which cannot move to another "
-                "thread here. Remove it, and read the request in the view. It works only on "
-                "Flask 3.1.2 and 3.1.3, in a source that the view has not begun to read."
-            )
+            raise RuntimeError(_CANNOT_MOVE)
 
     def _pop_in_worker(self, exc: BaseException | None) -> None:
         type(self._context).pop(self._context, exc)
@@ -111,26 +148,33 @@ class _RequestGuard(_Guard):
             _Guard(app_context, app_proxy, self._view_end)
         self._has_taken_over = False  # a generator will pop a push that no longer exists
         self._body_reader: threading.Thread | None = None  # while it is in `_call_body`
-        sys.modules["flask"].after_this_request(self._give_push_to_response)
 
-    def take_over_pushes(self) -> None:
-        """Pop what generators have pushed. Flask tears down only at the last pop."""
-        if self._body_reader is None:  # Otherwise the only extra push is ours.
-            self._has_taken_over |= _pop_extra_pushes(self._context)
+    def take_over_pushes(self, response: Any) -> None:
+        """Pop what generators have pushed, once the view has a response or has failed.
+
+        Flask tears down only at the last pop, which is still to come.
+        """
+        self._has_taken_over |= _pop_extra_pushes(self._context)
+        if self._app_context is not None:
+            _pop_extra_pushes(self._app_context)
+        if not self._has_taken_over or response is None:
+            return
+        if response.is_streamed and not isinstance(response.response, AnswerBody):
+            body = self._stream_in_context(response.response)
+            next(body)
+            response.response = body
 
     def push(self) -> None:
         if self._body_reader is not threading.current_thread():
             super().push()
 
-    def _give_push_to_response(self, response: Any) -> Any:
-        """Keep the context for a streamed response, in which the generator may be."""
-        self.take_over_pushes()
-        is_own_stream = response.is_streamed and not isinstance(response.response, AnswerBody)
-        if self._has_taken_over and is_own_stream:
-            body = self._stream_in_context(response.response)
-            next(body)
-            response.response = body
-        return response
+    def _create_copy(self) -> Any:
+        request = self._context.request
+        if "uwsgi.version" in request.environ and not _count_pushes(self._context):
+            # uWSGI's input now belongs to the worker's next request.
+            request.environ["wsgi.input"] = io.BytesIO()
+            vars(request).pop("stream", None)
+        return self._context.copy()
 
     def _stream_in_context(self, body: Iterable[Any]) -> Generator[Any, None, None]:
         self.push()
@@ -155,25 +199,25 @@ class _RequestGuard(_Guard):
             self._body_reader = None
 
     def _pop_in_worker(self, exc: BaseException | None) -> None:
-        if self._body_reader is threading.current_thread():
-            return
-        if isinstance(exc, GeneratorExit):
-            if self._has_taken_over and _count_pushes(self._context) == 1:
-                return  # the remaining push is the view's
-        elif exc is not None and not self._view_end.is_set():
-            # The request has failed, so the worker may never read or close a response.
-            self._has_taken_over |= _pop_extra_pushes(self._context)
-        self._pop_once(exc)
+        is_in_body = self._body_reader is threading.current_thread()
+        is_collected = self._has_taken_over and isinstance(exc, GeneratorExit)
+        if not is_in_body and not is_collected:
+            self._pop_once(exc)
 
     def _pop_once(self, exc: BaseException | None) -> None:
         is_last = _count_pushes(self._context) == 1
         try:
-            if is_last and self._app_context is not None:
-                _pop_extra_pushes(self._app_context)
             super()._pop_in_worker(exc)
         finally:
             if is_last:
+                self._keep_environ()
                 self._view_end.set()
+
+    def _keep_environ(self) -> None:
+        """Copy it, because uWSGI refills the same dict with the worker's next request."""
+        request = self._context.request
+        request.environ = dict(request.environ)
+        request.headers.environ = request.environ
 
 
 def _resolve(proxy: Any) -> Any:
@@ -197,14 +241,6 @@ def _count_pushes(context: Any) -> int:
         return int(context._push_count)  # noqa: SLF001
     _warn_about_unknown_flask()
     return 1
-
-
-def _is_in_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 @cache

@@ -93,11 +93,11 @@ class FlaskViews(TestableViews):
 
     def get_thread_scope(self, source: object) -> ThreadScope:
         """Provide what a command has: ``current_app``, ``db.session`` and an empty ``g``."""
+        if source is not None:
+            protect_request_context()
         app = _find_app()
         if app is None:
             return nullcontext
-        if source is not None and self.is_wsgi_request():
-            protect_request_context()
         scope: ThreadScope = app.app_context
         return scope
 
