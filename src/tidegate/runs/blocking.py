@@ -66,7 +66,18 @@ def build_refusal(error: BrokerUnavailable | RunRefused) -> Response:
 
 
 class _Call:
-    """One call. It adapts the arguments ``request``, ``body``, ``source`` and ``on_end``."""
+    """One blocking call of an async function of runs or of an adapter.
+
+    These functions give the same names to the arguments that a synchronous view cannot pass as
+    they are. So this binds the arguments to their names, and replaces those that the function has:
+
+    - The first argument, its "owner": the same `Runs` or `Run`, on the gateway that is running.
+    - ``request``: the framework's request becomes an object with an ASGI scope.
+    - ``body``: if it is missing, the request's JSON, which only the view's thread can read.
+    - ``source`` and ``on_end``: each gets a thread, unless it is async.
+
+    `wait` runs in the view's thread, and the other methods in the gateway's event loop.
+    """
 
     def __init__(self, function: Callable[..., Any], args: Any, kwargs: Any) -> None:
         self._function = function
@@ -97,8 +108,9 @@ class _Call:
                         self._arguments["body"] = views.read_json(self.request)
             return views.choose_gateway(self.host).run_blocking(self._run)
         except Exception as error:
-            if not self._ownership.acquire(blocking=False):
-                raise
+            has_call_begun = not self._ownership.acquire(blocking=False)
+            if has_call_begun:
+                raise  # The loop closes the source.
             source: Any = self._arguments.get("source", ())
             if hasattr(source, "close") and not isinstance(source, AsyncIterable):
                 source.close()
@@ -113,7 +125,7 @@ class _Call:
             with suppress(TimeoutError):
                 await asyncio.wait_for(gateway.start_host(), _RELAY_SECONDS)
         if not self._ownership.acquire(blocking=False):
-            return None
+            return None  # The caller has given up, and has closed the source.
         self.loop = asyncio.get_running_loop()
         self._arguments[self._owner_name] = self._move_owner(gateway)
         with ExitStack() as threads:
