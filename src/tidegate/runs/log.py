@@ -382,7 +382,7 @@ def decode_body(record: Publication) -> bytes:
     raise RunFailed(
         "invalid_item",
         f"with media_type=, a run must yield only str or bytes, not {item}. Encode the item in "
-        "the generator, as with json.dumps, or omit media_type",
+        'the generator, as with json.dumps, and yield "" for nothing',
     )
 
 
