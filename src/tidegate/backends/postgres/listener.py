@@ -34,7 +34,7 @@ _MAX_WAITING: Final = 32
 _PARAMETER: Final = re.compile(r"""("[^"]*"|'[^']*')|\$(\d+)""")
 
 
-class Subscription(NamedTuple):
+class NotifySubscription(NamedTuple):
     """What to call for a notification channel.
 
     Attributes:
@@ -68,7 +68,7 @@ class Listener:
         self._database = database
         self._slot = slot
         self._jobs = Jobs(_LOG)
-        self._subscriptions: dict[Subscription, bool] = {}  # whether each is being served
+        self._subscriptions: dict[NotifySubscription, bool] = {}  # whether each is being served
         self._checks: list[_Statement] = []  # for the next combined statement
         self._checks_due = False  # their `_GATHER` has passed
         self._reads: list[_Statement] = []
@@ -77,7 +77,7 @@ class Listener:
         self._behind_pooler = False
         self._wakeup = asyncio.Event()
 
-    def subscribe(self, subscription: Subscription) -> None:
+    def subscribe(self, subscription: NotifySubscription) -> None:
         """Start listening soon. Idempotent."""
         if subscription not in self._subscriptions:
             self._subscriptions[subscription], self._changed = False, True
@@ -85,13 +85,13 @@ class Listener:
         if not self._jobs.running:
             self._jobs.repeat("Listening to the database", self._run, 0.1, retry=1.0)
 
-    def unsubscribe(self, subscription: Subscription) -> None:
+    def unsubscribe(self, subscription: NotifySubscription) -> None:
         """Make no more calls for a subscription. Idempotent."""
         if self._subscriptions.pop(subscription, None) is not None:
             self._changed = True
             self._wakeup.set()
 
-    def serves(self, subscription: Subscription) -> bool:
+    def serves(self, subscription: NotifySubscription) -> bool:
         """Return whether a subscription gets notifications now. Thread-safe."""
         return self._subscriptions.get(subscription, False)
 

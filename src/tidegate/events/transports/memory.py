@@ -104,10 +104,10 @@ class MemoryTransport:
         self._name = name
         self._queue_size = queue_size
         self._full_policy = full_policy
-        self._subscriptions: list[_Subscription] = []
+        self._subscriptions: list[_MemorySubscription] = []
         # Ended subscriptions whose handlers are still running.
-        self._leaving: list[_Subscription] = []
-        self._matching: dict[str, tuple[_Subscription, ...]] = {}
+        self._leaving: list[_MemorySubscription] = []
+        self._matching: dict[str, tuple[_MemorySubscription, ...]] = {}
         self._job_sources: dict[str, JobSource] = {}
         self._stopping = False
 
@@ -214,7 +214,7 @@ class MemoryTransport:
         for source in self._job_sources.values():
             workers[source] = source.add(self.name, spec, deliver)
             deliver = workers[source].deliver
-        subscription = _Subscription(
+        subscription = _MemorySubscription(
             spec, deliver, self._queue_size, self._deliver_dead_letter, self._leave
         )
         subscription.workers += workers.values()
@@ -282,13 +282,13 @@ class MemoryTransport:
                     await turn.come()
         self._put(self._to(frame.envelope.type), frame)
 
-    def _put(self, subscriptions: Sequence[_Subscription], frame: Frame) -> None:
+    def _put(self, subscriptions: Sequence[_MemorySubscription], frame: Frame) -> None:
         if self._stopping:
             raise BusStopped
         for subscription in subscriptions:
             subscription.dispatcher.put(frame)
 
-    def _to(self, event_type: str) -> tuple[_Subscription, ...]:
+    def _to(self, event_type: str) -> tuple[_MemorySubscription, ...]:
         """Return the subscriptions that match an event type."""
         found = self._matching.get(event_type)
         if found is None:
@@ -312,7 +312,7 @@ class MemoryTransport:
             else:
                 subscription.dispatcher.put(letter)
 
-    def _leave(self, subscription: _Subscription) -> None:
+    def _leave(self, subscription: _MemorySubscription) -> None:
         """Deliver nothing more to a subscription; `stop` still waits for the calls that run."""
         if subscription in self._subscriptions:
             self._subscriptions.remove(subscription)
@@ -330,7 +330,7 @@ class _Waiter:
 
     __slots__ = ("_first", "_subscriptions")
 
-    def __init__(self, subscriptions: Sequence[_Subscription]) -> None:
+    def __init__(self, subscriptions: Sequence[_MemorySubscription]) -> None:
         self._subscriptions = subscriptions
         self._first = asyncio.Event()
 
@@ -362,7 +362,7 @@ class _Waiter:
                 subscription.line[0].set()
 
 
-class _Subscription:
+class _MemorySubscription:
     """A handler with its queue."""
 
     __slots__ = (
@@ -385,7 +385,7 @@ class _Subscription:
         deliver: Deliver,
         queue_size: int,
         deliver_dead_letter: Callable[[Frame], None],
-        leave: Callable[[_Subscription], None],
+        leave: Callable[[_MemorySubscription], None],
     ) -> None:
         self.dispatcher = Dispatcher(
             spec.name,

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate._internal.activity import MAX_SLEEP
 from tidegate._internal.tasks import Jobs
-from tidegate.backends.postgres.listener import Subscription
+from tidegate.backends.postgres.listener import NotifySubscription
 from tidegate.backends.sql.sqlite_watcher import SqliteWatcher
 from tidegate.events.outbox.log import FROM_LOG_ROW
 from tidegate.events.outbox.notifier import (
@@ -89,8 +89,8 @@ class Wakeups:
         self._lanes = lanes
         self._loop = asyncio.get_running_loop()
         self._listener = None if database.shared is None else database.shared.listener
-        self._rows = Subscription(NOTIFY_CHANNEL, self._on_rows, lambda: None)
-        self._claims = Subscription(CLAIMS_CHANNEL, self._on_claims, self._on_lost)
+        self._rows = NotifySubscription(NOTIFY_CHANNEL, self._on_rows, lambda: None)
+        self._claims = NotifySubscription(CLAIMS_CHANNEL, self._on_claims, self._on_lost)
         self._write_reported = False  # `_on_local_write` is scheduled
         self._watcher: SqliteWatcher | None = None
         self._summary = _Summary()  # as last read

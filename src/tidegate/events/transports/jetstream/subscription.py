@@ -55,7 +55,7 @@ _ERROR_PAUSE: Final = 0.25
 _ATTEMPTS_TTL: Final = 86_400.0
 
 
-class Subscription(GroupSubscription):
+class JetStreamSubscription(GroupSubscription):
     """Feeds a `Consumer`, and is the `MessageSource` of its messages."""
 
     def __init__(

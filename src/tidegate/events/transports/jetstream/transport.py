@@ -24,7 +24,7 @@ from tidegate.events.transports.jetstream.dead_letters import JetStreamDeadLette
 from tidegate.events.transports.jetstream.publisher import store_events
 from tidegate.events.transports.jetstream.retention import Retention
 from tidegate.events.transports.jetstream.store import JetStreamStore, translate_errors
-from tidegate.events.transports.jetstream.subscription import Subscription
+from tidegate.events.transports.jetstream.subscription import JetStreamSubscription
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,7 +40,7 @@ _LEAVE_TIMEOUT: Final = 2.0
 _CHECK_INTERVAL: Final = 1.0
 
 
-class JetStreamTransport(GroupTransport[Subscription]):
+class JetStreamTransport(GroupTransport[JetStreamSubscription]):
     """Delivers each event at least once to every consumer group, in order per type and key.
 
     Args:
@@ -103,12 +103,12 @@ class JetStreamTransport(GroupTransport[Subscription]):
             results.append(await self._append(source, frames, append.expected, append.value))
         return results
 
-    async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> Subscription:
+    async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> JetStreamSubscription:
         """Join a consumer group, creating it at ``start_id`` if it is new."""
         if spec.group is None:
             raise GroupRequired(spec.pattern, self.name)
         store = self._get_store()
-        subscription = Subscription(store, self._config, spec, deliver, self._outcomes)
+        subscription = JetStreamSubscription(store, self._config, spec, deliver, self._outcomes)
         with translate_errors():
             await subscription.join()
         if not self._consuming:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _BUSY_RECHECK: Final = 0.05
 
 
-class Subscription(GroupSubscription):
+class RedisStreamSubscription(GroupSubscription):
     """One Redis consumer, whatever the number of streams."""
 
     def __init__(

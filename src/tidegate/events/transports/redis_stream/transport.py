@@ -30,7 +30,7 @@ from tidegate.events.transports.base import GroupInfo, StreamInfo
 from tidegate.events.transports.consumer_groups import GroupTransport
 from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
 from tidegate.events.transports.redis_stream.store import RedisFull, RedisStreamStore
-from tidegate.events.transports.redis_stream.subscription import Subscription
+from tidegate.events.transports.redis_stream.subscription import RedisStreamSubscription
 from tidegate.events.transports.redis_stream.watcher import StreamWatcher
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ _LEAVE_TIMEOUT: Final = 2.0
 _WARNING_INTERVAL: Final = 60.0
 
 
-class RedisStreamTransport(GroupTransport[Subscription]):
+class RedisStreamTransport(GroupTransport[RedisStreamSubscription]):
     """Delivers each event at least once to every consumer group, in order per type and key.
 
     Args:
@@ -162,11 +162,13 @@ class RedisStreamTransport(GroupTransport[Subscription]):
                 break
         return results
 
-    async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> Subscription:
+    async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> RedisStreamSubscription:
         """Join a consumer group, creating it at ``start_id`` if it is new."""
         if spec.group is None:
             raise GroupRequired(spec.pattern, self.name)
-        subscription = Subscription(self._store, spec, spec.group, deliver, self._outcomes)
+        subscription = RedisStreamSubscription(
+            self._store, spec, spec.group, deliver, self._outcomes
+        )
         try:
             async with asyncio.timeout(self._config.setup_timeout):
                 await subscription.join()

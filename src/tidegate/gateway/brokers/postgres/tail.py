@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.tasks import Jobs
-from tidegate.backends.postgres.listener import Subscription
+from tidegate.backends.postgres.listener import NotifySubscription
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head
 from tidegate.gateway.brokers.postgres.rows import decode_event
@@ -60,7 +60,7 @@ class Tail:
         self.server = ""
         self._pool = pool
         self._listener = listener
-        self._subscription = Subscription(CHANNEL, self._on_notify, self._on_lost)
+        self._subscription = NotifySubscription(CHANNEL, self._on_notify, self._on_lost)
         self._sink = sink
         self._on_burst = getattr(sink, "on_burst", None)
         self._channels: dict[str, Callable[[bytes], None] | None] = {}
