@@ -264,6 +264,8 @@ class EventBus:
             for problem in await stop_all(begun, 0):
                 error.add_note(f"while rolling back the start: {problem!r}")
             await self._pipelines.close()
+            # A failed start can be repeated. But if `stop` was called meanwhile, it is waiting for
+            # this rollback, and the bus ends as stopped.
             if not self._is_stopping():
                 self._attachments.fail(error)
                 self._state = "new"
@@ -362,6 +364,7 @@ class EventBus:
             Exception: the first transport error. Its ``results`` attribute has all results.
         """
         loop = self._loop
+        # The usual call, to a running bus from its own loop, would pass both checks and skips them.
         if (
             self._state != "running"
             or background
@@ -443,6 +446,7 @@ class EventBus:
                     await self._background.add(prepared_event[0])
             return [[] for _ in prepared]
         if self._attachments.pending:
+            # Let a subscription that was just added attach first.
             await asyncio.sleep(0)
         return await self._senders.send_all(prepared, tx)
 
@@ -463,9 +467,12 @@ class EventBus:
         """
         # SQLAlchemy's hooks cannot await, and run whatever the thread and the state of the bus.
         may_be_hook = any(cls.__module__.startswith("sqlalchemy.") for cls in type(tx).__mro__)
-        if (self._state in ("stopping", "stopped") and not may_be_hook) or tx is NO_TX:
+        # A transaction needs no started bus, but after `stop` only a hook skips the check.
+        is_after_stop = self._state in ("stopping", "stopped") and not may_be_hook
+        if is_after_stop or tx is NO_TX:
             self._check(tx, background=False)
-        # This would also deadlock between two runs of this thread's event loop.
+        # In the bus's running loop, only a hook may block. Without a transaction the call waits for
+        # that loop, so in the loop's thread it would also deadlock between two runs of the loop.
         if (self._is_here() and not may_be_hook) or (tx is NO_TX and self._thread == get_ident()):
             raise RuntimeError(
                 "publish_sync would wait for the event loop that it blocks; await bus.publish()"
@@ -598,6 +605,8 @@ class EventBus:
         return self._loop is not None and running_loop() is self._loop
 
     def _check(self, tx: Any, *, background: bool) -> None:
+        # `stop` lets handlers finish, and their work can include publishing. So a stopping bus
+        # still accepts the events of its own handlers.
         if self._state != "running" and not (
             self._is_stopping() and self._attachments.is_handling()
         ):

@@ -110,7 +110,8 @@ class DeadLetterQueue:
         """Redeliver the matching letters (by default all) to what failed; return their number."""
         count = 0
         async for store, letter_id in self._select(ids, event_type, group):
-            count += await store.requeue(letter_id)
+            if await store.requeue(letter_id):
+                count += 1
         return count
 
     async def purge(
@@ -123,7 +124,8 @@ class DeadLetterQueue:
         """Delete the matching letters (by default all) and return their number."""
         count = 0
         async for store, letter_id in self._select(ids, event_type, group):
-            count += await store.purge(letter_id)
+            if await store.purge(letter_id):
+                count += 1
         return count
 
     async def _get(self, letter_id: str) -> tuple[DeadLetter, bytes] | None:
@@ -134,6 +136,7 @@ class DeadLetterQueue:
     async def _scan(self, after: str | None) -> AsyncIterator[DeadLetter]:
         first, _, local_id = (after or "").partition(":")
         for name, store in self._stores.items():
+            # The stores are sorted by name, so earlier pages have covered those before `first`.
             if name >= first:
                 async for letter in store.scan(local_id if name == first else None):
                     yield replace(letter, id=f"{name}:{letter.id}")

@@ -31,6 +31,7 @@ class Recover(Middleware):
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise  # cancelled by the bus during shutdown
+            # Nobody cancelled this task, so the handler raised the error itself and has failed.
             raise _crashed(delivery, error) from error
         except BaseException as error:
             raise _crashed(delivery, error) from error

@@ -227,6 +227,7 @@ class Coordinator(Sleeper):
         """Lift a revocation on all nodes. Return whether there was one."""
         await self._node.wake()
         if self._revocations is not None:
+            # Another node may have stored the revocation since the last poll.
             await self._revocations.reload()
         tombstone = self._access.revocations.build_tombstone(kind, name)
         if tombstone is not None:
@@ -266,6 +267,11 @@ class Coordinator(Sleeper):
         self._unlisted_stream.clear()
 
     def _is_needed(self) -> bool:
+        """Return whether another node depends on this one staying awake.
+
+        A node without a relay gets its events through the relays of others. A node with streams
+        leaves them in the presence store if it crashes, and another node must report them gone.
+        """
         return any(
             not node.relay or (node.streams and self._tracker.reports_departures)
             for node in self._nodes
@@ -387,6 +393,7 @@ class Coordinator(Sleeper):
             elif len(self._tasks.running) < _MAX_TASKS:
                 self._tasks.spawn(self._respond(message, body), "control request")
             else:
+                # A request must not be dropped, so at the limit it delays the inbox instead.
                 await self._respond(message, body)
 
     async def _respond(self, message: Message, request: Request) -> None:

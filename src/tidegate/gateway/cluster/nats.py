@@ -116,12 +116,17 @@ class NatsController:
         message = Outgoing(f"{self._bucket.root}.secret", proposal)
 
         def keep_oldest(old: bytes) -> Outgoing:
+            # A generated secret starts with its creation time, so the smaller is the older. The
+            # oldest wins, so that a node that starts on an emptied bucket adopts that of the
+            # others.
             dated = old.startswith(b"created:") and proposal.startswith(b"created:")
             return message._replace(data=min(old, proposal) if dated else old)
 
         return await self._bucket.update(message, keep_oldest)
 
     async def _on_part(self, part: Incoming) -> None:
+        # Messages are delivered at most once, and the parts of an incomplete message would stay
+        # forever. So a full inbox is emptied.
         if self._bytes > _INBOX_BYTES:
             self._messages = []
             self._parts = {}
@@ -167,6 +172,8 @@ class NatsRevocations:
     async def poll_revocations(self) -> list[Revocation] | None:
         """See `SharedRevocationStore.poll_revocations`."""
         seen = self._seen
+        # After a loss of data, new entries can get numbers that a scan from `seen` would skip. So
+        # the caller must load everything, unless the entry that was seen is still there.
         if not self._polled or (seen and await self._bucket.get(seq=seen.seq) != seen):
             self._seen = await self._bucket.get(last_by_subj=self._pattern)
             self._polled = True
@@ -185,8 +192,8 @@ class NatsPresence:
 
     def __init__(self, bucket: Stream) -> None:
         self._bucket = bucket
-        self._nonces: dict[str, bytes] = {}
-        self._damaged: set[str] = set()
+        self._nonces: dict[str, bytes] = {}  # by owner, as last written or audited
+        self._damaged: set[str] = set()  # the owners with an unexpected nonce since the last audit
 
     async def update(
         self, owner: str, entries: Sequence[Membership], *, present: bool
@@ -207,8 +214,11 @@ class NatsPresence:
         async def measure(group: str) -> None:
             indexes = groups[group]
             size = await bucket.count_subjects(self._subject(group))
+            # The count follows all writes, so undo the later entries to get the size after each.
             for later, index in enumerate(reversed(indexes)):
                 sizes[index] = max(1, size - later) if present else size + later
+            # Nodes that join an empty group together count each other's members, so none would see
+            # a size of 1. The node that wrote the oldest member therefore reports the first join.
             if present and size > len(indexes):
                 oldest = await bucket.get(next_by_subj=self._subject(group))
                 if oldest and oldest.seq in sequences:
@@ -236,6 +246,8 @@ class NatsPresence:
     async def owned_by(self, owner: str) -> list[Membership]:
         """See `PresenceStore.owned_by`."""
         rows = await self._list(self._subject(owner=owner))
+        # A node can crash between its mark and its first entry. No update would ever remove that
+        # mark, and audits would keep listing the node as an owner.
         if not rows:
             await self._mark(owner, owns_entries=False)
         return [Membership(group, Member.from_key(key)) for group, key in rows]
@@ -270,6 +282,8 @@ class NatsPresence:
     async def _mark(self, owner: str, *, owns_entries: bool) -> None:
         subject = f"{self._bucket.root}.owner.{owner}"
         found = await self._bucket.get(last_by_subj=subject)
+        # Every update replaces the nonce. If it is not the last that this node saw, then a write or
+        # its reply was lost, or another node has changed the owner's entries.
         if (found.data if found else None) != self._nonces.pop(owner, None):
             self._damaged.add(owner)
         if owns_entries:

@@ -96,9 +96,10 @@ class PresenceTracker:
         self._batches: deque[_Batch] = deque()
         self._wake = asyncio.Event()
         self._idle = asyncio.Event()
-        self._live: set[str] | None = None
+        self._live: set[str] | None = None  # the nodes for the next audit, if that is due
+        # For each node that owns entries but is not live, how many audits in a row have found that.
         self._absences: dict[str, int] = {}
-        self._damaged = False
+        self._damaged = False  # this node's stored entries may differ from its streams
         self._closing = False
         self._callbacks: asyncio.Queue[tuple[Callback, str]] = asyncio.Queue(_MAX_CALLBACKS)
 
@@ -118,7 +119,8 @@ class PresenceTracker:
         if not self.reports_departures:
             return False
         intact, owners = await self._store.audit(self._id)
-        self._damaged |= not intact  # the store reports that only once
+        if not intact:
+            self._damaged = True  # The store reports damage only once, so keep it for `_audit`.
         return bool(owners - {self._id})
 
     def record(self, stream: OpenStream, present: bool) -> None:
@@ -148,6 +150,7 @@ class PresenceTracker:
                 await self._audit(live)
                 await self._flush()
         except Exception:
+            # In an outage, live nodes cannot register either, so their absences do not count.
             self._absences.clear()
             self._wake.set()
             raise
@@ -214,6 +217,8 @@ class PresenceTracker:
             batch = self._batches[0]
             batch.attempts += 1
             sizes = await self._store.update(batch.owner, batch.entries, present=batch.present)
+            # The batch stays queued until its events are published. After a failure both steps are
+            # repeated, which is safe: the update is idempotent, and each event has a key.
             await self._publish(batch)
             self._batches.popleft()
             self._report(batch, sizes)
@@ -262,8 +267,9 @@ class PresenceTracker:
 
     async def _audit(self, live: set[str]) -> None:
         intact, owners = await self._store.audit(self._id)
-        self._damaged |= not intact
-        if self._damaged:
+        if not intact:
+            self._damaged = True
+        if self._damaged:  # also from an earlier audit whose repair has not happened
             stored = set(await self._store.owned_by(self._id))
             streams = () if self._closing else self._streams
             actual = {entry for stream in streams for entry in self._memberships(stream)}
@@ -271,6 +277,8 @@ class PresenceTracker:
             self._left.update(dict.fromkeys(stored - actual))
             self._damaged = False
         self._absences = {node: self._absences.get(node, 0) + 1 for node in owners - live}
+        # Each node that removes a dead node's entries also publishes their leave events, so only
+        # the live node with the lowest id removes them.
         if self._id == min(live):
             for node, absences in self._absences.items():
                 if absences >= _ABSENCES_BEFORE_REMOVAL:

@@ -236,6 +236,8 @@ class RedisRevocations:
 
     async def poll_revocations(self) -> list[Revocation] | None:
         """See `SharedRevocationStore.poll_revocations`."""
+        # The rows run from the newest entry back to the entry that was seen. If the log lacks that
+        # entry, as on the first poll or after it was trimmed or lost, there is only the newest.
         rows = await self._run(_POLL, self._seen)
         seen = self._seen
         self._seen = rows[0]
@@ -270,8 +272,8 @@ class RedisPresence:
     def __init__(self, router: RedisRouter, keys: Sequence[str]) -> None:
         self._router = router
         self._keys = keys
-        self._versions: dict[tuple[str, str], bytes] = {}
-        self._damaged: set[str] = set()
+        self._versions: dict[tuple[str, str], bytes] = {}  # the last ``v`` row, by shard and owner
+        self._damaged: set[str] = set()  # the owners with an unexpected row since the last audit
 
     async def update(
         self, owner: str, entries: Sequence[Membership], *, present: bool
@@ -343,6 +345,8 @@ class RedisPresence:
             after = rows[-1]
 
     def _track_version(self, key: str, owner: str, old: bytes | None, new: bytes | None) -> None:
+        # Every update replaces the row. If the row is not the last that this node saw, then a write
+        # or its reply was lost, or another node has changed the owner's entries.
         if self._versions.pop((key, owner), None) != old:
             self._damaged.add(owner)
         if new is not None:

@@ -37,11 +37,13 @@ class UserLimit:
         """Return whether to refuse a new stream of this user."""
         if user not in self._full:
             return False
+        # The message that the user has left may have been lost, so check for the next attempt.
         self.recount([user])
         return True
 
     def observe(self, user: str, streams: int, *, joined: bool) -> None:
         """Record a user's stream count after a change that this node wrote."""
+        # The others must hear when a join has reached the limit, or a leave has freed a place.
         crossed = streams >= self._limit if joined else streams == self._limit - 1
         if crossed or user in self._full:
             self._set_count(user, streams)

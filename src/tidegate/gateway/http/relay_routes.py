@@ -63,6 +63,7 @@ class RelayRoutes:
     async def append(self, request: Request) -> Response:
         """Respond with an error or null for each item of each append."""
         gateway = self._gateway
+        # Refuse before reading the body, unless authorization needs I/O and the channels.
         if (grant := gateway.access.grant_now(request.scope, None)) is not None:
             _check_grant(grant)
         received = await read_body(request, self._max_bytes, drain=gateway.drain)
@@ -97,9 +98,11 @@ def _check_grant(grant: Grant) -> None:
 def _check_appends(appends: list[Append[RelayedEvent]]) -> None:
     if sum(len(append.items) for append in appends) > MAX_ITEMS:
         raise BadInput("too_many_events", f"one request can append at most {MAX_ITEMS} events")
-    if len({append.partition for append in appends if append.partition >= 0}) < len(appends):
+    valid_partitions = {append.partition for append in appends if append.partition >= 0}
+    if len(valid_partitions) < len(appends):  # a partition is repeated or negative
         raise BadInput("invalid_body", "each append needs a partition of its own")
     for append in appends:
+        # Without `expected`, no checkpoint is written, so the value is not used.
         texts = (
             (append.value, append.expected.store, append.expected.value) if append.expected else ()
         )

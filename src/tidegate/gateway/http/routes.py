@@ -201,6 +201,7 @@ class GatewayRoutes:
         try:
             self._access.grant_now(request.scope, None)
         except NoCredentials:
+            # The channels are in the body, and an anonymous namespace needs no credentials.
             if not self._gateway.namespaces.any_anonymous:
                 raise
 
@@ -246,6 +247,7 @@ class GatewayRoutes:
         gateway = self._gateway
         items = parse_publish(await read_body(request, self._max_body_bytes, drain=gateway.drain))
         if grant is None:
+            # Authorization needs I/O, and its decision can depend on the channels.
             names = list(dict.fromkeys(name for item in items for name in item.targets))
             grant = await self._policy.grant(request, names)
         requests = self._encode(items)
@@ -442,7 +444,7 @@ class GatewayRoutes:
         )
 
     async def _openapi(self, request: Request) -> Response:
-        await self._policy.grant(request)
+        await self._policy.grant(request)  # Any valid credentials suffice.
         return json_response(document(server=request.scope.get("root_path") or "/"))
 
 

@@ -124,6 +124,7 @@ class HandlerQueue:
     ) -> None:
         """Add the jobs of some rows in the relay's transaction, which may be in another thread."""
         types = await self._registry.enqueue(connection, target, events, self._unregistered.copy())
+        # Subscribing to dead letters is optional, so an unclaimed letter needs no warning.
         types = {event_type for event_type in types if not event_type.startswith(DLQ_PREFIX)}
         if types and monotonic() >= self._warn_at:
             self._warn_at = monotonic() + _WARNING_INTERVAL

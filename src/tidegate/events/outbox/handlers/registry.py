@@ -95,6 +95,7 @@ class Registry:
             owners = _add_successors(addressees(row.delivered), handlers)
             owners = owners or matching(handlers.values(), target, envelope.type)
             if not owners:
+                # A subscription may register later, so the job is kept for `adopt`.
                 unclaimed.add(envelope.type)
                 owners = [Identity(target).id]
             columns = build_row(frame, [target])  # middleware may have changed the event
@@ -206,7 +207,7 @@ class Registry:
             handlers = (await connection.execute(self._all)).all()
             present = {*local, *await self.running(connection)}
         for old in handlers:
-            if old.id in present:
+            if old.id in present:  # It still runs somewhere, so nothing has replaced it.
                 continue
             heirs = [new for new in handlers if new.id in local and _succeeds(new, old)]
             has_more = bool(heirs)
@@ -230,6 +231,7 @@ class Registry:
                     subscription.name,
                 )
         gone = sa.and_(handler.c.state == "ended", handler.c.seen_at < limit)
+        # This includes the unclaimed jobs, because their owner has no row.
         expired = job.c.handler.not_in(sa.select(handler.c.id).where(~gone))
         if count := await self.purge(expired, job.c.created_at < limit):
             _LOG.error("Deleted %d events that no handler claimed within unclaimed_ttl.", count)
@@ -382,6 +384,8 @@ def _add_successors(handler_ids: list[str], handlers: dict[str, Any]) -> list[st
 
 def _succeeds(new: Any, old: Any) -> bool:
     """Whether ``new`` never ran beside ``old``, and looks like an edited version of it."""
+    # A subscription is replaced only once. ``newest_peer_at`` is when the newest subscription
+    # beside ``old`` was created, so any that is not newer already existed while ``old`` ran.
     if old.successors or new.target != old.target or new.created_at <= old.newest_peer_at:
         return False
     if new.name != old.name and old.seen_at > new.created_at + _MAX_OVERLAP:

@@ -210,6 +210,7 @@ class Worker:
         if self._joined is None:
             return
         lease, claim = self._joined
+        # Without a usable lease, another process may have taken over the slots.
         slots = claim.slots if lease.usable else frozenset()
         if claim.after_crash:
             claim.after_crash = False

@@ -78,6 +78,8 @@ class GroupReader:
         keys = [self.stream, self._store.registry, self._store.stopped]
         start = (start_id,) if start_id else (self._origin, self._floor, self._anchor)
         self._move_floor(*await self._store.run("join", keys, self._group, *start))
+        # A group that did not start at the beginning must not get the older entries when it is
+        # created again.
         if start_id not in (None, "0"):
             self._origin = self._floor
         self._joined = True
@@ -104,6 +106,7 @@ class GroupReader:
             await self._poll()
         except Exception as error:  # noqa: BLE001 - a subscription outlives every failure
             self._consumer.warn(error)
+            # Redis may have lost the group, or handed out entries in a reply that was lost.
             self._joined = self._in_sync = False
             self.tail = None
             self._paused_until = monotonic() + _ERROR_PAUSE
@@ -166,6 +169,7 @@ class GroupReader:
         self._in_sync = False
         if config.partitions > 1 and live:
             self.assigned = sorted(live)[self._partition % len(live)] == self._name
+        # After a full batch more entries may be claimable, so the next claim stays due.
         if len(claimed) < claim_limit:
             self._claim_at = now + config.claim_interval
         self._heartbeat_at = now + min(_MAX_HEARTBEAT, config.claim_idle / 4, config.block_timeout)
@@ -178,6 +182,8 @@ class GroupReader:
         for entry_id in (*acks, *self._dead):
             self._active.pop(entry_id, None)
         self._dead.clear()
+        # The script returns messages only if the group has exactly this many pending entries, all
+        # of this consumer. Otherwise it returns the pending list. No count equals -1.
         active = len(self._active) if self._in_sync else -1
         count = self._demand()
         messages, pending, oldest, tail = await self._run(
@@ -193,16 +199,19 @@ class GroupReader:
             self._generation = self._store.generation
             self._in_sync = False
             self._heartbeat_at = 0.0
-        elif pending is None:
+        elif pending is None:  # No other consumer has a pending entry, so nothing blocks these.
             await self._submit(messages, {})
         else:
             await self._submit_unblocked([row for row in pending if row[0] not in self._active])
 
     async def _submit_unblocked(self, pending: list[tuple[bytes, bytes, int, int]]) -> None:
+        # A row has the id, the owner, the idle time and the delivery count. That count is 1 after
+        # the read, and `record_attempt` sets it to one more than the attempts made.
         attempts = {row[0]: max(0, row[3] - 1) for row in pending if row[1] == self._name}
         self._reclaimed &= attempts.keys()
         ready = list(attempts)
-        if 0 < len(ready) < len(pending):
+        may_be_blocked = 0 < len(ready) < len(pending)  # other consumers have entries in the list
+        if may_be_blocked:
             await self._load_keys([row[0] for row in pending])
             ready = []
             blocked = set()
@@ -210,13 +219,14 @@ class GroupReader:
                 key = self._keys[entry_id]
                 if owner != self._name:
                     blocked.add(key)
-                elif not key or key not in blocked:
+                elif not key or key not in blocked:  # Entries without a key have no order.
                     ready.append(entry_id)
         if ready := ready[: self._consumer.free_messages]:
             messages = await self._run("fetch", b" ".join(ready), self._consumer.free_bytes)
             await self._submit(messages, attempts)
         waiting = [entry_id for entry_id in attempts if entry_id not in self._active]
         now = monotonic()
+        # The wait is that of the oldest waiting entry, so it restarts when that entry changes.
         if waiting[:1] != self._waiting[:1]:
             self._waiting_since = now
         self._recheck_at = now + min(_MAX_RECHECK, _MIN_RECHECK + (now - self._waiting_since) / 2)
@@ -261,6 +271,8 @@ class GroupReader:
 
     def _move_floor(self, oldest_pending: bytes | None, last_delivered: bytes | None) -> None:
         self._anchor = oldest_pending or last_delivered or self._anchor
+        # A group that is created again reads what follows the floor. That must include the oldest
+        # pending entry, so the floor is the id just before it.
         if oldest_pending is not None:
             time, sequence = map(int, oldest_pending.split(b"-"))
             before = (time, sequence - 1) if sequence else (time - 1, MAX_SEQUENCE)

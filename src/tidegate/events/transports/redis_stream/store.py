@@ -159,6 +159,7 @@ class RedisStreamStore:
                 return False
             raise
         sizes = {name: int(size) for name, size in re.findall(rb"(\w+):(\d+)", info)}
+        # A ``maxmemory`` of 0 means no limit.
         return 0 < _MEMORY_PRESSURE * sizes.get(b"maxmemory", 0) < sizes.get(b"used_memory", 0)
 
     async def describe_oversize(self, size: int) -> str | None:

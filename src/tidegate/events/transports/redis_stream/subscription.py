@@ -67,6 +67,8 @@ class RedisStreamSubscription(GroupSubscription):
         """Read until the subscription ends, then release what was not handled."""
         consumer = self.consumer
         try:
+            # A closed consumer may still have handlers running. Their entries need heartbeats and
+            # acknowledgements, or another consumer would claim them.
             while not self._leaving and (consumer.busy or not consumer.dispatcher.closed):
                 self._wakeup.clear()
                 for reader in list(self.readers.values()):

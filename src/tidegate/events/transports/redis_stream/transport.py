@@ -124,6 +124,7 @@ class RedisStreamTransport(GroupTransport[RedisStreamSubscription]):
         value: str = "",
     ) -> list[BaseException | None]:
         results: list[BaseException | None] = [None] * len(frames)
+        # An event must not overtake a failed event of its key, so it fails with the same error.
         rejected: dict[str | None, BaseException] = {}
         queue = deque(range(len(frames)))
         while True:  # An append without items still sets the checkpoint.
@@ -143,6 +144,8 @@ class RedisStreamTransport(GroupTransport[RedisStreamSubscription]):
             fence = ("", "", "", "")
             following = None
             if expected is not None:
+                # The final value says that every event of the append is stored. After a failure
+                # that is untrue, so the last batch leaves the checkpoint as it is.
                 final = expected if any(results) else Checkpoint(expected.store, value)
                 following = expected.intermediate() if queue else final
                 fence = source, expected.store, expected.value, following.value
@@ -154,6 +157,7 @@ class RedisStreamTransport(GroupTransport[RedisStreamSubscription]):
             if error is None:
                 expected = following
             else:
+                # The script stopped at this event and set no checkpoint. The rest is sent again.
                 results[batch[count]] = error
                 if key := frames[batch[count]].envelope.key:
                     rejected[key] = error
@@ -239,18 +243,23 @@ class RedisStreamTransport(GroupTransport[RedisStreamSubscription]):
         if failure is None:
             return count, None
         stream = self._store.stream_for(frames[count].envelope) if frames else self.name
+        # A key of the wrong type fails only the events of its stream. Any other failure, such as a
+        # changed checkpoint, ends the whole send.
         kind = EventBusError if failure.startswith(b"WRONGTYPE") else TransportUnavailable
         return count, kind(f"Redis rejected an event for {stream}: {failure.decode()}")
 
     async def _trim(self, streams: Iterable[str], *, pressure: bool) -> None:
         """Apply the limits. Under memory pressure, drop all that every group has acknowledged."""
         pressure = pressure and self._config.max_len_approx > 0  # 0 asks to keep everything
+        # For the script, 0 drops all acknowledged entries, and "" drops none for their age.
         age = 0 if pressure else math.ceil(self._config.max_age * 1000) or ""
         for stream in streams:
             group = await self._store.run("trim", [stream], self._config.max_len_approx, age)
             self._report_trim(stream, group)
 
     def _report_trim(self, stream: str, group: bytes | None) -> None:
+        # ``group`` names the group that prevents the trim. It is empty if entries were trimmed with
+        # no group to read them, and ``None`` if there is nothing to report.
         (self._over_limit.add if group else self._over_limit.discard)(stream)
         if group is not None and monotonic() >= self._warn_at:
             self._warn_at = monotonic() + _WARNING_INTERVAL

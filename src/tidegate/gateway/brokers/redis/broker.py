@@ -174,6 +174,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         async def read(partition: Partition) -> Checkpoint | None:
             nonlocal failure
             try:
+                # A silent shard of a cluster must not hold up the others, so it gets `None`.
                 async with asyncio.timeout(_CHECKPOINT_TIMEOUT if len(partitions) > 1 else None):
                     keys = [partition.checkpoints]
                     store, value = await router.run_script("checkpoint", keys, source)

@@ -85,7 +85,8 @@ class HistoryReader:
                 if not read.reply.done():
                     read.reply.set_result(pages)
             return
-        for read, page in zip(batch, pages, strict=False):  # The rest are sent again.
+        # The script stops at its byte limit. Reads without a page stay queued, and are sent again.
+        for read, page in zip(batch, pages, strict=False):
             if not read.reply.done():
                 read.reply.set_result(page)
         while queue and queue[0].reply.done():

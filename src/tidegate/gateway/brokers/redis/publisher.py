@@ -149,7 +149,9 @@ class BatchPublisher:
             exists = 0 <= append.partition < len(layout.partitions)
             if exists:
                 groups.setdefault(layout.partitions[append.partition], [])
-            if not exists or len(groups) > 1:  # The writer assumes other partitions.
+            # A script can store a checkpoint only with the events of its own partition. If there
+            # are others, the writer assumes another layout, and must read the checkpoints again.
+            if not exists or len(groups) > 1:
                 return [build_error(request, _MISMATCH) for request in append.items]
         call = _Call([None] * len(append.items), len(append.items))
         await gather_all(self._append_to(source, append, *group, call) for group in groups.items())
@@ -300,17 +302,21 @@ class _Pipeline:
             if isinstance(reply, BrokerUnavailable):
                 self._abort(chunk.events, str(reply), certain=was_not_executed(reply))
             elif reply is None and chunk.pipelined:
+                # It may only have overtaken a retry of the previous chunk, so it gets another try.
                 self._take_back(chunk.events)
             elif reply is None:
+                # It expected the confirmed checkpoint, so that has really changed.
                 self._abort(chunk.events, _MISMATCH, certain=True)
-            else:
-                complete &= self._accept(chunk, reply)
+            elif not self._accept(chunk, reply):
+                complete = False
 
     def _send_chunk(self, *, complete: bool) -> None:
         events = _take_batch(self._unsent)
         fence = []
         expected = following = self._sent[-1].checkpoint if self._sent else self._confirmed
         if expected is not None:
+            # The final value says that every event of the append is stored. After a failure that is
+            # untrue, so the last chunk leaves the checkpoint as it is.
             final = Checkpoint(expected.store, self._value) if complete else expected
             following = expected.intermediate() if self._unsent else final
             fence = [self._source, expected.store, expected.value, following.value]
@@ -328,6 +334,8 @@ class _Pipeline:
         if self._sent and all(isinstance(item, bytes) for item in reply):
             # Redis saw no failure, so it does not refuse the chunks in flight.
             self._abort([], "Redis sent an invalid reply", certain=False)
+        # A chunk with a failure sets no checkpoint, so Redis refuses the chunks in flight. They are
+        # sent again, without the events that would overtake a failed event of their channel.
         self._take_back([])
         held = [event for event in self._unsent if event.request.channel in broken]
         self._unsent = deque(event for event in self._unsent if event.request.channel not in broken)
@@ -433,7 +441,7 @@ def _resolve(batch: Sequence[_Event], replies: Sequence[bytes | Exception | None
 def _parse_result(
     request: PublishRequest, reply: bytes | Exception | None
 ) -> PublishResult | PublishError:
-    if reply is None:
+    if reply is None:  # The script skipped it, because an earlier event of its channel failed.
         return build_error(request, _HELD_BACK)
     if isinstance(reply, Exception):
         return _rejected(request, reply, certain=False)

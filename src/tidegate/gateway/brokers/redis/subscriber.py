@@ -92,6 +92,7 @@ class Subscriber:
             limit = min(len(names) + 1, _MAX_CHANGES)
             reply = await self._router.run_script("changes", keys, *cursor, limit)
             cursors[partition] = reply[:3]
+            # The reply has no names if the log cannot tell. Then any channel may have changed.
             logged = reply[3:]
             changed.extend(names.intersection(logged[0].decode().split(" ")) if logged else names)
 
@@ -110,6 +111,7 @@ class Subscriber:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_PROBE_INTERVAL if connected else 0):
                     await self._interrupted.wait()
+            # Pub/sub stores nothing, so any interruption may have lost messages, however short.
             missed_messages = self._interrupted.is_set() or not connected
             self._interrupted.clear()
             try:
@@ -136,6 +138,7 @@ class Subscriber:
             if kind == b"smessage":
                 return self._deliver(topic.removeprefix(partition.topic_prefix), push[2])
         elif kind == b"sunsubscribe" and self._connections.get(partition) is connection:
+            # Only Redis unsubscribes the probe, when the slot moves. `supervise` subscribes again.
             del self._connections[partition]
             self._interrupted.set()
         return ()
@@ -150,7 +153,7 @@ class Subscriber:
             _log.warning("channel %s: ignored a pub/sub message in an unknown format", channel)
             return
         epoch, publications = decoded
-        if not publications:
+        if not publications:  # A message without events announces a new epoch.
             self._sink.on_reset(channel, Head(epoch, NONE))
         for publication in publications:
             if self._on_burst and (publication is publications[0] or not self._turn_events):
@@ -175,6 +178,7 @@ class Subscriber:
             await candidate.wait_connected()
             names = self._channels[partition]
             if connection := self._get_connection(partition):
+                # It has the older channels, and an added channel may have been unsubscribed since.
                 names = names.intersection(added)
             else:
                 connection = self._connections[partition] = candidate

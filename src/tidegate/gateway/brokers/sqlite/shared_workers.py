@@ -88,7 +88,9 @@ class SharedWriter(Writer):
                     self._disconnect(str(error))
 
     def _open_store(self) -> SqliteStore:
-        if self._identity is not None and not (self.database or self._path.parent).exists():
+        # A deleted file is created again, but not once what it belongs to has been deleted too.
+        was_opened = self._identity is not None
+        if was_opened and not (self.database or self._path.parent).exists():
             raise BrokerUnavailable("its database or folder was deleted")
         with lock_for_setup(self._path, self.database):
             # Again after each failure, because the lock file may have been deleted too.
@@ -157,6 +159,7 @@ class SharedReader(Reader):
             self._closed_for_fork = False
             if (connection := self._connection) is not None:
                 version = connection, read_pragma(connection, "data_version")
+                # Any commit of another connection changes the version, but not all add to the log.
                 if version != self._version and (end := read_log_end(connection)) != self._end:
                     self._end = end
                     self._on_entries()

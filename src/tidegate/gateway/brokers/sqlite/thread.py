@@ -153,15 +153,15 @@ class JobThread:
         self._max_items = max_items
         self._max_bytes = max_bytes
         self._queue: SimpleQueue[Job | None] = SimpleQueue()
-        self._waiting: deque[Job] = deque()
+        self._waiting: deque[Job] = deque()  # accepted and not yet dispatched, in order
         self._items = 0
         self._bytes = 0
         self._outcomes: deque[tuple[Job, Any]] = deque()
-        self._dispatching = False
-        self._next_item = 0
-        self._turn_items = 0
+        self._dispatching = False  # the job of the first outcome has left `_waiting`
+        self._next_item = 0  # of that job, whose delivery can take several loop iterations
+        self._turn_items = 0  # dispatched in this loop iteration
         self._turn_bytes = 0
-        self._turn_ends = False
+        self._turn_ends = False  # `_end_turn` is scheduled
         self._watchdog: asyncio.TimerHandle | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._loop: asyncio.AbstractEventLoop
@@ -218,6 +218,7 @@ class JobThread:
 
     def submit(self, job: Job) -> bool:
         """Queue a job without waiting, and return whether it was accepted."""
+        # An empty queue accepts any job. Otherwise a job above the limits could never run.
         if not self._accepting or (
             self._items
             and (
@@ -255,6 +256,7 @@ class JobThread:
             if job.deadline > now:
                 self._watchdog = self._loop.call_at(job.deadline, self._expire_jobs)
                 return
+            # The job stays queued and may still run, so its outcome is unknown.
             job.failed("timed out waiting for the disk", certain=False)
 
     def _run(self) -> None:
@@ -312,6 +314,7 @@ class JobThread:
 
     def _end(self) -> None:
         if self._outcomes:
+            # `stop` waits for `_ended`, and committed events must be delivered before it returns.
             self._loop.call_soon(self._end)
             return
         if self._ended is not None and not self._ended.done():

@@ -104,6 +104,7 @@ class Writer:
             self._handle_error(error)
             return self._failed(jobs, certain=True)
         if not fits and len(jobs) > 1:
+            # Some of the jobs may fit. The halves run one after the other, which keeps the order.
             middle = len(jobs) // 2
             return self.do(jobs[:middle]) + self.do(jobs[middle:])
         if not fits:
@@ -173,9 +174,12 @@ class Writer:
         except ITEM_ERRORS:
             raise
         except sqlite3.Error as error:
-            # A commit that reports an error may still have reached the disk.
             self._handle_error(error)
-            return self._failed(jobs, certain=not committing or _code(error) == sqlite3.SQLITE_BUSY)
+            # A commit that reports an error may still have reached the disk, unless the error is
+            # that it did not get the lock.
+            wrote_nothing = not committing or _code(error) == sqlite3.SQLITE_BUSY
+            return self._failed(jobs, certain=wrote_nothing)
+        # Jobs without a size can succeed on a full disk, so only the others show a recovery.
         if any(job.size for job in jobs):
             self._failing_until = 0.0
         return outcomes
