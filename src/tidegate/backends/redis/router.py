@@ -264,7 +264,8 @@ class RedisRouter(TaskOwner):
         old = self._connections.get((address, purpose))
         if old is not None and old.error is None:
             return old
-        self.generation += purpose == "read"
+        if purpose == "read":
+            self.generation += 1
         sentinel = purpose == "discovery" and self._url.topology == "sentinel"
         connection = self._connections[address, purpose] = PipelinedConnection(
             # One frozen seed must leave time to ask the next.
