@@ -74,7 +74,7 @@ def _refuse_unguarded_push(_app: object, **_: object) -> None:
     if not is_source_thread():
         return
     context = _resolve(sys.modules["flask.globals"].app_ctx)
-    tokens = getattr(context, "_cv_tokens", ())
+    tokens = getattr(context, "_cv_tokens", [])
     is_shared = len(tokens) > 1 and tokens[-1].old_value is not context
     if is_shared:
         context.pop()
