@@ -15,6 +15,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from tidegate.errors import RunFailed
+from tidegate.gateway.hosting.framework_views import SOURCE_THREAD_NAME
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -29,7 +30,6 @@ CLEANUP_SECONDS: Final = 5.0
 
 _log = logging.getLogger("tidegate.runs")
 
-_THREAD_NAME: Final = "tidegate-run"
 _MAX_THREADS: Final = 1000
 _thread_slots: Final = threading.BoundedSemaphore(_MAX_THREADS)
 _DONE: Final = object()
@@ -66,11 +66,6 @@ def to_async(source: Source) -> ClosableIterator:
         f"a run needs an async generator or another iterable of items, not "
         f"{type(source).__name__}. Call a generator function, and await a coroutine, first."
     )
-
-
-def is_source_thread() -> bool:
-    """Return whether the caller is the thread of a synchronous source or ``on_end``."""
-    return threading.current_thread().name == _THREAD_NAME
 
 
 async def close_source(source: ClosableIterator) -> None:
@@ -201,7 +196,7 @@ class _ThreadSource:
             threading.Thread(
                 target=contextvars.copy_context().run,
                 args=arguments,
-                name=_THREAD_NAME,
+                name=SOURCE_THREAD_NAME,
                 daemon=True,
             ).start()
         except RuntimeError:

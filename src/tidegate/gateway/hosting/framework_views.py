@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
     ThreadScope = Callable[[], AbstractContextManager[object]]
 
+SOURCE_THREAD_NAME: Final = "tidegate-run"
+"""The name of each thread in which a synchronous source or ``on_end`` works."""
 
 # ruff: noqa: ARG002 - the subclasses use the arguments
 

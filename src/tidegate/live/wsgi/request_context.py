@@ -24,8 +24,8 @@ from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.gateway.hosting.framework_views import SOURCE_THREAD_NAME
 from tidegate.live.wsgi.push.answers import AnswerBody
-from tidegate.runs.sources import is_source_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable
@@ -71,7 +71,7 @@ def _finish_request(_app: object, response: Any = None, **_: object) -> None:
 
 def _refuse_unguarded_push(_app: object, **_: object) -> None:
     """Undo a source's push of a running view's context. Another thread has started that run."""
-    if not is_source_thread():
+    if not _is_source_thread():
         return
     context = _resolve(sys.modules["flask.globals"].app_ctx)
     tokens = getattr(context, "_cv_tokens", [])
@@ -104,7 +104,7 @@ class _Guard:
         if is_worker or _resolve(self._proxy) is self._context:
             type(self._context).push(self._context)
             return
-        if is_source_thread():
+        if _is_source_thread():
             self._view_end.wait(_VIEW_SECONDS)
             self._view_end.set()  # so that the request's other context does not wait again
         copy = self._create_copy()
@@ -218,6 +218,10 @@ class _RequestGuard(_Guard):
         request = self._context.request
         request.environ = dict(request.environ)
         request.headers.environ = request.environ
+
+
+def _is_source_thread() -> bool:
+    return threading.current_thread().name == SOURCE_THREAD_NAME
 
 
 def _resolve(proxy: Any) -> Any:

@@ -5,7 +5,6 @@ Heartbeats are off here, because their polls would hide a missed wake-up.
 
 import asyncio
 import re
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -18,11 +17,12 @@ from tests.events.transports.durable.support import (
     record,
     until,
 )
+from tests.support.manual import ROOT
 from tests.support.redis_servers import redis_cluster, redis_sentinel, redis_server
 from tidegate.events import RawEvent
 
 TYPES = [f"order.step{number}" for number in range(25)]
-MANUAL = (Path(__file__).parents[3] / "docs/operations/redis.md").read_text()
+MANUAL = (ROOT / "docs/operations/redis.md").read_text()
 ACL = re.search(r"^user tidegate .*", MANUAL, re.MULTILINE)[0]
 ACL_OF_0_5 = "user tidegate on >PASSWORD ~tidegate:* &tidegate:* +@all -@dangerous +info"
 PERSISTENT = ("appendonly yes", "appendfsync always")

@@ -20,7 +20,6 @@ from tidegate.live.wsgi.push import sockets
 from tidegate.live.wsgi.push.body import PushBody
 from tidegate.live.wsgi.push.probe import HOP_BY_HOP, PROBE
 from tidegate.live.wsgi.push.servers import CannotPush, check_platform, find_descriptor
-from tidegate.runs.body import RunBody
 from tidegate.stream.engine.framing import LAST_CHUNK, framed
 from tidegate.stream.peer import reset_on_close
 
@@ -90,7 +89,8 @@ class AnswerBody(Pipe):
             check_platform()
             fd = find_descriptor(environ)
             if (file_id := sockets.identify(fd)) is not None:
-                probe = b"" if isinstance(self._response, RunBody) else PROBE
+                writes_sse = getattr(self._response, "_writes_sse", True)  # see `EventStream`
+                probe = PROBE if writes_sse else b""
                 self._push = PushBody(
                     self, fd, file_id, poll=bytes, on_failure=self._hold_worker, probe=probe
                 )
