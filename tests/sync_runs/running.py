@@ -45,10 +45,14 @@ if __name__ == "__main__":
 HELD = "An answer holds a worker"
 
 
-def read_example(framework):
+def read_fence(name):
     guide = fences(ROOT / "docs/guides/views.md")
-    [example] = [fence.text for fence in guide if fence.name == f"{framework}_chat.py"]
+    [example] = [fence.text for fence in guide if fence.name == name]
     return example
+
+
+def read_example(framework):
+    return read_fence(f"{framework}_chat.py")
 
 
 def write_words(name, count):
@@ -153,6 +157,7 @@ def lay_out(folder, framework, *, url=None, broker=None, runs=None, **database):
     (folder / "setup.json").write_text(json.dumps(setup))
     (folder / "shop.py").write_text(f"from tests.sync_runs.{framework}_shop import *")
     (folder / "chat.py").write_text(read_example(framework))
+    (folder / "questions.py").write_text(read_fence("questions.py"))
     (folder / "main.py").write_text(MAIN[framework])
 
 

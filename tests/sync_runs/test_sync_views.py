@@ -254,7 +254,9 @@ class Chat(TransactionTestCase):
         assert self.client.post("/do/start/plain").json()
         assert b"data: plain-2" in self.client.get("/do/stream/plain").getvalue()
         for question in {}, {"id": "empty", "messages": []}:
-            assert self.client.post("/api/chat", question, "application/json").status_code == 400
+            with self.assertLogs("django.request"):
+                response = self.client.post("/api/chat", question, "application/json")
+            assert response.status_code == 400
 
     async def test_client_async(self):
         response = await self.async_client.post("/api/chat", sys.argv[1], "application/json")
