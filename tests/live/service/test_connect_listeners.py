@@ -40,13 +40,15 @@ async def deliver_event(database_url, live, engine):
         await service.stop()
 
 
-async def test_only_the_failing_listener_is_skipped(database_url, live, engine, listen, caplog):
+async def test_only_the_failing_listener_is_skipped(
+    database_url, live, engine, listen, caplog, request
+):
     def fails(connection, _record):
         connection.cursor().execute("SELECT 1")
         if is_async(connection):
             connection.only_in_the_applications_driver()
 
-    fails.__qualname__ += engine.dialect.name  # a process reports each name once
+    fails.__qualname__ += request.node.name  # a process reports each name once
     later = []
     listen(fails)
     listen(lambda connection, _record: later.append(is_async(connection)))
@@ -83,16 +85,19 @@ async def test_a_database_error_is_never_skipped(database_url, live, engine, lis
             raise
 
     listen(set_role)
-    with pytest.raises((TidegateError, RuntimeError), match=r"(?i)role|SET"):
+    with pytest.raises((TidegateError, RuntimeError), match=r"(?i)role|SET|is not granted"):
         await deliver_event(database_url, live, engine)
 
 
-@pytest.mark.parametrize(
-    "arguments", [("SELECT %s", (1,)), ("SELECT 1; SELECT 2",)], ids=["parameter", "two"]
-)
+@pytest.mark.parametrize("failure", ["parameter", "two"])
 async def test_the_log_names_a_listener_that_fails_the_connection(
-    database_url, live, engine, listen, arguments, caplog, request
+    database_url, live, engine, listen, failure, caplog, request
 ):
+    calls = {"parameter": ("SELECT %s", (1,)), "two": ("SELECT 1; SELECT 2",)}
+    if engine.dialect.name == "mysql":  # its async driver accepts both calls above
+        calls = {"parameter": ("SELECT ?",), "two": ("SELECT 1 SELECT 2",)}
+    arguments = calls[failure]
+
     def configure(connection, _record):
         if is_async(connection):
             connection.cursor().execute(*arguments)
