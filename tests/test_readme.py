@@ -264,7 +264,9 @@ def run_example_of(system_class):
 
 
 def test_the_event_bus_example_writes_one_invoice_per_committed_order():
-    assert run_example_of("EventBus").endswith("Invoices: [1, 3]\n")
+    output = run_example_of("EventBus")
+    assert set(re.findall(r"receives OrderPaid\(.*order_id=(\d)\)", output)) == {"1", "3"}
+    assert output.endswith("Invoices: [1, 3]\n")
 
 
 def test_the_sessions_example_prints_a_replay_and_an_eviction():

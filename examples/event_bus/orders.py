@@ -31,6 +31,7 @@ class OrderPaid:
 
 
 async def create_invoice(paid: OrderPaid, tx: AsyncSession) -> None:
+    print(f"  The handler receives {paid} from Redis Streams.")
     # This row commits together with the inbox's record of the event.
     await tx.execute(text("INSERT INTO invoice VALUES (:id)"), {"id": paid.order_id})
 

@@ -26,7 +26,7 @@ async def show_replay() -> None:
 async def show_eviction() -> None:
     channel = Channel("downloads", max_queued=4)
 
-    print("A client may have four unread events. Six are published before it reads any.")
+    print("A client's queue holds four events. Six are published before it reads any.")
     async with channel.subscribe() as slow_client:
         for file in range(1, 7):
             channel.publish("downloaded", f"part-{file}")  # never waits for a client
