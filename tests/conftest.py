@@ -134,8 +134,9 @@ def _delete_history_files(port):
 
 @pytest.fixture
 def postgres_url(postgres):
-    """The URL of an empty PostgreSQL database."""
-    return postgres.create_database()
+    """The URL of an empty PostgreSQL database, which is dropped after the test."""
+    with postgres.temporary_database() as url:
+        yield url
 
 
 @pytest.fixture(
@@ -149,9 +150,12 @@ def postgres_url(postgres):
 def database_url(request, tmp_path):
     """The URL of an empty database of each kind. Parametrize indirectly to select kinds."""
     if request.param == "sqlite":
-        return f"sqlite:///{tmp_path / 'database.db'}"
-    server = "postgres" if request.param == "postgresql" else request.param
-    return request.getfixturevalue(server).create_database()
+        yield f"sqlite:///{tmp_path / 'database.db'}"
+    elif request.param == "postgresql":
+        with request.getfixturevalue("postgres").temporary_database() as url:
+            yield url
+    else:
+        yield request.getfixturevalue(request.param).create_database()
 
 
 @pytest.fixture

@@ -103,6 +103,20 @@ class _Postgres(DatabaseServer):
         with psycopg.connect(url, autocommit=True, connect_timeout=TIMEOUT) as connection:
             connection.execute(statement)
 
+    @contextmanager
+    def temporary_database(self) -> Iterator[str]:
+        """Yield the URL of an empty database, and drop it afterwards.
+
+        Files that are deleted soon never reach the disk. Otherwise a test run would write
+        gigabytes of databases, and spend most of a minute deleting them.
+        """
+        url = self.create_database()
+        try:
+            yield url
+        finally:
+            name = urlsplit(url).path.removeprefix("/")
+            self.execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)")
+
 
 class _PgBouncer(_Postgres):
     stop_signal = signal.SIGKILL  # It has no state, and SIGTERM's meaning depends on the version.
