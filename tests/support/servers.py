@@ -27,12 +27,14 @@ if TYPE_CHECKING:
 SOURCE = Path(__file__).parents[2] / "src"
 
 
-def wait_until(condition: Callable[[], object], seconds: float = 20.0) -> None:
+def wait_until(
+    condition: Callable[[], object], seconds: float = 20.0, *, pause: float = 0.005
+) -> None:
     """Poll until the condition holds, and fail after the timeout."""
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, f"not within {seconds} s: {condition}"
-        time.sleep(0.005)
+        time.sleep(pause)
 
 
 async def eventually(condition: Callable[[], object], seconds: float = 20.0) -> None:
@@ -210,7 +212,8 @@ def serve_command(
         assert port is not None, f"it did not start: {''.join(reader.lines)}"
         scheme = "https" if {"--tls-cert", "--certfile"} & set(command) else "http"
         url = f"{scheme}://127.0.0.1:{port}{alive}"
-        wait_until(lambda: process.poll() is not None or _answers(url), 120)
+        # Each attempt builds an HTTP client, with CPU time that the starting server needs.
+        wait_until(lambda: process.poll() is not None or _answers(url), 120, pause=0.05)
         assert process.poll() is None, f"it did not start: {''.join(reader.lines)}"
         yield ServedProcess(scheme, port, process, reader)
     finally:
