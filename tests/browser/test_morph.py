@@ -77,6 +77,7 @@ async def read_fields(page):
 @pytest.mark.parametrize(
     "seeds",
     [
+        range(100),
         range(450),
         # In parts, because all of them take longer than one test may.
         *(pytest.param(range(n, n + 2000), marks=pytest.mark.long) for n in range(0, 20_000, 2000)),

@@ -1,7 +1,7 @@
 """The repeats of a behaviour, which get the marker `matrix` and are left out of CI.
 
-A repeat is a case of a parametrized test: the same test on a further server, driver or seed.
-The rules never take a test's last case out of CI, nor a case of `make test`.
+A repeat is a case of a parametrized test: the same test on a further server, driver, framework
+or seed. The rules never take a test's last case out of CI, nor a case of `make test`.
 Elsewhere, a test has its own ``pytest.mark.matrix``.
 """
 
@@ -42,6 +42,7 @@ OTHER_BROKERS = "*nats*", "*pgbouncer*", "*redis-sentinel*", "*redis-cluster*"
 KEEP_ALL = keep("*")
 # For tests that concern neither SQLite's log nor its locks.
 ONLY_POSTGRESQL = move("*sqlite*", *OTHER_DATABASES)
+ONE_PER_SERVER = keep("uvicorn", "hypercorn in one process", "granian")
 TWIN_SCENARIOS = (
     "*-psycopg-after_trigger",
     "*-pymysql-after_trigger",
@@ -63,13 +64,23 @@ RULES = {
         "*-True-django", "*-False-flask"
     ),
     "browser/test_django_live.py": keep("runserver-sqlite", "asgi-postgres"),
-    "browser/test_follow_examples.py": move("gunicorn-6"),
+    "browser/test_follow_examples.py": move("gunicorn-*"),
     "browser/test_forms.py::test_edited_form_submits_what_its_twin_does": keep("0-50"),
     "browser/test_http2.py": keep("nginx/tidegate.conf", "caddy/short.Caddyfile"),
+    "browser/test_jinja_pages.py::test_a_draft_waits_until_its_form_is_reset": keep("flask"),
+    "browser/test_morph.py::test_random_responses_and_script_changes": keep("0-100"),
     "browser/test_twin_sites.py": keep(
         "django-wal-gunicorn-*", "flask-postgresql-*", "fastapi-postgresql-*"
     ),
     "browser/test_visits.py": move("*memory", "*sqlite", "*nats", "django-asgi"),
+    # The case on Redis has the faults of all the others, and two more.
+    "browser/test_visits.py::test_no_commit_before_the_stream_opens_is_missed": keep("*-redis"),
+    "browser/test_visits.py::test_two_tabs_that_count_their_visits_slow_down": keep(
+        "django-wsgi", "fastapi"
+    ),
+    "browser/test_wsgi.py::test_pages_equal_the_database_through_recycling_and_kills": keep(
+        "flask-*"
+    ),
     "capture/test_cursor_twins.py": KEEP_ALL,
     "capture/test_django_twins.py": keep(
         "*-psycopg-plain", "*-pymysql-plain", "sqlite-*-plain", *TWIN_SCENARIOS
@@ -85,9 +96,9 @@ RULES = {
     "cli/test_doctor.py::test_the_example_configurations_pass": move("*/short.*"),
     "django_live/test_load.py": ONLY_POSTGRESQL,
     "django_live/test_project.py": ONLY_POSTGRESQL,
+    "django_live/test_unwatched.py::test_refresh_logs_the_missing_lines_once": keep("asgi"),
     "django_live/test_writes.py": Rule(moves=OTHER_DATABASES, keeps=("*ConcurrentMoves*",)),
     "events/outbox/test_batches.py": ONLY_POSTGRESQL,
-    "events/outbox/test_commit_to_client.py": KEEP_ALL,
     "events/outbox/test_fencing.py::test_expired_lease_fences_row_updates": KEEP_ALL,
     "events/outbox/test_handlers.py": ONLY_POSTGRESQL,
     "events/outbox/test_lanes.py": ONLY_POSTGRESQL,
@@ -102,24 +113,28 @@ RULES = {
     "events/transports/durable/test_inbox.py": move("*-sqlite", *OTHER_DATABASES),
     "events/transports/durable/test_operations.py": move("nats"),
     "integration/test_drain.py": move("*-1", "uvicorn on h11*", "uvicorn's own protocol"),
+    "integration/test_drain.py::test_a_second_signal_ends_a_long_drain_at_once": ONE_PER_SERVER,
+    "integration/test_drain.py::test_long_drain_rejects_only_new_streams": ONE_PER_SERVER,
     "integration/test_proxies.py": move("*/short.*"),
     "integration/test_proxies.py::test_events_are_not_buffered": move("*/short.*-HTTP/1.1"),
     "libraries/test_django_libraries.py": keep("postgres-*"),
     "libraries/test_frozen_clock.py": ONLY_POSTGRESQL,
     "live/service/test_sleep_presence.py": keep("postgresql-0", "sqlite-5"),
     "live/test_migrations.py": ONLY_POSTGRESQL,
-    "live/test_two_workers.py::test_every_viewer_ends_equal_to_the_database": keep(
-        "fastapi-*", "django-wsgi-*"
-    ),
+    # browser/test_queries.py runs the same site and faults on FastAPI.
+    "live/test_two_workers.py::test_every_viewer_ends_equal_to_the_database": keep("django-wsgi-*"),
     "live/writes/test_concurrent_moves.py": KEEP_ALL,
-    "live/writes/test_large_writes.py": keep("never_analyzed-*", "indexed_and_analyzed_as_empty-*"),
+    "live/writes/test_large_writes.py::test_moving_many_parents": keep("indexed_and_analyzed_*"),
+    "live/writes/test_large_writes.py::test_rows_under_many_parents": keep("never_analyzed-*"),
     "live/writes/test_watch.py": KEEP_ALL,
     "multinode/test_nodes.py": move("pgbouncer", "redis-sentinel", "redis-cluster", "8-nats"),
-    "multinode/test_nodes.py::test_client_resumes_on_another_node_after_a_drain": KEEP_ALL,
     "queries/test_query_differences.py": move("[2-5]-sqlite"),
     "recovery/test_startup.py": move("relay", *OTHER_DATABASES),
     "runs": move(*OTHER_BROKERS),
+    "runs/test_clients.py::test_ai_sdk_reports_a_killed_producer": keep("redis"),
     "runs/test_runs.py::test_a_run_is_kept_whole_and_resumes": KEEP_ALL,
+    "sync_runs/test_own_format.py::test_a_fetch_reader_behind_nginx": keep("flask-sync"),
+    "sync_runs/test_own_format.py::test_the_body_is_what_the_generator_yields": move("*-gthread"),
     "test_windows.py": move("fastapi-postgresql", "flask-sqlite"),
 }
 
