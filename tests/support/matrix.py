@@ -31,6 +31,7 @@ def move(*patterns):
 
 
 # Tests of contracts, failovers, logins and disclosure stay whole, whatever the rules say.
+# They are recognized by these words in their path or name.
 ALWAYS_IN_CI = re.compile(
     "contract|failover|login|logout|disclos|leak|secret|password|private|revo[ck]|tenant"
     "|other_users|permission|authoriz|only_the_chosen"
@@ -42,7 +43,6 @@ OTHER_BROKERS = "*nats*", "*pgbouncer*", "*redis-sentinel*", "*redis-cluster*"
 KEEP_ALL = keep("*")
 # For tests that concern neither SQLite's log nor its locks.
 ONLY_POSTGRESQL = move("*sqlite*", *OTHER_DATABASES)
-ONE_PER_SERVER = keep("uvicorn", "hypercorn in one process", "granian")
 TWIN_SCENARIOS = (
     "*-psycopg-after_trigger",
     "*-pymysql-after_trigger",
@@ -64,7 +64,7 @@ RULES = {
         "*-True-django", "*-False-flask"
     ),
     "browser/test_django_live.py": keep("runserver-sqlite", "asgi-postgres"),
-    "browser/test_follow_examples.py": move("gunicorn-*"),
+    "browser/test_follow_examples.py": move("gunicorn-6"),
     "browser/test_forms.py::test_edited_form_submits_what_its_twin_does": keep("0-50"),
     "browser/test_http2.py": keep("nginx/tidegate.conf", "caddy/short.Caddyfile"),
     "browser/test_jinja_pages.py::test_a_draft_waits_until_its_form_is_reset": keep("flask"),
@@ -77,9 +77,6 @@ RULES = {
     "browser/test_visits.py::test_no_commit_before_the_stream_opens_is_missed": keep("*-redis"),
     "browser/test_visits.py::test_two_tabs_that_count_their_visits_slow_down": keep(
         "django-wsgi", "fastapi"
-    ),
-    "browser/test_wsgi.py::test_pages_equal_the_database_through_recycling_and_kills": keep(
-        "flask-*"
     ),
     "capture/test_cursor_twins.py": KEEP_ALL,
     "capture/test_django_twins.py": keep(
@@ -99,6 +96,7 @@ RULES = {
     "django_live/test_unwatched.py::test_refresh_logs_the_missing_lines_once": keep("asgi"),
     "django_live/test_writes.py": Rule(moves=OTHER_DATABASES, keeps=("*ConcurrentMoves*",)),
     "events/outbox/test_batches.py": ONLY_POSTGRESQL,
+    "events/outbox/test_commit_to_client.py": KEEP_ALL,
     "events/outbox/test_fencing.py::test_expired_lease_fences_row_updates": KEEP_ALL,
     "events/outbox/test_handlers.py": ONLY_POSTGRESQL,
     "events/outbox/test_lanes.py": ONLY_POSTGRESQL,
@@ -113,8 +111,6 @@ RULES = {
     "events/transports/durable/test_inbox.py": move("*-sqlite", *OTHER_DATABASES),
     "events/transports/durable/test_operations.py": move("nats"),
     "integration/test_drain.py": move("*-1", "uvicorn on h11*", "uvicorn's own protocol"),
-    "integration/test_drain.py::test_a_second_signal_ends_a_long_drain_at_once": ONE_PER_SERVER,
-    "integration/test_drain.py::test_long_drain_rejects_only_new_streams": ONE_PER_SERVER,
     "integration/test_proxies.py": move("*/short.*"),
     "integration/test_proxies.py::test_events_are_not_buffered": move("*/short.*-HTTP/1.1"),
     "libraries/test_django_libraries.py": keep("postgres-*"),
@@ -128,12 +124,12 @@ RULES = {
     "live/writes/test_large_writes.py::test_rows_under_many_parents": keep("never_analyzed-*"),
     "live/writes/test_watch.py": KEEP_ALL,
     "multinode/test_nodes.py": move("pgbouncer", "redis-sentinel", "redis-cluster", "8-nats"),
+    "multinode/test_nodes.py::test_client_resumes_on_another_node_after_a_drain": KEEP_ALL,
     "queries/test_query_differences.py": move("[2-5]-sqlite"),
     "recovery/test_startup.py": move("relay", *OTHER_DATABASES),
     "runs": move(*OTHER_BROKERS),
     "runs/test_clients.py::test_ai_sdk_reports_a_killed_producer": keep("redis"),
     "runs/test_runs.py::test_a_run_is_kept_whole_and_resumes": KEEP_ALL,
-    "sync_runs/test_own_format.py::test_a_fetch_reader_behind_nginx": keep("flask-sync"),
     "sync_runs/test_own_format.py::test_the_body_is_what_the_generator_yields": move("*-gthread"),
     "test_windows.py": move("fastapi-postgresql", "flask-sqlite"),
 }
