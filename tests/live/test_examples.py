@@ -142,6 +142,8 @@ def test_the_documented_handler_runs_after_the_commit(engine, models):
 
     guide = ROOT / "docs/guides/events.md"
     (source,) = (fence.text for fence in fences(guide) if "live.bus.on" in fence.text)
+    # A declaration lasts as long as the process, and other tests publish "order.paid" without one.
+    source = source.replace('"order.paid"', '"documented.paid"')
     app, sent = FastAPI(), []
     names = {
         "app": app,
