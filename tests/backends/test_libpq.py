@@ -206,6 +206,7 @@ async def test_variables_for_another_database(
                 assert await opened.scalar(sa.select(sa.func.current_schema())) == expected
     finally:
         await database.close()
+        monkeypatch.delenv(variable)  # the connection that drops the database would read it
 
 
 async def test_database_name_with_a_percent_sign(server):
