@@ -493,6 +493,7 @@ class EventBus:
         retry: Retry | None = None,
         transport: str | None = None,
         deduplicate: bool = False,
+        timeout: float | None = None,
     ) -> HandlerSubscription:
         """Subscribe a handler. Delivery begins at `start`, or now if the bus is running.
 
@@ -508,6 +509,8 @@ class EventBus:
             transport: which of the route's transports delivers; the most durable by default.
             deduplicate: use the inbox on ``memory`` too, and so skip the ids that were handled.
                 They are recorded under the group, or else under the handler's name.
+            timeout: the seconds after which a call fails with `TimeoutError`. It replaces the
+                transport's ``handler_timeout``. A plain function's thread keeps running.
 
         Raises:
             BusStopped: the bus was stopped.
@@ -520,7 +523,7 @@ class EventBus:
             SubscribeUnsupported: the requested transport is publish-only.
             TransportNotFound: a transport name is unknown.
             TypeError: the handler has an unsupported parameter.
-            ValueError: ``concurrency`` or ``group`` is invalid.
+            ValueError: ``concurrency``, ``group`` or ``timeout`` is invalid.
         """
         if self._state in ("stopping", "stopped"):
             raise BusStopped
@@ -532,6 +535,7 @@ class EventBus:
             retry=retry,
             transport=transport,
             deduplicate=deduplicate,
+            timeout=timeout,
             forget=self._attachments.forget,
         )
         self._pipelines.check(subscription)
@@ -552,12 +556,17 @@ class EventBus:
         retry: Retry | None = None,
         transport: str | None = None,
         deduplicate: bool = False,
+        timeout: float | None = None,
     ) -> Callable[[_HandlerT], _HandlerT]:
         """Decorator form of `subscribe`. The function is returned unchanged."""
         # Validate now: a bare `@bus.on` passes the handler here and never calls `decorate`.
         wanted(pattern_or_type)
-        # A subclass that was written for an earlier release may override `subscribe` without it.
-        if_given = {} if deduplicate is False else {"deduplicate": deduplicate}
+        # A subclass that was written for an earlier release may override `subscribe` without these.
+        if_given: dict[str, Any] = {}
+        if deduplicate is not False:
+            if_given["deduplicate"] = deduplicate
+        if timeout is not None:
+            if_given["timeout"] = timeout
 
         def decorate(handler: _HandlerT) -> _HandlerT:
             self.subscribe(

@@ -14,6 +14,7 @@ from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
+from tidegate.backends.cleanup.django_connections import close_connections
 from tidegate.errors import RunFailed
 from tidegate.gateway.hosting.framework_views import SOURCE_THREAD_NAME
 
@@ -235,7 +236,7 @@ def _serve_requests(
     try:
         with ExitStack() as stack:
             stack.callback(_thread_slots.release)
-            stack.callback(_close_django_connections)
+            stack.callback(close_connections)
             stack.callback(leave_scope)
             stack.callback(getattr(source, "close", lambda: None))
             while (request := requests.get()) is not None:
@@ -275,11 +276,6 @@ def _resolve(future: asyncio.Future[Any], item: object, error: BaseException | N
         future.get_loop().call_soon_threadsafe(resolve)
 
 
-def _close_django_connections() -> None:
-    if (db := sys.modules.get("django.db")) and sys.modules["django.conf"].settings.configured:
-        db.connections.close_all()
-
-
 @asynccontextmanager
 async def leave_request() -> AsyncIterator[None]:
     """Give this task its own ``sync_to_async`` thread, because the request's thread exits.
@@ -298,5 +294,5 @@ async def leave_request() -> AsyncIterator[None]:
         yield
     finally:
         if (executor := threads.pop(context, None)) is not None:
-            executor.submit(_close_django_connections)
+            executor.submit(close_connections)
             executor.shutdown(wait=False)

@@ -21,15 +21,17 @@ from tidegate.events.consume.handler_subscription import decode_event
 from tidegate.events.consume.handlers import bind_arguments, is_async
 from tidegate.events.consume.pipelines import deliver_to, get_inbox_group
 from tidegate.events.consume.retry import Retry
+from tidegate.events.consume.runner import ThreadRunner
 from tidegate.events.consume.subscriptions import find_transport
 from tidegate.events.consume.threads import DaemonThreads, running_loop
+from tidegate.events.consume.time_limit import TimeLimit, limit_async
 from tidegate.events.dlq import dead_letter, deduplication_id, describe_error
 from tidegate.events.model.patterns import Pattern
 from tidegate.events.publish.publisher import NO_TX, Options, SendResult, check_sync_tx
 from tidegate.events.transports.base import Frame
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from tidegate.events.consume.handler_subscription import HandlerSubscription
     from tidegate.events.model.envelope import Envelope
@@ -291,16 +293,21 @@ class InterceptedBus:
 
         call = bind_arguments(subscription.handler, with_tx=True)
         session = self._create_session(subscription)
+        timeout = subscription.timeout
+        if is_async(subscription.handler):
+            async with session, session.begin():
+                await transactional.await_handler(limit_async(call, timeout), envelope, session)
+            return
+        limit = None if timeout is None else TimeLimit(timeout)
+        if limit is not None:
+            call = partial(limit.call_handler, call)
 
         def run_in_thread() -> None:
             with session, session.begin():
                 transactional.call_handler(call, envelope, session)
 
-        if is_async(subscription.handler):
-            async with session, session.begin():
-                await transactional.await_handler(call, envelope, session)
-        else:
-            await self._threads.run(run_in_thread)
+        runner = ThreadRunner(subscription.handler, subscription.name, 1, self._threads)
+        await runner.run(run_in_thread, limit)
 
     def _create_session(self, subscription: HandlerSubscription) -> Any:
         from sqlalchemy.ext.asyncio import AsyncSession  # noqa: PLC0415 - needs an extra
@@ -320,12 +327,18 @@ class InterceptedBus:
 class _TestThreads(DaemonThreads):
     """Under Django, runs plain handlers in the test's thread, and so in its transaction."""
 
-    async def run(self, call: Callable[[], Any]) -> Any:
+    is_for_tests = True
+
+    async def run(self, call: Callable[[], Any], on_end: Sequence[Callable[[], None]] = ()) -> Any:
         if not _uses_django():
-            return await super().run(call)
+            return await super().run(call, on_end)
         from asgiref.sync import sync_to_async  # noqa: PLC0415 - comes with Django
 
-        return await sync_to_async(call)()
+        try:
+            return await sync_to_async(call)()
+        finally:
+            for callback in on_end:
+                callback()
 
 
 def _uses_django() -> bool:

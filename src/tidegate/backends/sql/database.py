@@ -95,6 +95,7 @@ class Database:
         url: a database URL with any driver or none; the async driver is chosen here.
         schema: the PostgreSQL schema of Tidegate's tables; by default the search path decides.
         allow_memory: accept in-memory SQLite, for a caller that never connects, such as a `Writer`.
+        idle_timeout: seconds after which MySQL ends an idle session; twice `TIMEOUT` by default.
         engine_options: passed to ``create_async_engine``.
 
     Attributes:
@@ -115,6 +116,7 @@ class Database:
         schema: str | None = None,
         *,
         allow_memory: bool = False,
+        idle_timeout: float | None = None,
         **engine_options: Any,
     ) -> None:
         try:
@@ -143,6 +145,7 @@ class Database:
             self.name = IN_MEMORY if in_memory else str(Path(self.name).resolve())
         self._configured_name = self.name
         self._options = engine_options
+        self._idle_timeout = idle_timeout or 2 * TIMEOUT
         self._engine: AsyncEngine | None = None
         self._opening: dict[Any, asyncio.TimerHandle] = {}
         self._sqlite_writer = GatedWriter()
@@ -340,8 +343,9 @@ class Database:
                 self._connector.abort(connection)
 
     def _build_connector(self) -> MySqlConnector | PostgresConnector:
-        is_mysql = self.dialect == "mysql"
-        return MySqlConnector(self.url, 2 * TIMEOUT) if is_mysql else PostgresConnector(self.url)
+        if self.dialect == "mysql":
+            return MySqlConnector(self.url, self._idle_timeout)
+        return PostgresConnector(self.url)
 
     def _create_engine(self) -> AsyncEngine:
         self.follow_test_database()

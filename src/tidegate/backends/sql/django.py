@@ -1,4 +1,4 @@
-"""Applies the SQL connection policy to Django's connections in handlers.
+"""Applies the SQL connection policy to Django's connections in handlers and callbacks.
 
 Django replaces a broken connection only between requests, and a worker has none.
 """
@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from asgiref.sync import sync_to_async
 from django import conf
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 _UNWRAPPED: Final = ("_commit", "_rollback", "_set_autocommit")
 _used: Final[ContextVar[set[_Guard] | None]] = ContextVar("tidegate.django", default=None)
 _async_guards: Final[WeakSet[_Guard]] = WeakSet()
+# A pool hands out the same connections for call after call, which need to be identified only once.
+_pooled_watches: Final[WeakKeyDictionary[Any, ConnectionWatch]] = WeakKeyDictionary()
 
 
 @contextmanager
@@ -59,15 +61,12 @@ async def guard_async_handler() -> AsyncIterator[None]:
 class _Guard:
     """An execute wrapper that watches one connection's statements while a handler runs."""
 
-    def __init__(self, wrapper: Any) -> None:
-        driver = wrapper.connection
+    def __init__(self, wrapper: Any, watch: ConnectionWatch) -> None:
         self._wrapper_id = id(wrapper)
         self._thread = threading.get_ident()
         self._handlers: set[int] = set()  # async ones share a connection
-        self.watch = ConnectionWatch(_get_watchdog(wrapper.alias), driver)
+        self.watch = watch
         self.failed = self._busy = False
-        with suppress(wrapper.Database.Error):
-            self.watch.identify(driver, driver)
 
     def __call__(self, execute: Callable[..., Any], *args: Any) -> Any:
         if (used := _used.get()) is None:
@@ -132,8 +131,37 @@ def _on_connect(connection: Any, **_: object) -> None:
     wrappers = connection.execute_wrappers
     wrappers[:] = [installed for installed in wrappers if not isinstance(installed, _Guard)]
     in_handler = _used.get() is not None and connection.alias in connections
-    if in_handler and connection.vendor in ("postgresql", "mysql"):
-        wrappers.insert(0, _Guard(connection))  # Django pops its own from the end
+    if not in_handler or connection.vendor not in ("postgresql", "mysql"):
+        return
+    is_pooled = connection.vendor == "postgresql" and getattr(connection, "pool", None)
+    watch = _check_pooled(connection) if is_pooled else _create_watch(connection)
+    if is_pooled and connection.connection.closed:
+        connection.close()  # the pool discards it
+        connection.connect()
+        return
+    wrappers.insert(0, _Guard(connection, watch))  # Django pops its own from the end
+
+
+def _create_watch(wrapper: Any) -> ConnectionWatch:
+    driver = wrapper.connection
+    watch = ConnectionWatch(_get_watchdog(wrapper.alias), driver)
+    with suppress(wrapper.Database.Error):
+        watch.identify(driver, driver)
+    return watch
+
+
+def _check_pooled(wrapper: Any) -> ConnectionWatch:
+    """Return a connection's watch. If it broke in the pool, psycopg now reports it as closed."""
+    driver = wrapper.connection
+    watch = _pooled_watches.get(driver)
+    if watch is None:
+        watch = _pooled_watches[driver] = _create_watch(wrapper)
+    elif watch.outdated:
+        driver.close()
+    elif watch.needs_ping():
+        with watch:
+            wrapper.is_usable()
+    return watch
 
 
 def _replace_broken() -> list[_Guard]:

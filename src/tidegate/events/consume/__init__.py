@@ -4,8 +4,8 @@
 `subscriptions` attaches it to the transports. Then, for each event:
 
 1. `dispatch` runs it after the earlier events of its key, with limited concurrency.
-2. `pipelines` decodes it, and passes it through the inbox and the middleware to the handler. A
-   synchronous handler runs in one of the `threads`.
+2. `pipelines` decodes it, and passes it through the inbox and the middleware to the handler. The
+   `runner` calls a synchronous handler in one of the `threads`. `time_limit` enforces ``timeout``.
 
 If the handler raises, the policy in `retry` gives the delay. The transport decides who retries:
 

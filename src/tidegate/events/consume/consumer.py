@@ -147,7 +147,8 @@ class Consumer:
     Args:
         spec: the subscription.
         deliver: its handler.
-        handler_timeout: seconds allowed for one attempt; 0 for no limit.
+        handler_timeout: seconds allowed for one attempt; 0 for no limit. A ``timeout`` in ``spec``
+            replaces it.
         outcomes: counts ``handled``, ``failed`` and ``dead``.
         wake: called when `demand` may have grown.
 
@@ -176,12 +177,12 @@ class Consumer:
         self.free_messages = _MAX_MESSAGES + spec.concurrency
         self.free_bytes = _MAX_BYTES
         self.outcomes = outcomes
-        self.health = HandlerHealth(spec.name, handler_timeout)
+        self.health = HandlerHealth(spec.name, spec.timeout or handler_timeout)
         self.warn = self.health.warn
         self._spec = spec
         self._deliver = deliver
         self._retry = spec.retry or Retry()
-        self._timeout = handler_timeout
+        self._timeout = handler_timeout if spec.timeout is None else 0.0
         self._wake = wake
         self._recording: set[asyncio.Future[None]] = set()
         self._isolation = asyncio.Semaphore()
@@ -228,7 +229,7 @@ class Consumer:
         message = cast("Message", frame.receipt)
         if message.due and (delay := message.due - monotonic()) > 0:
             raise _RetryLater(delay)
-        self.health.calls[message] = monotonic()
+        self.health.start_call(message, frame.envelope)
         try:
             if message.may_have_crashed:
                 await self._attempt_after_crash(frame, message)
@@ -240,7 +241,7 @@ class Consumer:
             self.warn(error)
             raise
         finally:
-            del self.health.calls[message]
+            self.health.end_call(message)
             self._wake()
         if monotonic() >= self._yield_at:
             # Handlers that never suspend would starve acknowledgements and heartbeats.

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.health import Problems, RecentError
 from tidegate.errors import DatabaseUnavailable, InboxInProgress, TidegateError
+
+if TYPE_CHECKING:
+    from tidegate.events.model.envelope import Envelope
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _WARNING_INTERVAL: Final = 30.0
@@ -19,19 +23,29 @@ class InboxUnavailable(DatabaseUnavailable):
 
 
 class HandlerHealth:
-    """The state of one subscription. A call is stuck one minute after its ``timeout``, if any.
-
-    Attributes:
-        calls: the monotonic start time of each running call.
-    """
+    """The state of one subscription. A call is stuck one minute after its ``timeout``, if any."""
 
     def __init__(self, name: str, timeout: float = 0.0) -> None:
-        self.calls: dict[object, float] = {}
+        self._starts: dict[object, float] = {}  # the monotonic start time of each running call
+        self._unreported: dict[object, Envelope] = {}  # those not logged as stuck, oldest first
+        self._has_timer = False  # whether `_log_stuck_calls` is scheduled
         self._name = name
         self._limit = timeout + _STUCK_SECONDS
         self._own = RecentError()
         self._inbox = RecentError()
         self._warn_at = 0.0
+
+    def start_call(self, call: object, envelope: Envelope) -> None:
+        """Watch a call, which any hashable object identifies, until `end_call`."""
+        self._starts[call] = monotonic()
+        self._unreported[call] = envelope
+        if not self._has_timer:
+            self._log_stuck_calls()
+
+    def end_call(self, call: object) -> float | None:
+        """Return when a call started, or ``None`` if it never did."""
+        self._unreported.pop(call, None)
+        return self._starts.pop(call, None)
 
     def warn(self, error: BaseException) -> None:
         """Record why the subscription is waiting, and log it at most twice a minute."""
@@ -47,6 +61,22 @@ class HandlerHealth:
         now = monotonic()
         problem = self._own.problem
         inbox = self._inbox.problem
-        if (seconds := now - min(self.calls.copy().values(), default=now)) > self._limit:
+        if (seconds := now - min(self._starts.copy().values(), default=now)) > self._limit:
             problem = problem or f"A call has been stuck for {seconds:.0f} s."
         return {f"handler {self._name}": problem} | ({"inbox": inbox} if inbox else {})
+
+    def _log_stuck_calls(self) -> None:
+        """Log each stuck call once, and run again when the next one would be stuck."""
+        self._has_timer = False
+        for call, envelope in list(self._unreported.items()):
+            seconds = monotonic() - self._starts[call]
+            if seconds < self._limit:
+                asyncio.get_running_loop().call_later(self._limit - seconds, self._log_stuck_calls)
+                self._has_timer = True
+                return
+            del self._unreported[call]
+            _LOG.warning(
+                "Handler %s has not returned for %.0f s from %s %a, and later events may wait "
+                "behind it. If it is stuck, give its network calls a timeout, or pass timeout=.",
+                *(self._name, seconds, envelope.type, envelope.id),
+            )

@@ -18,6 +18,7 @@ from tidegate.events.consume.handlers import (
     name_of,
 )
 from tidegate.events.consume.retry import Retry
+from tidegate.events.consume.time_limit import check_timeout
 from tidegate.events.model.declaration import Declaration, declaration_of, declaration_of_type
 from tidegate.events.model.envelope import DLQ_PREFIX, check_group, check_type
 from tidegate.events.model.patterns import Pattern, is_pattern
@@ -51,6 +52,7 @@ class HandlerSubscription:
         retry: Retry | None,
         transport: str | None = None,
         deduplicate: bool = False,
+        timeout: float | None = None,
         forget: Callable[[HandlerSubscription], None],
     ) -> None:
         if isinstance(handler, type):
@@ -69,6 +71,7 @@ class HandlerSubscription:
                 f"deduplicate must be True or False, not {deduplicate!r:.80}. It compares event "
                 "ids, which you can choose with publish(id=...)."
             )
+        check_timeout(timeout)
         if group is not None:
             check_group(group)
         self.pattern, self._declaration = wanted(events)
@@ -80,6 +83,7 @@ class HandlerSubscription:
         self.retry = retry
         self.transport = transport
         self.deduplicate = deduplicate
+        self.timeout = timeout
         self.active = True
         self._forget = forget
         self._attached: list[TransportSubscription] = []

@@ -12,7 +12,10 @@ from types import CodeType, SimpleNamespace, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
 
 from tidegate._internal.annotations import read_annotations, read_signature
+from tidegate.backends.cleanup.django_connections import await_with_connections
 from tidegate.errors import InvalidConfig
+from tidegate.events.consume.runner import ThreadRunner
+from tidegate.events.consume.time_limit import TimeLimit, limit_async
 from tidegate.events.model.declaration import named_by
 from tidegate.events.model.envelope import Envelope
 
@@ -44,7 +47,9 @@ def is_async(function: Callable[..., Any]) -> bool:
     return any(map(inspect.iscoroutinefunction, _functions(function)))
 
 
-def build_caller(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope], Awaitable[Any]]:
+def build_caller(
+    handler: Handler, threads: DaemonThreads, timeout: float | None = None, concurrency: int = 1
+) -> Callable[[Envelope], Awaitable[Any]]:
     """Adapt a handler to an async function of the envelope. Sync handlers run in ``threads``.
 
     Raises:
@@ -53,33 +58,23 @@ def build_caller(handler: Handler, threads: DaemonThreads) -> Callable[[Envelope
     """
     bound = bind_arguments(handler)
     if is_async(handler):
-        return partial(_await_with_django, bound) if "django.db" in sys.modules else bound
+        bound = limit_async(bound, timeout)
+        return partial(await_with_connections, bound) if "django.db" in sys.modules else bound
+    runner = ThreadRunner(handler, name_of(handler), concurrency, threads)
 
     async def call(envelope: Envelope) -> None:
-        result = await threads.run(partial(_call_in_thread, bound, envelope))
+        limit = None if timeout is None else TimeLimit(timeout)
+        function = bound if limit is None else partial(limit.call_handler, bound)
+        result = await runner.run(partial(function, envelope), limit)
+        if result is None:
+            return
         if inspect.isawaitable(result):
             # A plain function that returns a coroutine, such as a lambda.
-            await result
+            await (result if limit is None else limit.await_handler(result))
         elif inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise _yields(handler)  # a decorator hid the generator
 
     return call
-
-
-def _call_in_thread(handler: Handler, envelope: Envelope) -> Any:
-    if "django.db" not in sys.modules:
-        return handler(envelope)
-    from tidegate.backends.sql.django import guard_handler  # noqa: PLC0415 - needs Django
-
-    with guard_handler():
-        return handler(envelope)
-
-
-async def _await_with_django(handler: Handler, envelope: Envelope) -> Any:
-    from tidegate.backends.sql.django import guard_async_handler  # noqa: PLC0415 - needs Django
-
-    async with guard_async_handler():
-        return await handler(envelope)
 
 
 def find_event_classes(handler: Handler) -> dict[str, Declaration]:

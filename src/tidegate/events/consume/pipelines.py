@@ -105,8 +105,10 @@ class Pipelines:
         transport = self._transports[name]
         retry = subscription.retry or Retry()
         needed = retry.longest() + max((relay.retry_window for relay in self._relays), default=0)
+        attempt_seconds = subscription.timeout or 0.0
         if isinstance(transport, ConsumerTransport):
-            needed += (retry.attempts or 1) * transport.attempt_timeout
+            attempt_seconds += transport.attempt_timeout
+        needed += (retry.attempts or 1) * attempt_seconds
         if self._config.inbox.retention <= needed:
             raise InboxRetentionTooShort(self._config.inbox.retention, needed)
 
@@ -119,7 +121,7 @@ class Pipelines:
         call = None
         if url and self.is_transactional(subscription):
             inbox = await self._open_inbox(url, subscription, name)
-            call = await inbox.transactional.wrap(subscription.handler, group)
+            call = await inbox.transactional.wrap(subscription, group)
         elif url and subscription.deduplicate and not has_receipts:
             inbox = await self._open_inbox(url, subscription, name)
             middlewares = in_order([*middlewares, inbox.waiting_lease(group)])
@@ -177,7 +179,9 @@ def deliver_to(
     ``middlewares`` is ordered outermost first. Synchronous handlers run in ``threads``. ``call``
     replaces the direct handler call.
     """
-    call = call or build_caller(subscription.handler, threads)
+    call = call or build_caller(
+        subscription.handler, threads, subscription.timeout, subscription.concurrency
+    )
     decode = subscription.decode
     name = subscription.name
     group = subscription.group

@@ -199,6 +199,7 @@ class Attachments:
                     concurrency=subscription.concurrency,
                     retry=subscription.retry,
                     will_retry=retry_log,
+                    timeout=subscription.timeout,
                 )
                 deliver = await self._deliver_to(subscription, name)
                 await subscription.attach(await self._transports[name].subscribe(spec, deliver))

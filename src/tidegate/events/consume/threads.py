@@ -6,13 +6,18 @@ import asyncio
 import contextvars
 import inspect
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import wait
+from itertools import count
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 
+from tidegate.backends.cleanup.django_connections import close_connections
+
 _IDLE_SECONDS: Final = 10.0
 """A thread exits after this many idle seconds."""
+
+_thread_numbers: Final = count(1)
 
 _ResultT = TypeVar("_ResultT")
 _Done = Callable[[Any, BaseException | None], None]
@@ -66,20 +71,28 @@ class DaemonThreads:
     Threads from `concurrent.futures` would delay process exit.
     """
 
+    is_for_tests = False
+    """Whether handlers use a test's own Flask context and sessions, which must stay open."""
+
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._idle: list[SimpleQueue[_Job]] = []
-        self._started = 0
 
-    async def run(self, call: Callable[[], Any]) -> Any:
+    async def run(self, call: Callable[[], Any], on_end: Sequence[Callable[[], None]] = ()) -> Any:
         """Call a function in a thread, with the caller's context variables.
 
-        On cancellation the function keeps running and its result is discarded.
+        On cancellation the function keeps running and its result is discarded. Even then, the
+        callbacks in ``on_end`` are called once the thread is free.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[tuple[Any, BaseException | None]] = loop.create_future()
 
+        def end() -> None:
+            for callback in on_end:
+                callback()
+
         def settle(value: Any, error: BaseException | None) -> None:
+            end()
             if not future.done():
                 future.set_result((value, error))
             else:
@@ -89,9 +102,14 @@ class DaemonThreads:
             try:
                 loop.call_soon_threadsafe(settle, value, error)
             except RuntimeError:  # the loop is closed
+                end()
                 _discard_result(value)
 
-        self._take().put((contextvars.copy_context(), call, done))
+        try:
+            self._take().put((contextvars.copy_context(), call, done))
+        except RuntimeError:  # no thread could be started
+            end()
+            raise
         try:
             value, error = await future
         except asyncio.CancelledError:
@@ -107,8 +125,7 @@ class DaemonThreads:
         with self._lock:
             if self._idle:
                 return self._idle.pop()
-            self._started += 1
-            name = f"tidegate-handler-{self._started}"
+        name = f"tidegate-handler-{next(_thread_numbers)}"
         jobs: SimpleQueue[_Job] = SimpleQueue()
         threading.Thread(target=self._work, args=(jobs,), name=name, daemon=True).start()
         return jobs
@@ -121,7 +138,7 @@ class DaemonThreads:
                 with self._lock:
                     if jobs in self._idle:
                         self._idle.remove(jobs)
-                        return
+                        break
                 continue  # just claimed by `_take`, so a job is coming
             value = None
             error = None
@@ -133,6 +150,7 @@ class DaemonThreads:
                 self._idle.append(jobs)
             done(value, error)
             del context, call, done, value, error
+        close_connections()
 
 
 def _discard_result(value: Any) -> None:

@@ -40,14 +40,10 @@ class Inbox:
     ) -> None:
         self._config = config.inbox
         self._database = BackgroundDatabase(url, config.database.schema, max_overflow=-1)
-        # The concurrency of the handlers bounds the number of connections.
-        self._handler_database = Database(
-            url, config.database.schema, pool_size=16, max_overflow=-1, isolation_level=None
-        )
         self._renewal_database = Database(url, config.database.schema, poolclass=sa.NullPool)
         self._store = InboxStore(self._database, config.inbox.processing_lease)
         self.transactional = TransactionalInbox(
-            self._handler_database, session_factory, config.inbox.lock_timeout, threads
+            url, config.database.schema, session_factory, config.inbox.lock_timeout, threads
         )
         self._leases: dict[str, LeaseInbox] = {}
         self._writers: list[asyncio.Task[None]] = []

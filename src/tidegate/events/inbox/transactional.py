@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import math
 from collections import deque
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -22,7 +22,10 @@ from tidegate.backends.sql.watchdog import SILENT
 from tidegate.errors import EventBusError, InboxInProgress, InvalidConfig
 from tidegate.events.consume.consumer import InboxUnavailable
 from tidegate.events.consume.handlers import bind_arguments, is_async
+from tidegate.events.consume.runner import ThreadRunner
+from tidegate.events.consume.time_limit import TimeLimit, limit_async
 from tidegate.events.dlq import deduplication_id
+from tidegate.events.inbox.abort import AbortableCall
 from tidegate.events.inbox.store import InboxStore, storable
 
 if TYPE_CHECKING:
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.orm import SessionTransaction
 
+    from tidegate.events.consume.handler_subscription import HandlerSubscription
     from tidegate.events.consume.handlers import Handler
     from tidegate.events.consume.threads import DaemonThreads
     from tidegate.events.model.envelope import Envelope
@@ -60,6 +64,8 @@ _SHUTDOWN_STATE: Final = "57P01"
 _FULL_STATE: Final = "53100"
 _FULL_ARGS: Final = ((1021,), (1114,))  # disk, table
 _EXCUSED_LOSSES: Final = 3
+# MySQL ends an async handler's session after this idle time, so a frozen worker loses its locks.
+_MYSQL_IDLE_SECONDS: Final = 600.0
 _OWNED_BY_INBOX: Final = (
     "A handler must not commit or roll back tx. Return to commit, raise to roll back, "
     "or use tx.begin_nested() for a savepoint."
@@ -71,13 +77,19 @@ class TransactionalInbox:
 
     def __init__(
         self,
-        database: Database,
+        url: str,
+        schema: str | None,
         session_factory: Callable[[], Any] | None,
         lock_timeout: float,
         threads: DaemonThreads,
     ) -> None:
-        self._database = database
-        self._store = InboxStore(database, lease=0)  # the row lock takes the place of a lease
+        # The concurrency of the handlers bounds the number of connections.
+        self._create_pool = partial(
+            Database, url, schema, pool_size=16, max_overflow=-1, isolation_level=None
+        )
+        self._database = self._create_pool(idle_timeout=_MYSQL_IDLE_SECONDS)
+        self._pools = {_MYSQL_IDLE_SECONDS: self._database}  # by their idle timeout
+        self._store = InboxStore(self._database, lease=0)  # the row lock takes a lease's place
         self._session_factory = session_factory
         self._lock_timeout = lock_timeout
         self._threads = threads
@@ -86,25 +98,44 @@ class TransactionalInbox:
         # The group and event id of each attempt that met a lost connection or a full database.
         self._losses: deque[tuple[str, str]] = deque(maxlen=4096)
 
-    async def wrap(self, handler: Handler, group: str) -> Callable[[Envelope], Awaitable[None]]:
-        """Check the session factory, and return a function that delivers to ``handler``."""
+    async def wrap(
+        self, subscription: HandlerSubscription, group: str
+    ) -> Callable[[Envelope], Awaitable[None]]:
+        """Check the session factory, and return a function that delivers to the handler."""
+        handler = subscription.handler
+        timeout = subscription.timeout
         call = bind_arguments(handler, with_tx=True)
         group = storable(group)
-        factory = self._choose_factory(AsyncSession if is_async(handler) else Session)
+        factory = self._choose_factory(AsyncSession if is_async(handler) else Session, timeout)
         async with asyncio.timeout(TIMEOUT):
             if is_async(handler):
                 async with factory() as session:
                     await session.run_sync(self._check)
-                return partial(self._handle_async, factory, call, group)
+                return partial(self._handle_async, factory, limit_async(call, timeout), group)
             await self._threads.run(lambda: self._check(factory()))
+        runner = ThreadRunner(handler, subscription.name, subscription.concurrency, self._threads)
+
         # One thread owns the whole transaction, because a cancellation cannot stop the handler.
-        return lambda event: self._threads.run(partial(self._handle, factory, call, group, event))
+        async def deliver(envelope: Envelope) -> None:
+            if timeout is None:
+                await runner.run(partial(self._handle, factory, call, group, envelope), None)
+                return
+            limit = TimeLimit(timeout)
+            abortable = AbortableCall(partial(limit.call_handler, call))
+            try:
+                await runner.run(partial(self._handle, factory, abortable, group, envelope), limit)
+            except TimeoutError:
+                with suppress(TimeoutError):  # SQLite first finishes the running statement
+                    await asyncio.wait_for(self._threads.run(abortable.abort), self._lock_timeout)
+                raise
+
+        return deliver
 
     async def close(self) -> None:
         """Close the handlers' connections."""
         if self._sync_engine is not None:
             self._sync_engine.dispose()
-        for database in self._database, *self._accounts.values():
+        for database in *self._pools.values(), *self._accounts.values():
             await database.close()
 
     async def _handle_async(
@@ -214,7 +245,7 @@ class TransactionalInbox:
                     raise
             raise InboxUnavailable(f"Cannot use the inbox in {self._database}: {reason}") from error
 
-    def _choose_factory(self, kind: type) -> Callable[[], Any]:
+    def _choose_factory(self, kind: type, timeout: float | None) -> Callable[[], Any]:
         if self._session_factory is not None:
             session = self._session_factory()
             if isinstance(session, kind):
@@ -225,10 +256,19 @@ class TransactionalInbox:
                     "Pass SQLAlchemy's async_sessionmaker(engine) or sessionmaker(engine)."
                 )
         if kind is AsyncSession:
-            return async_sessionmaker(self._database.engine)
+            return async_sessionmaker(self._choose_pool(timeout).engine)
         if self._sync_engine is None:
             self._sync_engine = self._database.create_sync_engine()
         return sessionmaker(self._sync_engine)
+
+    def _choose_pool(self, timeout: float | None) -> Database:
+        """Return a pool whose sessions may be idle for longer than a handler's ``timeout``."""
+        if timeout is None or self._database.dialect != "mysql":
+            return self._database
+        idle_timeout = max(_MYSQL_IDLE_SECONDS, timeout + TIMEOUT)
+        if idle_timeout not in self._pools:
+            self._pools[idle_timeout] = self._create_pool(idle_timeout=idle_timeout)
+        return self._pools[idle_timeout]
 
     def _check(self, session: Session) -> None:
         database = self._database

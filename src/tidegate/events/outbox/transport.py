@@ -280,11 +280,13 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     @read_only_work
     async def run_sync(self, check: Callable[[sa.Connection], None]) -> None:
-        """Call a function that only reads, with a connection of the running transport.
+        """Call a function that only reads, with a connection. Do nothing unless started.
 
         Raises:
             DatabaseUnavailable: connecting or a statement failed.
         """
+        if not self._running:  # under `InterceptedBus`, no `stop` would close the pool
+            return
         async with self._database.connect() as connection:
             await connection.run_sync(check)
 

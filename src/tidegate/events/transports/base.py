@@ -135,6 +135,7 @@ class SubscriptionSpec(msgspec.Struct, frozen=True, kw_only=True):
         concurrency: the maximum number of concurrent calls. Calls for one key never overlap.
         retry: the retry policy; ``None`` for the transport's default.
         will_retry: called for each failed attempt that another will follow. The bus logs those.
+        timeout: the seconds after which the bus fails a call. It replaces a transport's own limit.
     """
 
     pattern: str
@@ -144,6 +145,7 @@ class SubscriptionSpec(msgspec.Struct, frozen=True, kw_only=True):
     concurrency: int = 1
     retry: Retry | None = None
     will_retry: OnRetry = lambda *_: None
+    timeout: float | None = None
 
 
 class TransportSubscription(Protocol):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Self
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
+from tidegate.backends.cleanup.django_connections import call_like_a_view
 from tidegate.errors import AccessDenied, BrokerUnavailable
 from tidegate.gateway.access.api_keys import ApiKeys
 from tidegate.gateway.access.credentials import bearer_of, cookie_of, ticket_of
@@ -274,7 +275,8 @@ async def _call_authorize(authorize: Authorize, request: Request, channels: Sequ
                 grant = authorize(request, channels)
             else:
                 try:
-                    grant = await asyncio.to_thread(authorize, request, channels)
+                    call = partial(authorize, request, channels)
+                    grant = await asyncio.to_thread(call_like_a_view, call)
                 except RuntimeError as error:
                     if not str(error).startswith(_NO_LOOP):
                         raise

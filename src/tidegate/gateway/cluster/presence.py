@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from tidegate.backends.cleanup.django_connections import await_with_connections
 from tidegate.errors import BrokerUnavailable, InvalidChannelName, InvalidEvent, UnknownNamespace
 from tidegate.gateway.cluster.base import USER_GROUP, Member, Membership
 from tidegate.gateway.names import checked_name
@@ -164,7 +165,7 @@ class PresenceTracker:
             async with asyncio.timeout(_CALLBACK_SECONDS):
                 result = callback(name)
                 if inspect.isawaitable(result):
-                    await result
+                    await await_with_connections(lambda: result)
         except (Exception, asyncio.CancelledError):
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise

@@ -10,6 +10,8 @@ import sys
 from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate.backends.cleanup.dbapi import is_connection
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -68,22 +70,13 @@ def _omit_connections(value: Any) -> Any:
     """
     if type(value) is dict:
         items = value.copy()  # another thread may change it meanwhile
-        kept = {key: item for key, item in items.items() if not _is_connection(item)}
+        kept = {key: item for key, item in items.items() if not is_connection(item)}
         return value if len(kept) == len(items) else kept
-    if type(value) is list and any(map(_is_connection, value)):
-        return [item for item in value if not _is_connection(item)]
+    if type(value) is list and any(map(is_connection, value)):
+        return [item for item in value if not is_connection(item)]
     return value
 
 
 def _belongs_to_thread(value: object) -> bool:
     classes = {(str(kind.__module__).split(".")[0], kind.__name__) for kind in type(value).__mro__}
-    return _is_connection(value) or not classes.isdisjoint(_CONTEXT_CLASSES)
-
-
-def _is_connection(value: object) -> bool:
-    """Recognize a DB-API connection or cursor, and SQLAlchemy's sessions and connections."""
-    kind = type(value)  # the object itself may be a lazy proxy, which a lookup would evaluate
-    if hasattr(kind, "execute") and hasattr(kind, "fetchone"):
-        return True
-    runs_sql = hasattr(kind, "cursor") or hasattr(kind, "execute")
-    return runs_sql and hasattr(kind, "commit") and hasattr(kind, "rollback")
+    return is_connection(value) or not classes.isdisjoint(_CONTEXT_CLASSES)

@@ -83,7 +83,7 @@ class Worker:
         remove: Callable[[], None],
     ) -> None:
         self._context = copy_context()  # handlers inherit the context of their subscription
-        self.health = HandlerHealth(spec.name)
+        self.health = HandlerHealth(spec.name, spec.timeout or 0.0)
         self._spec = spec
         self._deliver = deliver
         self._store = store
@@ -388,7 +388,7 @@ class Worker:
             async with self._turn(frame.envelope.key):
                 if self._may_start(job):
                     job.state = "running"
-                    self.health.calls[job.id] = monotonic()
+                    self.health.start_call(job.id, frame.envelope)
                     await self._deliver(frame, job.attempts + 1)
                     job.state = "done"
         except (KeyboardInterrupt, SystemExit, GeneratorExit):
@@ -399,7 +399,7 @@ class Worker:
                 raise  # interrupted by shutdown
             self._fail(job, frame, error)
         finally:
-            if (started := self.health.calls.pop(job.id, None)) is not None:
+            if (started := self.health.end_call(job.id)) is not None:
                 self._warn_if_lease_expired(frame, lease_id, monotonic() - started)
 
     def _warn_if_lease_expired(self, frame: Frame, lease_id: str, seconds: float) -> None:

@@ -1,0 +1,76 @@
+"""Replaces and returns Django's connections around handlers and callbacks."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from tidegate.backends.cleanup.dbapi import is_in_transaction
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+_T = TypeVar("_T")
+
+
+def call_with_connections(call: Callable[[], _T]) -> _T:
+    """Replace this thread's broken connections, call a function, and return the pooled ones."""
+    if "django.db" not in sys.modules:
+        return call()
+    from tidegate.backends.sql.django import guard_handler  # noqa: PLC0415 - needs Django
+
+    try:
+        with guard_handler():
+            return call()
+    finally:
+        _return_pooled()
+
+
+async def await_with_connections(function: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
+    """Replace the broken connections of ``sync_to_async``'s thread, and await a function."""
+    if "django.db" not in sys.modules:
+        return await function(*arguments)
+    from tidegate.backends.sql.django import guard_async_handler  # noqa: PLC0415 - needs Django
+
+    async with guard_async_handler():
+        return await function(*arguments)
+
+
+def call_like_a_view(call: Callable[[], _T]) -> _T:
+    """Also apply ``CONN_MAX_AGE``, for a thread that lives as long as the event loop."""
+    try:
+        return call_with_connections(call)
+    finally:
+        for wrapper in _list_closable():
+            if wrapper.autocommit:
+                with suppress(Exception):
+                    wrapper.close_if_unusable_or_obsolete()
+
+
+def close_connections() -> None:
+    """Close the connections of an exiting thread. Otherwise only the garbage collector would."""
+    for wrapper in _list_closable():
+        with suppress(Exception):
+            wrapper.close()
+
+
+def _return_pooled() -> None:
+    for wrapper in _list_closable():
+        is_pooled = wrapper.settings_dict["OPTIONS"].get("pool")
+        # With autocommit off, a later call may commit the transaction.
+        if is_pooled and (wrapper.autocommit or not is_in_transaction(wrapper.connection)):
+            with suppress(Exception):  # a lost connection must not replace the call's outcome
+                wrapper.close()
+
+
+def _list_closable() -> list[Any]:
+    """Return this thread's open connections, except those inside ``atomic()``."""
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    return [
+        wrapper
+        for wrapper in connections.all(initialized_only=True)
+        if wrapper.connection is not None and not wrapper.in_atomic_block
+    ]

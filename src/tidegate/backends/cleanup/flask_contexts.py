@@ -1,0 +1,140 @@
+"""Gives each call of a plain handler its own Flask application context.
+
+Handlers inherit the context in which their bus started. Flask-SQLAlchemy has one session for each
+context, which concurrent calls must not share.
+
+A teardown discards uncommitted writes. So a context that has such writes is kept for the handler's
+next call, and ends with the inherited context at the latest.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections import deque
+from contextvars import Context, copy_context
+from typing import Any, Final
+
+from tidegate.backends.cleanup.dbapi import (
+    has_uncommitted_writes,
+    is_connection,
+    is_driver_connection,
+)
+from tidegate.backends.cleanup.transactions import has_writes
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_OUR_PREFIX: Final = "_tidegate"  # of names in `g`
+_KEPT: Final = "_tidegate_kept"  # in the inherited `g`: the kept contexts, by id() of the handler
+
+
+class CallContext:
+    """An application context that one call at a time uses. After `close`, it can open another."""
+
+    def __init__(self, handler: object, name: str, inherited_g: Any) -> None:
+        self._handler = handler  # while it is referenced, no other handler can have its id()
+        self._name = name
+        self._inherited_g = inherited_g
+        self._app_context: Any = None
+        # Flask can pop a context only under the variables with which it was pushed.
+        self._variables = Context()
+        self._copied: dict[str, Any] = {}  # from the inherited `g`
+        self._transactions: set[Any] = set()  # SQLAlchemy's open sessions and connections
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has been entered, and not closed since."""
+        return self._app_context is not None
+
+    def enter(self) -> None:
+        """Make this the current context. The caller's context variables must be its own copy."""
+        if not self.is_open:
+            self._open()
+        for variable, value in self._variables.items():
+            if value is self._app_context:
+                variable.set(value)
+
+    def check_for_writes(self, begun: list[Any]) -> bool:
+        """Add a call's open transactions, and return whether `close` could discard a write."""
+        known = self._transactions.union(begun)
+        self._transactions = {owner for owner in known if owner.in_transaction()}
+        if any(map(has_writes, self._transactions)):
+            return True
+        drivers = filter(is_driver_connection, vars(self._app_context.g).values())
+        return any(map(has_uncommitted_writes, drivers))
+
+    def close(self, error: BaseException | None) -> None:
+        """Run the application's teardown functions."""
+        app_context = self._app_context
+        self._app_context = None
+        self._transactions = set()
+        # Teardown functions close what they find in `g`, but other calls need the inherited values.
+        for name, value in self._copied.items():
+            if hasattr(type(value), "close") and app_context.g.get(name) is value:
+                app_context.g.pop(name)
+        try:
+            self._variables.run(app_context.pop, error)
+        except Exception:  # noqa: BLE001 - a retry would repeat a call that has succeeded
+            _LOG.exception("A teardown function of Flask failed after handler %s.", self._name)
+
+    def _open(self) -> None:
+        app_context = sys.modules["flask"].current_app.app_context()
+        self._variables = copy_context()
+        self._variables.run(app_context.push)
+        self._copied = {
+            name: value
+            for name, value in vars(self._inherited_g).copy().items()
+            if not name.startswith(_OUR_PREFIX) and not is_connection(value)
+        }
+        vars(app_context.g).update(self._copied)
+        self._app_context = app_context
+
+
+class CallContexts:
+    """The contexts of one handler. There are never more than it has had concurrent calls.
+
+    Create it under the context that the handler inherits.
+    """
+
+    def __init__(self, handler: object, name: str) -> None:
+        self._handler = handler
+        self._name = name
+        self._inherited_g = _find_g()
+        self._closed: list[CallContext] = []
+
+    def take(self) -> CallContext | None:
+        """Return the context that was kept longest, a closed one, or ``None`` if none is needed."""
+        # A middleware may have pushed a context for this event, and commit in it after the call.
+        if self._inherited_g is None or _find_g() is not self._inherited_g:
+            return None
+        if kept := _get_kept(self._inherited_g).get(id(self._handler)):
+            return kept.popleft()
+        if self._closed:
+            return self._closed.pop()
+        return CallContext(self._handler, self._name, self._inherited_g)
+
+    def put_back(self, context: CallContext) -> None:
+        """Store a context whose call has ended."""
+        if not context.is_open:
+            self._closed.append(context)
+            return
+        kept = self._inherited_g.setdefault(_KEPT, {})
+        kept.setdefault(id(self._handler), deque()).append(context)
+        sys.modules["flask"].appcontext_tearing_down.connect(_close_kept)
+
+
+def _find_g() -> Any:
+    flask: Any = sys.modules.get("flask")
+    if not hasattr(flask, "g") or not flask.has_app_context():
+        return None
+    return flask.g._get_current_object()  # noqa: SLF001 - documented by Werkzeug
+
+
+def _get_kept(g: Any) -> dict[int, deque[CallContext]]:
+    kept: dict[int, deque[CallContext]] = g.get(_KEPT, {})
+    return kept
+
+
+def _close_kept(_app: object, exc: BaseException | None = None, **_: object) -> None:
+    for kept in list(_get_kept(_find_g()).values()):
+        while kept:
+            kept.popleft().close(exc)

@@ -1,0 +1,147 @@
+"""Notes the SQLAlchemy transactions that a call begins in its thread."""
+
+from __future__ import annotations
+
+import re
+import sys
+import threading
+from contextlib import suppress
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from weakref import WeakKeyDictionary, WeakSet
+
+from tidegate.backends.cleanup.dbapi import has_uncommitted_writes
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_T = TypeVar("_T")
+
+_READ: Final = re.compile(
+    r"[\s(]*(SELECT|WITH|SHOW|SET|PRAGMA|EXPLAIN|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE
+)
+_WRITE_AFTER_WITH: Final = re.compile(r"\)\s*(INSERT|UPDATE|DELETE|REPLACE|MERGE)\b", re.IGNORECASE)
+_FUNCTION_CALL: Final = re.compile(
+    r"\s*SELECT\s+[\w.`]+\((?!.*\bFROM\b)", re.IGNORECASE | re.DOTALL
+)
+
+
+class _ThreadState(threading.local):
+    transactions: Transactions | None = None  # of the running call
+
+
+_thread: Final = _ThreadState()
+_listening: Final[set[str]] = set()  # the modules whose classes have our listeners
+_listening_lock: Final = threading.Lock()
+_may_have_written: Final[WeakSet[Any]] = WeakSet()  # connections, until their next transaction
+
+
+class Transactions:
+    """The sessions and connections whose transactions one call has begun."""
+
+    def __init__(self) -> None:
+        # For each, whether a rollback would undo only this call's work. The keys are weak, because
+        # a handler may leave its sessions to the garbage collector.
+        self.begun: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+
+    def record(self, call: Callable[[], _T]) -> _T:
+        """Call a function. If it raises, roll back the transactions that it began."""
+        listen()
+        _thread.transactions = self
+        try:
+            return call()
+        except BaseException:
+            self._roll_back()
+            raise
+        finally:
+            _thread.transactions = None
+
+    def list_open(self) -> list[Any]:
+        """Return the sessions and connections whose transactions have not ended."""
+        if not self.begun:
+            return []
+        return [owner for owner in self.begun if owner.in_transaction()]
+
+    def _roll_back(self) -> None:
+        for owner in self.list_open():  # a session precedes its connections
+            if self.begun[owner]:
+                with suppress(Exception):  # a lost connection must not replace the call's error
+                    owner.rollback()
+
+
+def has_writes(owner: Any) -> bool:
+    """Return whether a session has unflushed changes, or a connection has uncommitted ones."""
+    if isinstance(owner, sys.modules["sqlalchemy.engine"].Connection):
+        if owner.invalidated:
+            return False
+        driver = owner.connection.dbapi_connection
+        return has_uncommitted_writes(driver, may_have_written=owner in _may_have_written)
+    if not owner.is_active:  # a flush has failed, and rolled back
+        return False
+    return bool(owner.new or owner.deleted) or any(map(owner.is_modified, owner.dirty))
+
+
+def listen() -> None:
+    """Add listeners to those of SQLAlchemy's classes that are imported. Idempotent."""
+    for (module, class_name), listeners in _LISTENERS.items():
+        if module in _listening or sys.modules.get(module) is None:
+            continue
+        target = getattr(import_module(module), class_name)  # waits for another thread's import
+        sqlalchemy = import_module("sqlalchemy")
+        # The bus itself needs no SQLAlchemy, so the application may have any version.
+        is_supported = hasattr(sqlalchemy.engine.Connection, "get_transaction")  # since 1.4
+        with _listening_lock:
+            if is_supported and module not in _listening:
+                for event, listener in listeners.items():
+                    sqlalchemy.event.listen(target, event, listener)
+            _listening.add(module)
+
+
+def _note_session(session: Any, transaction: Any) -> None:
+    if _thread.transactions is not None and transaction.parent is None:
+        _thread.transactions.begun[session] = True
+
+
+def _note_connection(connection: Any) -> None:
+    if _thread.transactions is not None:
+        _thread.transactions.begun[connection] = True
+        _may_have_written.discard(connection)
+
+
+def _note_join(session: Any, transaction: Any, connection: Any) -> None:
+    """A session and its connection roll back together, so spare both if either began earlier."""
+    if _thread.transactions is None or transaction.parent is not None:
+        return
+    begun = _thread.transactions.begun
+    if session not in begun:
+        if connection in begun:
+            begun[connection] = False
+    elif connection not in begun and not connection.in_nested_transaction():
+        begun[session] = False
+
+
+def _note_statement(connection: Any, _cursor: object, statement: str, *_: object) -> None:
+    if _thread.transactions is not None and _may_write(statement, connection.dialect.name):
+        _may_have_written.add(connection)
+
+
+def _may_write(statement: str, dialect: str) -> bool:
+    read = _READ.match(statement)
+    if read is None:
+        return True
+    if read[1].upper() == "WITH":
+        return _WRITE_AFTER_WITH.search(statement) is not None
+    has_stored_functions = dialect != "sqlite"
+    return has_stored_functions and _FUNCTION_CALL.match(statement) is not None
+
+
+_LISTENERS: Final[dict[tuple[str, str], dict[str, Callable[..., None]]]] = {
+    ("sqlalchemy.engine", "Engine"): {
+        "begin": _note_connection,
+        "after_cursor_execute": _note_statement,
+    },
+    ("sqlalchemy.orm", "Session"): {
+        "after_transaction_create": _note_session,
+        "after_begin": _note_join,
+    },
+}

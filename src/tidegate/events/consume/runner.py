@@ -1,0 +1,69 @@
+"""Runs one subscription's plain handler in threads, with the cleanup and the time limit."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+from tidegate._internal.clock import monotonic
+from tidegate.backends.cleanup.flask_contexts import CallContext, CallContexts
+from tidegate.backends.cleanup.handlers import HandlerCleanup
+from tidegate.events.consume.threads import DaemonThreads
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from tidegate.events.consume.time_limit import TimeLimit
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_MIN_THREADS: Final = 32
+_THREADS_PER_CALL: Final = 4
+_WARNING_INTERVAL: Final = 30.0
+
+
+class ThreadRunner:
+    """A call that times out keeps its thread, so the threads of calls with a limit are bounded."""
+
+    def __init__(
+        self, handler: object, name: str, concurrency: int, threads: DaemonThreads
+    ) -> None:
+        self._name = name
+        self._threads = threads
+        self._cleanup = HandlerCleanup(name, warn=not threads.is_for_tests)
+        self._contexts = CallContexts(handler, name)
+        self._context_threads: WeakKeyDictionary[CallContext, DaemonThreads] = WeakKeyDictionary()
+        self._max_threads = max(_MIN_THREADS, _THREADS_PER_CALL * concurrency)
+        self._free_threads = asyncio.Semaphore(self._max_threads)
+        self._warn_at = 0.0
+
+    def run(self, call: Callable[[], Any], limit: TimeLimit | None) -> Awaitable[Any]:
+        """Run ``call``. With a ``limit``, it must reach the handler through `call_handler`."""
+        if limit is None:
+            return self._run(call, [])
+        return self._run_with_limit(call, limit)
+
+    async def _run_with_limit(self, call: Callable[[], Any], limit: TimeLimit) -> Any:
+        if self._free_threads.locked() and monotonic() >= self._warn_at:
+            self._warn_at = monotonic() + _WARNING_INTERVAL
+            _LOG.warning(
+                "Handler %s is waiting for one of its %d threads, because calls that exceeded "
+                "their timeout are still running. Give its network calls their own timeouts.",
+                *(self._name, self._max_threads),
+            )
+        await self._free_threads.acquire()
+        return await limit.await_thread(self._run(call, [self._free_threads.release]))
+
+    def _run(self, call: Callable[[], Any], on_end: list[Callable[[], None]]) -> Awaitable[Any]:
+        threads = self._threads
+        context = None if threads.is_for_tests else self._contexts.take()
+        if context is not None:
+            # A teardown may also close the thread's `scoped_session`. If contexts shared threads,
+            # that session could have the writes for which another context was kept.
+            if context not in self._context_threads:
+                self._context_threads[context] = DaemonThreads()
+            threads = self._context_threads[context]
+            on_end.append(partial(self._contexts.put_back, context))
+        return threads.run(partial(self._cleanup.call, call, context), on_end)
