@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import DeclarativeBase, sessionmaker
 
 from tests.events.support import UserCreated
 from tidegate import EventBus, Live
@@ -233,3 +233,26 @@ def test_the_bus_of_live(tmp_path):
     live.bus.subscribe("order.paid", lambda number: 1 / number)
     with pytest.raises(ZeroDivisionError), InterceptedBus(live.bus), engine.begin() as tx:
         live.bus.publish_sync(paid(0), tx=tx)
+
+
+@pytest.mark.slow
+def test_successive_lifespans_of_live_on_postgresql(postgres_url):
+    class Base(DeclarativeBase):
+        pass
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id = sa.Column(sa.Integer, primary_key=True)
+
+    engine = sa.create_engine(postgres_url.replace("ql:", "ql+psycopg:", 1), poolclass=sa.NullPool)
+    live = Live(engine, routes=[{"pattern": "order.*", "transports": ["outbox", "memory"]}])
+    live.watch(Order, channel="orders")
+    app = FastAPI()
+    live.channels(app, "/live")(lambda: ["orders"])
+    Base.metadata.create_all(engine)
+    handled = []
+    live.bus.subscribe("order.paid", handled.append)
+    for number in 1, 2:
+        with InterceptedBus(live.bus), TestClient(app), engine.begin() as tx:
+            live.bus.publish_sync(paid(number), tx=tx)
+    assert handled == [1, 2]

@@ -1,0 +1,336 @@
+"""A plain handler's own SQLAlchemy sessions, with and without Flask."""
+
+import asyncio
+import io
+import sqlite3
+import threading
+from contextlib import closing
+
+import flask
+import pytest
+import sqlalchemy as sa
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import orm
+
+from tests.events.outbox.support import with_driver
+from tests.support.servers import eventually
+from tidegate import EventBus
+from tidegate.events import Middleware, RawEvent, Retry
+from tidegate.testing import InterceptedBus
+
+TWICE = Retry(attempts=2, base=0)
+INSERT = sa.text("INSERT INTO credit (number) VALUES (:number)")
+EACH_DATABASE = pytest.mark.parametrize(
+    "url",
+    ["sqlite", "postgres", pytest.param("mariadb", marks=pytest.mark.backends)],
+    indirect=True,
+)
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Credit(Base):
+    __tablename__ = "credit"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    number: orm.Mapped[int]
+
+
+@pytest.fixture
+def url(request, tmp_path):
+    kind = getattr(request, "param", "sqlite")
+    if kind == "postgres":
+        return with_driver(request.getfixturevalue("postgres_url"))
+    if kind == "mariadb":
+        return with_driver(request.getfixturevalue("mariadb").create_database())
+    return f"sqlite:///{tmp_path}/shop.db"
+
+
+@pytest.fixture
+def app(url):
+    app = flask.Flask("shop")
+    app.config["SQLALCHEMY_DATABASE_URI"] = url
+    return app
+
+
+@pytest.fixture
+def db(app):
+    return SQLAlchemy(app)
+
+
+@pytest.fixture(autouse=True)
+def engine(app, db):
+    with app.app_context():
+        engine = db.engine
+    Base.metadata.create_all(engine)
+    yield engine
+    engine.dispose()
+
+
+def read_numbers(engine):
+    with engine.connect() as connection:
+        return sorted(connection.scalars(sa.select(Credit.number)))
+
+
+def list_warnings(caplog):
+    return [message for message in caplog.messages if "returned with" in message]
+
+
+def fail_once(failures, number):
+    if number in failures:
+        failures.remove(number)
+        raise ConnectionError
+
+
+async def handle(handler, numbers, *, key="account", middlewares=(), **options):
+    errors = []
+    bus = EventBus(middlewares=middlewares, error_sink=lambda error, _: errors.append(error))
+    bus.subscribe("credit", handler, retry=TWICE, **options)
+    async with bus:
+        for number in numbers:
+            await bus.publish(RawEvent("credit", number), key=key)
+    return errors
+
+
+@pytest.mark.parametrize("kind", ["add", "execute", "connection"])
+async def test_a_retry_writes_once(engine, kind, caplog):
+    failures = {1}
+
+    def grant(number):
+        if kind == "add":
+            owner.add(Credit(number=number))
+        else:
+            owner.execute(INSERT, {"number": number})
+        fail_once(failures, number)
+        owner.commit()
+
+    scoped = orm.scoped_session(orm.sessionmaker(engine))
+    with closing(engine.connect() if kind == "connection" else scoped) as owner:
+        await handle(grant, [1, 2])
+    assert read_numbers(engine) == [1, 2]
+    assert not list_warnings(caplog)
+
+
+async def test_an_open_transaction_survives_a_later_failure_and_is_logged_once(engine, caplog):
+    failures = {2}
+
+    def grant(number):
+        session.flush()  # only now does the earlier call's session get a connection
+        fail_once(failures, number)
+        session.add(Credit(number=number))
+        if number % 2 == 0:
+            session.commit()
+
+    with orm.Session(engine) as session:
+        await handle(grant, [1, 2, 3, 4])
+    assert read_numbers(engine) == [1, 2, 3, 4]
+    (warning,) = list_warnings(caplog)
+    assert ".grant returned with a SQLAlchemy transaction" in warning
+
+
+async def test_a_failure_keeps_the_outer_transaction_that_its_session_joined(engine):
+    def fail(_number):
+        session.scalar(sa.select(Credit.id))
+        raise ConnectionError
+
+    with engine.begin() as connection, orm.Session(connection) as session:
+        connection.execute(INSERT, {"number": 7})
+        await handle(fail, [1])
+    assert read_numbers(engine) == [7]
+
+
+async def test_concurrent_calls_have_their_own_contexts(app, db, engine, caplog):
+    together = threading.Barrier(4, timeout=30)
+    sessions = set()
+
+    @app.teardown_appcontext
+    def close_report(_error):
+        if "report" in flask.g:
+            flask.g.report.close()
+
+    def grant(number):
+        assert "connection" not in flask.g
+        flask.g.number = number + flask.g.offset
+        flask.g.report.write("x")
+        sessions.add(db.session())
+        together.wait()
+        db.session.add(Credit(number=flask.g.number))
+        db.session.commit()
+
+    with app.app_context(), engine.connect() as flask.g.connection:
+        flask.g.offset = 10
+        flask.g.report = io.StringIO()
+        assert not await handle(grant, range(8), key=None, concurrency=4)
+        assert flask.g.report.getvalue() == "x" * 8
+    assert read_numbers(engine) == list(range(10, 18))
+    assert len(sessions) == 8
+    assert not list_warnings(caplog)
+
+
+@pytest.mark.slow
+@EACH_DATABASE
+async def test_reads_do_not_keep_a_context(app, db, engine, caplog):
+    def grant(number):
+        credit = Credit(number=number)
+        db.session.add(credit)
+        db.session.commit()
+        db.session.scalar(sa.select(Credit).with_for_update())
+        db.session.scalar(sa.text("WITH c AS (SELECT id FROM credit) SELECT count(*) FROM c"))
+        db.session.scalar(sa.select(sa.func.count(Credit.id)))
+        credit.number = number  # unchanged
+
+    with app.app_context():
+        assert not await handle(grant, [1, 2])
+        assert engine.pool.checkedout() == 0
+    assert not list_warnings(caplog)
+
+
+@pytest.mark.slow
+@EACH_DATABASE
+@pytest.mark.parametrize("kind", ["add", "execute", "hidden"])
+async def test_uncommitted_writes_wait_for_the_next_call(app, db, engine, kind, caplog):
+    failures = {2}
+    insert = "INSERT INTO credit (number) VALUES (n)"
+    functions = {
+        "postgresql": f"RETURNS void LANGUAGE sql AS '{insert}'",
+        "mysql": f"RETURNS int BEGIN {insert}; RETURN 1; END",
+    }
+    hidden = "WITH n AS (SELECT :number) INSERT INTO credit (number) SELECT * FROM n"
+    if engine.name in functions:
+        hidden = "SELECT add_credit(:number)"
+        with engine.begin() as connection:
+            connection.exec_driver_sql(
+                f"CREATE FUNCTION add_credit(n int) {functions[engine.name]}"
+            )
+
+    def grant(number):
+        fail_once(failures, number)
+        if kind == "add":
+            db.session.add(Credit(number=number))
+        elif kind == "execute":
+            db.session.execute(INSERT, {"number": number})
+        else:
+            db.session.execute(sa.text("BEGIN" if number % 3 == 1 else "SELECT 1"))
+            db.session.execute(sa.text(hidden), {"number": number})
+        if number % 3 == 0:
+            db.session.commit()
+
+    with app.app_context():
+        assert not await handle(grant, range(1, 7))
+    assert read_numbers(engine) == [1, 2, 3, 4, 5, 6]
+    (warning,) = list_warnings(caplog)
+    assert ".grant returned with uncommitted writes" in warning
+
+
+async def test_a_kept_context_ends_after_a_failed_flush(app, db, engine):
+    def grant(number):
+        db.session.add(Credit(number=number))
+        if number is not None:
+            db.session.commit()
+
+    with app.app_context():
+        assert not await handle(grant, [None, 1, 2])
+    assert read_numbers(engine) == [1, 2]
+
+
+async def test_a_kept_context_ends_with_the_inherited_one(app, db, engine):
+    app.teardown_appcontext(lambda _: db.session.commit())
+    with app.app_context():
+        await handle(lambda number: db.session.add(Credit(number=number)), [1, 2])
+    assert read_numbers(engine) == [1, 2]
+
+
+async def test_a_drivers_connection_in_g_keeps_only_successful_writes(app, engine):
+    failures = {1}
+    app.teardown_appcontext(lambda _: "db" in flask.g and flask.g.db.close())
+
+    def grant(number):
+        if "db" not in flask.g:
+            flask.g.db = sqlite3.connect(engine.url.database)
+        flask.g.db.execute(INSERT.text, {"number": number})
+        fail_once(failures, number)
+        if number == 2:
+            flask.g.db.commit()
+
+    with app.app_context():
+        await handle(grant, [1, 2])
+    assert read_numbers(engine) == [1, 2]
+
+
+async def test_another_handlers_teardown_keeps_a_thread_scoped_batch(app, engine):
+    session = orm.scoped_session(orm.sessionmaker(engine))
+    app.teardown_appcontext(lambda _: session.remove())
+    handled = asyncio.Queue()
+
+    class Signal(Middleware):
+        async def around_handle(self, delivery, handle):
+            await handle(delivery)
+            handled.put_nowait(delivery)
+
+    bus = EventBus(middlewares=[Signal()])
+    bus.subscribe("other", lambda: None)
+
+    @bus.on("credit")
+    def grant(number):
+        session.add(Credit(number=number))
+        if number == 2:
+            session.commit()
+
+    with app.app_context():
+        async with bus:
+            for number, event_type in enumerate(["credit", "other", "credit"]):
+                await bus.publish(RawEvent(event_type, number))
+                await handled.get()
+    assert read_numbers(engine) == [0, 2]
+
+
+async def test_a_middlewares_own_context_is_used(app, db, engine):
+    class UnitOfWork(Middleware):
+        async def around_handle(self, delivery, handle):
+            with app.app_context():
+                await handle(delivery)
+                db.session.commit()
+
+    def grant(number):
+        db.session.add(Credit(number=number))
+
+    with app.app_context():
+        await handle(grant, [1, 2], middlewares=[UnitOfWork()])
+    assert read_numbers(engine) == [1, 2]
+
+
+async def test_a_failed_teardown_does_not_repeat_the_call(app, caplog):
+    failures = {1}
+    calls = []
+    app.teardown_appcontext(lambda _: fail_once(failures, 1))
+    with app.app_context():
+        await handle(calls.append, [1])
+    assert calls == [1]
+    assert "A teardown function of Flask failed" in caplog.text
+
+
+async def test_a_call_that_returns_after_its_timeout_keeps_no_write(app, db, caplog):
+    released = threading.Event()
+    teardowns = []
+    app.teardown_appcontext(teardowns.append)
+
+    def grant(number):
+        db.session.add(Credit(number=number))
+        released.wait(60)
+
+    with app.app_context():
+        await handle(grant, [1], timeout=0.01)
+        released.set()
+        await eventually(lambda: list(map(type, teardowns)) == [TimeoutError] * 2)
+    assert not list_warnings(caplog)
+
+
+async def test_an_intercepted_handler_uses_the_tests_session(app, db, caplog):
+    bus = EventBus()
+    bus.subscribe("credit", lambda number: db.session.add(Credit(number=number)))
+    with app.app_context():
+        async with InterceptedBus(bus):
+            await bus.publish(RawEvent("credit", 1))
+        assert [credit.number for credit in db.session.new] == [1]
+    assert not list_warnings(caplog)
