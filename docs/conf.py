@@ -45,7 +45,7 @@ SUBPAGES = {
         ../guides/other-languages ../guides/flask-celery ../guides/django-gateway
         ../guides/access ../guides/presence
     """,
-    "docs/guides/events": "outbox consumers events-django testing-tools vef",
+    "docs/guides/events": "outbox consumers events-django events-flask testing-tools vef",
     "docs/start/fastapi": '"Example: a shop </examples/fastapi_orders/README>"',
     "docs/start/django": '"Example: a shop </examples/django_orders/README>"',
     "docs/operations/brokers": "postgres nats history",
