@@ -99,10 +99,12 @@ class Handlers(unittest.IsolatedAsyncioTestCase):
 
         def begin_manually():
             transaction.set_autocommit(False, "pooled")
+            connections["pooled"].cursor().execute("CREATE TABLE batch ()")
             note_id()
 
         steps = [atomic.__enter__, note_id, note_id, lambda: atomic.__exit__(None, None, None)]
         steps += [begin_manually, note_id, lambda: transaction.commit("pooled")]
+        steps.append(lambda: (transaction.set_autocommit(False, "pooled"), select("pooled")))
         bus = EventBus()
         bus.subscribe("item", lambda index: steps[index]())
         async with bus:

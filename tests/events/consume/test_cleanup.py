@@ -140,6 +140,36 @@ async def test_a_failure_keeps_the_outer_transaction_that_its_session_joined(eng
     assert read_numbers(engine) == [7]
 
 
+@pytest.mark.parametrize("first_commits", [True, False])
+async def test_a_failure_keeps_a_concurrent_calls_write(engine, first_commits):
+    first_added = threading.Event()
+    second_added = threading.Event()
+    first_failed = threading.Event()
+    bus = EventBus(error_sink=lambda *_: first_failed.set())
+
+    @bus.on("credit")
+    def first():
+        session.add(Credit(number=1))
+        if first_commits:
+            session.commit()
+        first_added.set()
+        second_added.wait(30)
+        raise ConnectionError
+
+    @bus.on("credit")
+    def second():
+        first_added.wait(30)
+        session.add(Credit(number=2))
+        second_added.set()
+        first_failed.wait(30)
+        session.commit()
+
+    with orm.Session(engine) as session:
+        async with bus:
+            await bus.publish(RawEvent("credit", None))
+    assert 2 in read_numbers(engine)
+
+
 async def test_concurrent_calls_have_their_own_contexts(app, db, engine, caplog):
     together = threading.Barrier(4, timeout=30)
     sessions = set()
@@ -223,11 +253,16 @@ async def test_uncommitted_writes_wait_for_the_next_call(app, db, engine, kind, 
     assert ".grant returned with uncommitted writes" in warning
 
 
+@pytest.mark.filterwarnings("ignore:Session's state has been changed")
 async def test_a_kept_context_ends_after_a_failed_flush(app, db, engine):
     def grant(number):
         db.session.add(Credit(number=number))
-        if number is not None:
-            db.session.commit()
+        try:
+            if number is not None:
+                db.session.commit()
+        except sa.exc.SQLAlchemyError:
+            db.session.add(Credit(number=-number))  # the failed session can never store this
+            raise
 
     with app.app_context():
         assert not await handle(grant, [None, 1, 2])
@@ -243,15 +278,15 @@ async def test_a_kept_context_ends_with_the_inherited_one(app, db, engine):
 
 async def test_a_drivers_connection_in_g_keeps_only_successful_writes(app, engine):
     failures = {1}
-    app.teardown_appcontext(lambda _: "db" in flask.g and flask.g.db.close())
+    app.teardown_appcontext(lambda _: "db" in flask.g and flask.g.db["main"].close())
 
     def grant(number):
         if "db" not in flask.g:
-            flask.g.db = sqlite3.connect(engine.url.database)
-        flask.g.db.execute(INSERT.text, {"number": number})
+            flask.g.db = {"main": sqlite3.connect(engine.url.database)}
+        flask.g.db["main"].execute(INSERT.text, {"number": number})
         fail_once(failures, number)
         if number == 2:
-            flask.g.db.commit()
+            flask.g.db["main"].commit()
 
     with app.app_context():
         await handle(grant, [1, 2])
@@ -271,16 +306,20 @@ async def test_another_handlers_teardown_keeps_a_thread_scoped_batch(app, engine
     bus = EventBus(middlewares=[Signal()])
     bus.subscribe("other", lambda: None)
 
-    @bus.on("credit")
-    def grant(number):
-        session.add(Credit(number=number))
-        if number == 2:
-            session.commit()
+    class Ledger:
+        def grant(self):
+            session.add(Credit(number=flask.g.number))
+            if flask.g.number == 2:
+                session.commit()
 
+    ledger = Ledger()
+    bus.subscribe("credit", ledger.grant)
+    bus.subscribe("bonus", ledger.grant)
     with app.app_context():
         async with bus:
-            for number, event_type in enumerate(["credit", "other", "credit"]):
-                await bus.publish(RawEvent(event_type, number))
+            for number, event_type in enumerate(["credit", "other", "bonus"]):
+                flask.g.number = number
+                await bus.publish(RawEvent(event_type, None))
                 await handled.get()
     assert read_numbers(engine) == [0, 2]
 
@@ -300,13 +339,14 @@ async def test_a_middlewares_own_context_is_used(app, db, engine):
     assert read_numbers(engine) == [1, 2]
 
 
-async def test_a_failed_teardown_does_not_repeat_the_call(app, caplog):
+async def test_a_failed_teardown_repeats_no_call_and_keeps_no_connection(app, db, engine, caplog):
     failures = {1}
     calls = []
     app.teardown_appcontext(lambda _: fail_once(failures, 1))
     with app.app_context():
-        await handle(calls.append, [1])
+        await handle(lambda number: calls.append(db.session.scalar(sa.select(number))), [1])
     assert calls == [1]
+    assert engine.pool.checkedout() == 0
     assert "A teardown function of Flask failed" in caplog.text
 
 

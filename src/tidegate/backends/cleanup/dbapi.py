@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import closing
-from typing import Any, Final
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 _LIBPQ_IN_TRANSACTION: Final = 2
 _MYSQL_IN_TRANSACTION: Final = 1
@@ -25,9 +28,35 @@ def is_connection(value: object) -> bool:
     return runs_sql and hasattr(kind, "commit") and hasattr(kind, "rollback")
 
 
-def is_driver_connection(value: object) -> bool:
-    """Recognize only a DB-API connection."""
-    return is_connection(value) and hasattr(type(value), "cursor")
+def omit_connections(value: Any) -> Any:
+    """Look one level into a dict or a list, where Werkzeug's ``Local`` and ``LocalStack`` store.
+
+    Without a connection it stays the same object, in which a run may collect results for its view.
+    """
+    if type(value) is dict:
+        items = value.copy()  # another thread may change it meanwhile
+        kept = {key: item for key, item in items.items() if not is_connection(item)}
+        return value if len(kept) == len(items) else kept
+    if type(value) is list and any(map(is_connection, value)):
+        return [item for item in value if not is_connection(item)]
+    return value
+
+
+def find_driver_connections(value: Any) -> list[Any]:
+    """Return the DB-API connections among a value, and its items or attributes."""
+    members: Iterable[Any] = ()
+    if type(value) is dict:
+        members = value.values()
+    elif type(value) is list:
+        members = value
+    else:
+        with suppress(Exception):  # it has no attributes, or is an unbound proxy
+            members = vars(value).values()
+    return [
+        found
+        for found in (value, *members)
+        if hasattr(type(found), "cursor") and is_connection(found)
+    ]
 
 
 def has_uncommitted_writes(driver: Any, *, may_have_written: bool = True) -> bool:
@@ -36,7 +65,7 @@ def has_uncommitted_writes(driver: Any, *, may_have_written: bool = True) -> boo
     Only PostgreSQL can tell. Elsewhere, ``may_have_written`` decides for an open transaction.
     """
     try:
-        if not is_in_transaction(driver):
+        if not _is_in_transaction(driver):
             return False
         if not _is_psycopg(driver):
             return may_have_written
@@ -47,13 +76,14 @@ def has_uncommitted_writes(driver: Any, *, may_have_written: bool = True) -> boo
         return False
 
 
-def is_in_transaction(driver: Any) -> bool:
+def _is_in_transaction(driver: Any) -> bool:
     """Return whether a transaction could still commit. If the driver does not say, assume so."""
     if _is_psycopg(driver):
         return bool(driver.info.transaction_status == _LIBPQ_IN_TRANSACTION)
     if hasattr(driver, "server_status"):  # PyMySQL
         return bool(driver.server_status & _MYSQL_IN_TRANSACTION)
-    return bool(getattr(driver, "in_transaction", True))
+    state = getattr(driver, "in_transaction", True)
+    return bool(state() if callable(state) else state)  # peewee's database has a method
 
 
 def _is_psycopg(driver: Any) -> bool:

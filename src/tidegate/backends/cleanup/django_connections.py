@@ -6,7 +6,7 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from tidegate.backends.cleanup.dbapi import is_in_transaction
+from tidegate.backends.cleanup.dbapi import has_uncommitted_writes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -59,7 +59,7 @@ def _return_pooled() -> None:
     for wrapper in _list_closable():
         is_pooled = wrapper.settings_dict["OPTIONS"].get("pool")
         # With autocommit off, a later call may commit the transaction.
-        if is_pooled and (wrapper.autocommit or not is_in_transaction(wrapper.connection)):
+        if is_pooled and (wrapper.autocommit or not has_uncommitted_writes(wrapper.connection)):
             with suppress(Exception):  # a lost connection must not replace the call's outcome
                 wrapper.close()
 

@@ -12,19 +12,23 @@ from __future__ import annotations
 import logging
 import sys
 from collections import deque
+from contextlib import suppress
 from contextvars import Context, copy_context
+from types import MethodType
 from typing import Any, Final
 
 from tidegate.backends.cleanup.dbapi import (
+    find_driver_connections,
     has_uncommitted_writes,
     is_connection,
-    is_driver_connection,
+    omit_connections,
 )
 from tidegate.backends.cleanup.transactions import has_writes
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _OUR_PREFIX: Final = "_tidegate"  # of names in `g`
-_KEPT: Final = "_tidegate_kept"  # in the inherited `g`: the kept contexts, by id() of the handler
+_KEPT: Final = "_tidegate_kept"  # in the inherited `g`: the kept contexts, for each handler
+_CLOSING_METHODS: Final = ("close", "disconnect", "dispose", "quit", "shutdown", "stop")
 
 
 class CallContext:
@@ -49,6 +53,7 @@ class CallContext:
         """Make this the current context. The caller's context variables must be its own copy."""
         if not self.is_open:
             self._open()
+        self._copy_values()
         for variable, value in self._variables.items():
             if value is self._app_context:
                 variable.set(value)
@@ -59,34 +64,52 @@ class CallContext:
         self._transactions = {owner for owner in known if owner.in_transaction()}
         if any(map(has_writes, self._transactions)):
             return True
-        drivers = filter(is_driver_connection, vars(self._app_context.g).values())
-        return any(map(has_uncommitted_writes, drivers))
+        return any(
+            has_uncommitted_writes(driver)
+            for name, value in vars(self._app_context.g).items()
+            if value is not self._inherited_g.get(name)
+            for driver in find_driver_connections(value)
+        )
 
     def close(self, error: BaseException | None) -> None:
         """Run the application's teardown functions."""
         app_context = self._app_context
+        transactions = self._transactions
         self._app_context = None
         self._transactions = set()
         # Teardown functions close what they find in `g`, but other calls need the inherited values.
         for name, value in self._copied.items():
-            if hasattr(type(value), "close") and app_context.g.get(name) is value:
+            is_closable = any(hasattr(type(value), method) for method in _CLOSING_METHODS)
+            if is_closable and app_context.g.get(name) is value:
                 app_context.g.pop(name)
         try:
             self._variables.run(app_context.pop, error)
         except Exception:  # noqa: BLE001 - a retry would repeat a call that has succeeded
             _LOG.exception("A teardown function of Flask failed after handler %s.", self._name)
+            # Flask has skipped the other functions, which would return the connections.
+            for owner in transactions:
+                with suppress(Exception):
+                    owner.rollback()
 
     def _open(self) -> None:
         app_context = sys.modules["flask"].current_app.app_context()
         self._variables = copy_context()
         self._variables.run(app_context.push)
-        self._copied = {
-            name: value
-            for name, value in vars(self._inherited_g).copy().items()
-            if not name.startswith(_OUR_PREFIX) and not is_connection(value)
-        }
-        vars(app_context.g).update(self._copied)
+        self._copied = {}
         self._app_context = app_context
+
+    def _copy_values(self) -> None:
+        values = vars(self._app_context.g)
+        for name, value in vars(self._inherited_g).copy().items():
+            if name.startswith(_OUR_PREFIX) or is_connection(value):
+                continue
+            copy = omit_connections(value)
+            if name in self._copied:  # the context was kept
+                is_replaced = values.get(name) is not self._copied[name]
+                may_hold_own_connections = copy is not value
+                if is_replaced or may_hold_own_connections:
+                    continue
+            values[name] = self._copied[name] = copy
 
 
 class CallContexts:
@@ -98,6 +121,9 @@ class CallContexts:
     def __init__(self, handler: object, name: str) -> None:
         self._handler = handler
         self._name = name
+        self._key: object = id(handler)  # a callable object may not be hashable
+        if isinstance(handler, MethodType):  # each lookup of a method creates an object
+            self._key = handler
         self._inherited_g = _find_g()
         self._closed: list[CallContext] = []
 
@@ -106,7 +132,7 @@ class CallContexts:
         # A middleware may have pushed a context for this event, and commit in it after the call.
         if self._inherited_g is None or _find_g() is not self._inherited_g:
             return None
-        if kept := _get_kept(self._inherited_g).get(id(self._handler)):
+        if kept := _get_kept(self._inherited_g).get(self._key):
             return kept.popleft()
         if self._closed:
             return self._closed.pop()
@@ -118,7 +144,7 @@ class CallContexts:
             self._closed.append(context)
             return
         kept = self._inherited_g.setdefault(_KEPT, {})
-        kept.setdefault(id(self._handler), deque()).append(context)
+        kept.setdefault(self._key, deque()).append(context)
         sys.modules["flask"].appcontext_tearing_down.connect(_close_kept)
 
 
@@ -129,8 +155,8 @@ def _find_g() -> Any:
     return flask.g._get_current_object()  # noqa: SLF001 - documented by Werkzeug
 
 
-def _get_kept(g: Any) -> dict[int, deque[CallContext]]:
-    kept: dict[int, deque[CallContext]] = g.get(_KEPT, {})
+def _get_kept(g: Any) -> dict[object, deque[CallContext]]:
+    kept: dict[object, deque[CallContext]] = g.get(_KEPT, {})
     return kept
 
 

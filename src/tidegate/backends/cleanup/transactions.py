@@ -34,6 +34,8 @@ _thread: Final = _ThreadState()
 _listening: Final[set[str]] = set()  # the modules whose classes have our listeners
 _listening_lock: Final = threading.Lock()
 _may_have_written: Final[WeakSet[Any]] = WeakSet()  # connections, until their next transaction
+# Threads may share a session or a connection. This is the call that began its latest transaction.
+_begun_by: Final[WeakKeyDictionary[Any, Transactions]] = WeakKeyDictionary()
 
 
 class Transactions:
@@ -43,6 +45,7 @@ class Transactions:
         # For each, whether a rollback would undo only this call's work. The keys are weak, because
         # a handler may leave its sessions to the garbage collector.
         self.begun: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+        self.is_shared = False  # whether another call has added its work to one of them
 
     def record(self, call: Callable[[], _T]) -> _T:
         """Call a function. If it raises, roll back the transactions that it began."""
@@ -51,7 +54,8 @@ class Transactions:
         try:
             return call()
         except BaseException:
-            self._roll_back()
+            if not self.is_shared:
+                self._roll_back()
             raise
         finally:
             _thread.transactions = None
@@ -60,7 +64,9 @@ class Transactions:
         """Return the sessions and connections whose transactions have not ended."""
         if not self.begun:
             return []
-        return [owner for owner in self.begun if owner.in_transaction()]
+        return [
+            owner for owner in self.begun if _begun_by.get(owner) is self and owner.in_transaction()
+        ]
 
     def _roll_back(self) -> None:
         for owner in self.list_open():  # a session precedes its connections
@@ -98,20 +104,32 @@ def listen() -> None:
 
 
 def _note_session(session: Any, transaction: Any) -> None:
-    if _thread.transactions is not None and transaction.parent is None:
-        _thread.transactions.begun[session] = True
+    if transaction.parent is None:
+        _note_begin(session)
 
 
-def _note_connection(connection: Any) -> None:
-    if _thread.transactions is not None:
-        _thread.transactions.begun[connection] = True
-        _may_have_written.discard(connection)
+def _note_begin(owner: Any) -> None:
+    if _thread.transactions is None:
+        _begun_by.pop(owner, None)
+        return
+    _begun_by[owner] = _thread.transactions
+    _thread.transactions.begun[owner] = True
+    _may_have_written.discard(owner)
+
+
+def _note_use(owner: Any, *_: object) -> None:
+    if _thread.transactions is None:
+        return
+    begun_by = _begun_by.get(owner)
+    if begun_by is not None and begun_by is not _thread.transactions:
+        begun_by.is_shared = True
 
 
 def _note_join(session: Any, transaction: Any, connection: Any) -> None:
     """A session and its connection roll back together, so spare both if either began earlier."""
     if _thread.transactions is None or transaction.parent is not None:
         return
+    _note_use(session)
     begun = _thread.transactions.begun
     if session not in begun:
         if connection in begun:
@@ -121,6 +139,7 @@ def _note_join(session: Any, transaction: Any, connection: Any) -> None:
 
 
 def _note_statement(connection: Any, _cursor: object, statement: str, *_: object) -> None:
+    _note_use(connection)
     if _thread.transactions is not None and _may_write(statement, connection.dialect.name):
         _may_have_written.add(connection)
 
@@ -137,11 +156,12 @@ def _may_write(statement: str, dialect: str) -> bool:
 
 _LISTENERS: Final[dict[tuple[str, str], dict[str, Callable[..., None]]]] = {
     ("sqlalchemy.engine", "Engine"): {
-        "begin": _note_connection,
+        "begin": _note_begin,
         "after_cursor_execute": _note_statement,
     },
     ("sqlalchemy.orm", "Session"): {
         "after_transaction_create": _note_session,
         "after_begin": _note_join,
+        "after_attach": _note_use,
     },
 }

@@ -23,6 +23,8 @@ _MIN_THREADS: Final = 32
 _THREADS_PER_CALL: Final = 4
 _WARNING_INTERVAL: Final = 30.0
 
+_context_threads: Final[WeakKeyDictionary[CallContext, DaemonThreads]] = WeakKeyDictionary()
+
 
 class ThreadRunner:
     """A call that times out keeps its thread, so the threads of calls with a limit are bounded."""
@@ -34,7 +36,6 @@ class ThreadRunner:
         self._threads = threads
         self._cleanup = HandlerCleanup(name, warn=not threads.is_for_tests)
         self._contexts = CallContexts(handler, name)
-        self._context_threads: WeakKeyDictionary[CallContext, DaemonThreads] = WeakKeyDictionary()
         self._max_threads = max(_MIN_THREADS, _THREADS_PER_CALL * concurrency)
         self._free_threads = asyncio.Semaphore(self._max_threads)
         self._warn_at = 0.0
@@ -62,8 +63,8 @@ class ThreadRunner:
         if context is not None:
             # A teardown may also close the thread's `scoped_session`. If contexts shared threads,
             # that session could have the writes for which another context was kept.
-            if context not in self._context_threads:
-                self._context_threads[context] = DaemonThreads()
-            threads = self._context_threads[context]
+            if context not in _context_threads:
+                _context_threads[context] = DaemonThreads()
+            threads = _context_threads[context]
             on_end.append(partial(self._contexts.put_back, context))
         return threads.run(partial(self._cleanup.call, call, context), on_end)

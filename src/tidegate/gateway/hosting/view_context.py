@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import sys
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from tidegate.backends.cleanup.dbapi import is_connection
+from tidegate.backends.cleanup.dbapi import is_connection, omit_connections
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,7 +40,7 @@ def capture_variables() -> Callable[[], None]:
     """Return a function that sets the caller's present variables in another task or thread."""
     prefixes = (*_STAY_IN_VIEW, *Context().run(_find_asgiref_local_names))
     values = {
-        variable: _omit_connections(value)
+        variable: omit_connections(value)
         for variable, value in copy_context().items()
         if not variable.name.startswith(prefixes) and not _belongs_to_thread(value)
     }
@@ -61,20 +61,6 @@ def _find_asgiref_local_names() -> list[str]:
         return []
     module.Local().probe = True
     return [variable.name for variable in copy_context()]
-
-
-def _omit_connections(value: Any) -> Any:
-    """Look one level into a dict or a list, where Werkzeug's ``Local`` and ``LocalStack`` store.
-
-    Without a connection it stays the same object, in which a run may collect results for its view.
-    """
-    if type(value) is dict:
-        items = value.copy()  # another thread may change it meanwhile
-        kept = {key: item for key, item in items.items() if not is_connection(item)}
-        return value if len(kept) == len(items) else kept
-    if type(value) is list and any(map(is_connection, value)):
-        return [item for item in value if not is_connection(item)]
-    return value
 
 
 def _belongs_to_thread(value: object) -> bool:
