@@ -42,7 +42,7 @@ class CallContext:
         # Flask can pop a context only under the variables with which it was pushed.
         self._variables = Context()
         self._copied: dict[str, Any] = {}  # from the inherited `g`
-        self._transactions: set[Any] = set()  # SQLAlchemy's open sessions and connections
+        self._transactions: list[Any] = []  # open sessions, each before its connections
 
     @property
     def is_open(self) -> bool:
@@ -60,8 +60,8 @@ class CallContext:
 
     def check_for_writes(self, begun: list[Any]) -> bool:
         """Add a call's open transactions, and return whether `close` could discard a write."""
-        known = self._transactions.union(begun)
-        self._transactions = {owner for owner in known if owner.in_transaction()}
+        known = dict.fromkeys(self._transactions + begun)
+        self._transactions = [owner for owner in known if owner.in_transaction()]
         if any(map(has_writes, self._transactions)):
             return True
         return any(
@@ -76,7 +76,7 @@ class CallContext:
         app_context = self._app_context
         transactions = self._transactions
         self._app_context = None
-        self._transactions = set()
+        self._transactions = []
         # Teardown functions close what they find in `g`, but other calls need the inherited values.
         for name, value in self._copied.items():
             is_closable = any(hasattr(type(value), method) for method in _CLOSING_METHODS)
