@@ -73,6 +73,7 @@ SELF_EXPLANATORY = (
     "New hx- attributes do nothing",
     # Starting and serving
     "Live updates need a thread",
+    "Streams are refused, because this process is near its limit",
     "the journal of an unfinished transaction",
     "use only the engine's URL",
     "are not relayed. If it has none",

@@ -6,8 +6,10 @@ import signal
 import pytest
 import uvloop
 
+from tests.stream.driver import Exchange
 from tests.support.servers import eventually
-from tidegate.stream import signals
+from tidegate import Channel
+from tidegate.stream import Drain, EventStream, signals
 from tidegate.stream.signals import chain_of_loop
 
 
@@ -145,3 +147,12 @@ async def test_undeferred_loop_handler_runs_once(received):
     finally:
         chain.remove(work)
         loop.remove_signal_handler(signal.SIGTERM)
+
+
+async def test_a_plain_channel_is_refused_after_the_signal(received):
+    async with Drain():
+        signal.raise_signal(signal.SIGTERM)
+        await eventually(lambda: received)
+        exchange = Exchange()
+        await asyncio.wait_for(exchange.start(EventStream(Channel(), exchange.request)), 20)
+        assert b"draining" in exchange.body

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import sys
 import time
 from typing import TYPE_CHECKING, Final
+
+from tidegate._internal.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,6 +25,7 @@ RESERVE: Final = 64
 _PAUSE: Final = 100
 _FEW: Final = 4096
 _RECOUNT_AFTER: Final = 256
+_WARNING_SECONDS: Final = 60.0
 
 
 def raise_limit() -> int | None:
@@ -102,15 +106,37 @@ def descriptors_left() -> int | None:
     Opening one can still fail, because of concurrent use or the system-wide limit. Returns ``None``
     if the limit is infinite or unknown.
     """
+    limit = _read_limit()
+    if limit is None:
+        return None
+    count = _count()
+    return None if count is None else max(0, limit - count)
+
+
+def _read_limit() -> int | None:
     if sys.platform == "win32":
         return None
     import resource  # noqa: PLC0415 - not on every platform
 
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    count = _count()
-    if soft == resource.RLIM_INFINITY or count is None:
-        return None
-    return max(0, soft - count)
+    return None if soft == resource.RLIM_INFINITY else soft
+
+
+class RefusalWarning:
+    """Tells the operator that streams are refused for lack of descriptors."""
+
+    def __init__(self) -> None:
+        self._warn_at = -math.inf
+
+    def log(self) -> None:
+        """Log the warning, at most once a minute."""
+        if monotonic() >= self._warn_at:
+            self._warn_at = monotonic() + _WARNING_SECONDS
+            _log.warning(
+                "Streams are refused, because this process is near its limit of %s open files. "
+                "Each stream needs one. Raise the limit with ulimit -n or systemd's LimitNOFILE.",
+                _read_limit(),
+            )
 
 
 class FdBudget:

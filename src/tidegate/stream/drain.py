@@ -8,6 +8,7 @@ import logging
 import random
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
+from weakref import WeakKeyDictionary
 
 from tidegate.channel.frames import stream_error
 from tidegate.stream.frames import control_bytes, retry_bytes
@@ -16,6 +17,8 @@ from tidegate.stream.signals import SignalChain, chain_of_loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+
+    from tidegate.channel import Channel
 
 
 STATE_KEY: Final = "tidegate.drain"
@@ -300,6 +303,26 @@ def drain_of(scope: Mapping[str, Any]) -> Drain | None:
     """Return the drain that the application's lifespan put into its state, or ``None``."""
     found = (scope.get("state") or {}).get(STATE_KEY)
     return found if isinstance(found, Drain) else None
+
+
+_assigned: Final[WeakKeyDictionary[Channel, Drain]] = WeakKeyDictionary()
+
+
+def assign_drain(channel: Channel, drain: Drain) -> None:
+    """Let the drain of a channel's owner close its streams, whichever route serves them."""
+    _assigned[channel] = drain
+
+
+def find_channel_drain(channel: Channel) -> Drain | None:
+    """Return the channel's assigned drain, or else the oldest drain of the running loop."""
+    if channel in _assigned:
+        return _assigned[channel]
+    chain = chain_of_loop()
+    for drain in chain.drains:
+        # After a drain without a signal, the process may keep serving its other channels.
+        if isinstance(drain, Drain) and (chain.is_signalled or not drain.draining):
+            return drain
+    return None
 
 
 def reconnect_delay_ms(

@@ -25,10 +25,10 @@ from tidegate.stream.cursor import (
     parse_cursor,
     read_query_cursor,
 )
-from tidegate.stream.descriptors import FdBudget
+from tidegate.stream.descriptors import FdBudget, RefusalWarning
 from tidegate.stream.detach import detach_of
 from tidegate.stream.disconnects import wait_for_disconnect
-from tidegate.stream.drain import Drain, drain_of
+from tidegate.stream.drain import Drain, drain_of, find_channel_drain
 from tidegate.stream.engine import Engine, SharedFeed, engine_of_loop
 from tidegate.stream.frames import HEARTBEAT, jittered, retry_bytes, token_expired_bytes
 from tidegate.stream.opening import ChannelOpener, OpeningDenied, OpeningRefused, WireOpener
@@ -72,6 +72,7 @@ _LATE_HEADERS: Final = ("tidegate-stream-id", "last-event-id")
 """Headers whose values are known only after subscribing."""
 _FULL: Final = "the server has reached its limit of open files; retry later"
 _fd_budget: Final = FdBudget()
+_fd_warning: Final = RefusalWarning()
 _DRAINING: Final = "the server is shutting down; retry later"
 
 
@@ -100,8 +101,9 @@ class EventStream(Response):
         ids: ``"plain"`` sends numbers. ``"epoch"`` sends ``<epoch>-<number>``, so that a native
             EventSource detects a restart. ``"auto"`` is plain unless the request has
             ``?ids=epoch``. Ignored for gateway subscriptions, whose ids are cursors.
-        drain: closes the stream at shutdown. Defaults to the source's drain, then to the one in the
-            lifespan state.
+        drain: closes the stream at shutdown. Defaults to a subscription's drain, then to the drain
+            in the lifespan state. A channel then falls back to that of its `Sessions`, and to the
+            oldest drain that is entered on the event loop.
         headers: additional response headers.
         refusal: ``"status"`` refuses all clients, including EventSource, with an HTTP status.
         max_age: seconds (±10%) until the stream closes gracefully, so that the client reconnects,
@@ -187,7 +189,7 @@ class EventStream(Response):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the response."""
-        drain = drain_of(scope) if self._drain is None else self._drain
+        drain = self._find_drain(scope)
         if drain is not None and drain.draining:
             await self._refuse(scope, "draining", _DRAINING)(scope, receive, send)
         elif (refusal := self._acquire_slot(scope)) is not None:
@@ -197,6 +199,12 @@ class EventStream(Response):
             return
         if self.background is not None:
             await self.background()
+
+    def _find_drain(self, scope: Scope) -> Drain | None:
+        drain = drain_of(scope) if self._drain is None else self._drain
+        if drain is None and isinstance(self._opener, ChannelOpener):
+            return find_channel_drain(self._opener.channel)
+        return drain
 
     def _acquire_slot(self, scope: Scope) -> Response | None:
         """Acquire the admission slot. Return the refusal response on failure."""
@@ -231,6 +239,7 @@ class EventStream(Response):
     ) -> bool:
         """Write the stream through ASGI, or hand it to the engine and return ``True``."""
         if not _fd_budget.take():
+            _fd_warning.log()
             await self._refuse(scope, "stream_limit", _FULL)(scope, receive, send)
             return False
         try:
@@ -312,7 +321,7 @@ class EventStream(Response):
         return opened
 
     def _admit(self, scope: Scope) -> bool:
-        drain = drain_of(scope) if self._drain is None else self._drain
+        drain = self._find_drain(scope)
         return (
             (drain is None or not drain.draining)
             and scope["method"] == "GET"
@@ -331,7 +340,7 @@ class EventStream(Response):
 
         `opened` is the result of `open_now`, and `head` is the encoded HTTP response head.
         """
-        drain = drain_of(scope) if self._drain is None else self._drain
+        drain = self._find_drain(scope)
         retry = retry_bytes(self._retry())
         self._hand_over(scope, taken, opened, retry, drain=drain, head=head)
 

@@ -163,7 +163,7 @@ class ChannelOpener:
     ) -> None:
         if not is_epoch(channel.epoch):
             raise ValueError("a channel's epoch must be 1 to 128 characters of A-Z a-z 0-9 . _ ~ -")
-        self._channel = channel
+        self.channel = channel
         self._cursor = cursor
         self._prefix = f"{channel.epoch}-" if with_epoch else ""
         self._max_queued = max_queued
@@ -187,7 +187,7 @@ class ChannelOpener:
             return None
 
     def _open(self) -> Opened:
-        channel = self._channel
+        channel = self.channel
         try:
             subscription = channel.subscribe(
                 last_event_id=self._cursor.last_event_id,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from tidegate.stream.descriptors import RESERVE, descriptors_left
+from tidegate.stream.descriptors import RESERVE, RefusalWarning, descriptors_left
 from tidegate.stream.opening import OpeningRefused
 
 if TYPE_CHECKING:
@@ -36,12 +36,14 @@ class StreamShares:
         self._left = left
         self._held: Counter[Hashable] = Counter()
         self._total = 0
+        self._warning = RefusalWarning()
 
     def check(self, holder: Hashable) -> None:
         """Raise `OpeningRefused` if a holder has its share."""
         if (held := self._held[holder]) and (left := self._left()) is not None:
             free = left - RESERVE
             if free < _NEAR_LIMIT * (self._total + free) and held >= _MAX_SHARE * free:
+                self._warning.log()
                 raise OpeningRefused(
                     "stream_limit",
                     f"the server is nearly full, and this client has {held} streams already; "

@@ -1,0 +1,49 @@
+"""Serves /theirs with sse-starlette, and /ours with the part of Tidegate that HOST_KIND names."""
+
+import asyncio
+import os
+from contextlib import asynccontextmanager, nullcontext
+
+from fastapi import FastAPI, Request
+from sse_starlette import EventSourceResponse
+
+import tidegate
+from tidegate.sessions import Sessions
+
+KIND = os.environ["HOST_KIND"]
+host = {"gateway": tidegate.Gateway, "sessions": Sessions, "live": nullcontext}[KIND]()
+
+
+@asynccontextmanager
+async def lifespan(_):
+    async with host:
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.get("/theirs")
+async def stream_theirs():
+    async def wait():
+        yield "waiting"
+        await asyncio.Event().wait()
+
+    return EventSourceResponse(wait())
+
+
+if KIND == "live":
+    from sqlalchemy import create_engine
+
+    live = tidegate.Live(create_engine(os.environ["DATABASE_URL"]))
+
+    @live.channels(app, "/ours")
+    def choose_channels(channel: str = "news"):
+        return [channel]
+
+else:
+
+    @app.get("/ours")
+    async def stream_ours(request: Request):
+        source = host.subscribe("news") if KIND == "gateway" else host.create("news")
+        return tidegate.EventStream(source, request)
