@@ -11,6 +11,7 @@ from starlette.routing import Mount
 
 from tests.support.servers import open_stream, read_until, serve_app, wait_until
 from tidegate.channel import history_budget
+from tidegate.client import SessionView, connect_sync, load_session_sync
 from tidegate.sessions import Sessions
 from tidegate.stream import DetachProtocol
 
@@ -102,3 +103,43 @@ async def test_sessions_share_the_memory_budget(monkeypatch):
         assert sessions.get("quiet").channel.first_event_id == 1
         async with sessions.get("s0").channel.subscribe(last_event_id=0) as events:
             assert (await anext(events)).data["reason"] == "ring_evicted"
+
+
+async def tokens(words):
+    for word in words:
+        yield "token", word
+
+
+def test_the_python_client_reads_a_whole_second_run():
+    def add_token(text, event):
+        return text + event.data if event.type == "token" else text
+
+    sessions = Sessions()
+    with mount(sessions) as server:
+        server.call(lambda: sessions.run("a", tokens("ab"), close=True))
+        server.call(lambda: sessions.run("a", tokens("cdefg"), close=True))
+        for query, cursor in ("", 0), ("", 3), ("?from=beginning", None):
+            with connect_sync(server + EVENTS + query, last_event_id=cursor) as stream:
+                assert [event.id for event in stream] == [4, 5, 6, 7, 8, 9, None]
+        view = SessionView(lambda: load_session_sync(server + EVENTS), add_token, initial="")
+        with view.follow_sync(server + EVENTS) as states:
+            assert list(states)[-1] == "cdefg"
+        assert (view.resyncs, view.complete) == (0, True)
+
+
+@PROTOCOLS
+@pytest.mark.parametrize("clients", [1, 3])
+def test_a_closed_session_makes_room_after_its_slow_readers(http, clients):
+    def create():
+        return httpx.post(f"{server}/session", trust_env=False, timeout=30).status_code
+
+    sessions = Sessions(max_sessions=1)
+    with mount(sessions, http=http) as server, ExitStack() as stack:
+        streams = [stack.enter_context(open_stream(server.address, EVENTS)) for _ in range(clients)]
+        for stream in streams:
+            read_until(stream, b"retry:")
+        server.call(lambda: sessions.run("a", tokens(["x" * 50_000] * 30), close=True))
+        for stream in streams:
+            assert create() == 429
+            read_until(stream, b"session_closed")
+        wait_until(lambda: create() == 201)

@@ -37,7 +37,9 @@ export function connect(url: Address, options: Options = {}): Stream {
     for (let attempt = 0; load && !signal.aborted; attempt++) {
       try {
         const { state, position } = await withTimeout(load(resync), signal, options.stallTimeoutMs);
-        if (position !== undefined && position < (data.position ?? data.earliestAvailableId - 1)) {
+        // A session's ids can continue those of an earlier run. The position 0 is still its start.
+        const id = position === 0 ? (data.startAfter ?? 0) : position;
+        if (id !== undefined && id < (data.position ?? data.earliestAvailableId - 1)) {
           throw new Error(`The snapshot at "${position}" is older than the retained events.`);
         }
         snapshotPositions.set(channel, position);

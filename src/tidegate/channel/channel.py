@@ -44,7 +44,7 @@ _ABSENT: Final = object()
 class Channel:
     """An ordered event stream with a bounded replay buffer and multiple subscribers.
 
-    Event ids are consecutive, starting at 1. A subscriber that resumes with its last id receives
+    Event ids are consecutive, by default from 1. A subscriber that resumes with its last id gets
     the missed events, or ``state_resync_required`` if they are gone. A slow subscriber is warned,
     then evicted (``client_evicted``); it never blocks the publisher.
 
@@ -66,6 +66,8 @@ class Channel:
         clock: returns the Unix time in seconds.
         epoch: identifies this channel's id sequence. The default is random, and is regenerated in a
             forked process.
+        start_after: the last id of a channel that this channel replaces. The ids continue after it.
+            The cursor 0 also means this position, and a cursor between the two gets a resync.
 
     Raises:
         TypeError: an option has the wrong type (a bool is not an integer).
@@ -86,6 +88,7 @@ class Channel:
         on_diagnostic: DiagnosticCallback | None = None,
         clock: Callable[[], float] = time.time,
         epoch: str | None = None,
+        start_after: int = 0,
     ) -> None:
         if not isinstance(name, str):
             raise TypeError(f"name must be a string, not {type(name).__name__}")
@@ -110,7 +113,8 @@ class Channel:
             raise ValueError("epoch must not be empty")
         self._epoch = epoch
         self._clock = clock
-        self._ring = Ring(self._ring_size, max_ring_bytes)
+        checked_integer("start_after", start_after, 0)
+        self._ring = Ring(self._ring_size, max_ring_bytes, start_after)
         self._budget = budget
         self._subscribers: dict[Subscriber, object] = {}
         # Fan-out iterates over a snapshot, rebuilt only when the subscribers change.
@@ -125,6 +129,9 @@ class Channel:
         self._closing = False
         self._replays_when_closed = False
         self._closed = False
+        # The subscribers of a closed channel, until they are aborted or garbage-collected.
+        self._late_readers: set[Subscriber] = set()
+        self._on_close: Callable[[], None] | None = None
         self._evicted = 0
         self._warned = 0
         # Additional streams that share an existing subscriber.
@@ -156,8 +163,13 @@ class Channel:
         return self._closing
 
     @property
+    def start_after(self) -> int:
+        """The id that precedes the channel's first event; 0 unless it replaces another channel."""
+        return self._ring.start_after
+
+    @property
     def last_event_id(self) -> int:
-        """The id of the newest event; 0 before the first."""
+        """The id of the newest event; `start_after` before the first."""
         return self._ring.last
 
     @property
@@ -182,7 +194,7 @@ class Channel:
             ring_events=len(self._ring),
             ring_bytes=self._ring.bytes,
             last_event_id=self._ring.last,
-            published=self._ring.last,
+            published=self._ring.last - self._ring.start_after,
             evicted=self._evicted,
             warned=self._warned,
         )
@@ -515,6 +527,7 @@ class Channel:
             if self._replays_when_closed and last_event_id is not None:
                 self._replay(subscriber, last_event_id, epoch)
             backlog.close()
+            self._late_readers.add(subscriber)
             return ChannelSubscription(subscriber)
         if self._streams >= self._max_subscribers:
             raise SubscriberLimitExceeded(self._max_subscribers)
@@ -563,7 +576,10 @@ class Channel:
         With `keep_history`, later subscribers still receive their replay.
         """
         self._replays_when_closed |= keep_history
+        was_open = not self._closing
         self._closing = True
+        if was_open and self._on_close is not None:
+            self._on_close()
         if self._busy:
             return
         self._closed = True
@@ -571,11 +587,22 @@ class Channel:
         while self._subscribers:
             subscriber, _ = self._subscribers.popitem()
             subscriber.sharing = 0
+            self._late_readers.add(subscriber)
             subscriber.close()
         self._sharing = 0
 
+    def _call_on_close(self, callback: Callable[[], None]) -> None:
+        """Set the function that the first `close` calls. It must not raise or use the channel."""
+        self._on_close = callback
+
+    def _has_late_readers(self) -> bool:
+        """Return whether a closed channel has an HTTP stream or a subscriber with unread frames."""
+        # A copy, because garbage collection can remove a subscriber.
+        return any(reader.has_socket or len(reader.backlog) for reader in self._late_readers.copy())
+
     def _detach(self, subscriber: Subscriber) -> bool:
         """Remove a subscriber and return whether it was attached."""
+        self._late_readers.discard(subscriber)
         attached = self._subscribers.pop(subscriber, _ABSENT) is not _ABSENT
         if attached:
             self._snapshot = None
@@ -617,6 +644,8 @@ class Channel:
         if not attached:
             fork.evicted = subscriber.evicted
             fork.close()
+        if self._closed:
+            self._late_readers.add(fork)
         self._flush_soon()
         self._run_deferred()
         return handle

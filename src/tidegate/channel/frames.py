@@ -125,17 +125,20 @@ def state_resync_required(
     last_delivered_id: int,
     earliest_available_id: int,
     detail: str | None = None,
+    start_after: int = 0,
 ) -> ChannelEvent:
     """Build the frame that reports unavailable events between two ids.
 
     `last_delivered_id` is the client's cursor, or the last replayed id if the replay budget was
-    exceeded.
+    exceeded. `start_after` tells a client which id the position 0 of its own snapshot means.
     """
     data: dict[str, Any] = {"reason": reason}
     if detail is not None:
         data["detail"] = detail
     data["lastDeliveredId"] = last_delivered_id
     data["earliestAvailableId"] = earliest_available_id
+    if start_after:
+        data["startAfter"] = start_after
     return control_frame(STATE_RESYNC_REQUIRED, data, now_ms)
 
 

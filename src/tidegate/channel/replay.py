@@ -50,6 +50,7 @@ def plan_replay(
                 detail=detail,
                 last_delivered_id=last_event_id,
                 earliest_available_id=ring.first,
+                start_after=ring.start_after,
             )
         )
     replayed = 0
@@ -83,7 +84,9 @@ def _check_cursor(
     """Return the id to replay after, and the resync reason and detail, if any."""
     if theirs is not None and theirs != ours:
         return 0, "epoch_reset", "epoch_mismatch"
-    if last_event_id > ring.last:
+    if last_event_id == 0:
+        last_event_id = ring.start_after
+    if not ring.start_after <= last_event_id <= ring.last:
         return 0, "epoch_reset", None
     # This also covers an empty ring, where first = last + 1.
     if ring.first > last_event_id + 1:

@@ -13,13 +13,14 @@ if TYPE_CHECKING:
 class Ring:
     """A ring buffer of events with consecutive ids.
 
-    Append, drop and lookup are O(1): event ``n`` is at ``(n - 1) % capacity`` in a list that grows
-    until full. A deque has O(n) lookup, so resuming in a million events would block the loop for
-    milliseconds.
+    Append, drop and lookup are O(1): the nth event is at ``(n - 1) % capacity`` in a list that
+    grows until full. A deque has O(n) lookup, so resuming in a million events would block the loop
+    for milliseconds.
 
     Attributes:
+        start_after: the id that precedes the first event ever appended.
         first: the id of the oldest event; ``last + 1`` when empty.
-        last: the id of the newest event ever appended; 0 before the first.
+        last: the id of the newest event ever appended; `start_after` before the first.
         bytes: the sum of the sizes of the events held, where ``max_bytes`` is set; else 0.
         retained_bytes: their estimated memory use, under the same condition.
     """
@@ -33,14 +34,16 @@ class Ring:
         "first",
         "last",
         "retained_bytes",
+        "start_after",
     )
 
-    def __init__(self, capacity: int, max_bytes: int | None = None) -> None:
+    def __init__(self, capacity: int, max_bytes: int | None = None, start_after: int = 0) -> None:
         self._capacity = capacity
         self._max_bytes = max_bytes
         self._slots: list[ChannelEvent | None] = []
-        self.first = 1
-        self.last = 0
+        self.start_after = start_after
+        self.first = start_after + 1
+        self.last = start_after
         self.bytes = 0
         self.retained_bytes = 0
 
@@ -62,7 +65,7 @@ class Ring:
         size = 0 if self._max_bytes is None else event.size
         if self.last - self.first + 1 == capacity:
             self._drop_oldest()
-        slot = self.last % capacity
+        slot = (self.last - self.start_after) % capacity
         if slot == len(self._slots):
             self._slots.append(event)
         else:
@@ -83,12 +86,12 @@ class Ring:
     def after(self, position: int) -> Iterator[ChannelEvent]:
         """Yield the events held whose id is greater than ``position``, oldest first."""
         for event_id in range(max(position + 1, self.first), self.last + 1):
-            event = self._slots[(event_id - 1) % self._capacity]
+            event = self._slots[(event_id - self.start_after - 1) % self._capacity]
             assert event is not None  # noqa: S101 - first..last are always filled
             yield event
 
     def _drop_oldest(self) -> None:
-        slot = (self.first - 1) % self._capacity
+        slot = (self.first - self.start_after - 1) % self._capacity
         if self._max_bytes is not None:
             event = self._slots[slot]
             assert event is not None  # noqa: S101 - first..last are always filled

@@ -16,7 +16,7 @@ class ChannelStatistics:
     ring_bytes: int
     """Bytes held for replay; 0 if there is no byte limit, because events are not measured."""
     last_event_id: int
-    """The id of the newest event; 0 before the first."""
+    """The id of the newest event; the channel's ``start_after`` before the first."""
     published: int
     """Events published since the channel was created."""
     evicted: int

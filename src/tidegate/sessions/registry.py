@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
@@ -18,6 +19,7 @@ from tidegate.errors import InvalidSessionId, SessionLimitExceeded, SessionNotFo
 from tidegate.sessions.run import Run, RunTasks
 from tidegate.sessions.session import Loaded, Session, Snapshot, is_session_id, load
 from tidegate.stream.deliveries import Deliveries
+from tidegate.stream.drain import assign_drain
 
 if TYPE_CHECKING:
     import builtins
@@ -73,6 +75,8 @@ class SessionRegistry:
         self._clock = clock
         self._new_id = new_id
         self._sessions: dict[str, Session] = {}
+        # The ids of the closed sessions among them, in the order in which they closed.
+        self._closed_ids: OrderedDict[str, None] = OrderedDict()
         self._counts = SessionCounts()
         self._runs = RunTasks()
         self._stack: AsyncExitStack | None = None
@@ -80,8 +84,12 @@ class SessionRegistry:
 
     # -- lifecycle -----------------------------------------------------------------------
 
+    @property
+    def _is_running(self) -> bool:
+        return self._stack is not None
+
     async def __aenter__(self) -> Self:
-        if self._stack is not None:
+        if self._is_running:
             raise RuntimeError(
                 "these Sessions are already running; exit them before entering again"
             )
@@ -117,6 +125,7 @@ class SessionRegistry:
             session.channel.close()
             self._counts.ended(session)
         self._sessions.clear()
+        self._closed_ids.clear()
 
     # -- sessions ------------------------------------------------------------------------
 
@@ -125,9 +134,12 @@ class SessionRegistry:
 
         Raises:
             InvalidSessionId: the id is malformed.
-            SessionLimitExceeded: ``max_sessions`` has been reached.
+            SessionLimitExceeded: ``max_sessions`` has been reached, and none can make room.
             RuntimeError: the context manager has exited.
         """
+        return self._get_or_create(session_id, start_after=0)
+
+    def _get_or_create(self, session_id: str | None, *, start_after: int) -> Session:
         if self._closed:
             raise RuntimeError("Sessions is closed; create sessions inside 'async with sessions'")
         if session_id is None:
@@ -137,13 +149,28 @@ class SessionRegistry:
         session = self._sessions.get(session_id)
         if session is None:
             if len(self._sessions) >= self.max_sessions:
-                raise SessionLimitExceeded(self.max_sessions)
+                self.delete(self._choose_session_to_drop())
             report = partial(self._counts.report, self._on_diagnostic, session_id)
-            channel = Channel(session_id, on_diagnostic=report, **self._channel_options)
+            channel = Channel(
+                session_id, on_diagnostic=report, start_after=start_after, **self._channel_options
+            )
+            channel._call_on_close(partial(self._note_closed, session_id))  # noqa: SLF001
+            assign_drain(channel, self.drain)
             session = Session(session_id, channel, self._clock(), self._counts.deliveries)
             self._sessions[session_id] = session
         session.touch(self._clock())
         return session
+
+    def _note_closed(self, session_id: str) -> None:
+        self._closed_ids[session_id] = None
+
+    def _choose_session_to_drop(self) -> str:
+        """Return the id of the unused session that has been closed longest."""
+        for session_id in self._closed_ids:
+            session = self._sessions[session_id]
+            if not session.runs and not session.channel._has_late_readers():  # noqa: SLF001
+                return session_id
+        raise SessionLimitExceeded(self.max_sessions)
 
     def get(self, session_id: str) -> Session:
         """Return a session, or raise `SessionNotFound`."""
@@ -169,6 +196,7 @@ class SessionRegistry:
         del self._sessions[session_id]
         _publish_closed(session, reason)
         session.channel.close()
+        self._closed_ids.pop(session_id, None)
         self._counts.ended(session)
         for run in session.runs:
             run.cancel()
@@ -191,9 +219,15 @@ class SessionRegistry:
                 computed = await computed
             if computed is not None:
                 snapshot = Snapshot(*computed)
+                session._warn_if_before_start(snapshot.last_event_id)  # noqa: SLF001
         # No await from here on, so that the ring cannot change.
         channel = session.channel
-        return load(snapshot, first=channel.first_event_id, head=channel.last_event_id)
+        return load(
+            snapshot,
+            first=channel.first_event_id,
+            head=channel.last_event_id,
+            start_after=channel.start_after,
+        )
 
     def evictions(self) -> dict[str, int]:
         """Return the number of slow-client evictions by reason."""
@@ -214,20 +248,25 @@ class SessionRegistry:
         the generator is always closed.
 
         With `close`, the run's end publishes ``session_closed`` and closes the session's streams.
-        The history stays readable until the session expires or another run replaces it.
+        The history stays readable until the session expires, makes room at ``max_sessions``, or is
+        replaced by another run. That run has a new epoch, and continues the event ids.
 
         Raises:
             InvalidSessionId: the id is malformed.
-            SessionLimitExceeded: ``max_sessions`` has been reached.
+            SessionLimitExceeded: ``max_sessions`` has been reached, and none can make room.
             RuntimeError: called outside the context manager.
             TypeError: `source` is not an async iterator.
         """
         self._runs.check_open()
         if not isinstance(source, AsyncIterator):
             raise TypeError(f"a run needs an async generator, not {type(source).__name__}")
-        if session_id in self and self.get(session_id).channel.closed:
+        start_after = 0
+        if session_id in self._closed_ids:
+            # A cursor may lack the epoch. If the ids started again at 1, a cursor of the closed
+            # session would skip the start of this run.
+            start_after = self.get(session_id).channel.last_event_id
             self.delete(session_id)
-        session = self.create(session_id)
+        session = self._get_or_create(session_id, start_after=start_after)
         run = self._runs.start(session_id, session.channel, source)
         session.runs.add(run)
 
@@ -308,14 +347,14 @@ class SessionCounts:
 
     def ended(self, session: Session) -> None:
         """Retain the publish count of a deleted session."""
-        self._published += session.channel.last_event_id
+        self._published += session.channel.statistics().published
 
     def readings(self, sessions: Iterable[Session]) -> Mapping[str, Reading]:
         """Return metric samples, given the current sessions."""
-        channels = [session.channel for session in sessions]
+        channels = [session.channel.statistics() for session in sessions]
         return {
-            "streams": sum(channel.statistics().subscribers for channel in channels),
-            "publications": self._published + sum(channel.last_event_id for channel in channels),
+            "streams": sum(channel.subscribers for channel in channels),
+            "publications": self._published + sum(channel.published for channel in channels),
             "deliveries": self.deliveries.events,
             "slow_warnings": self._warnings,
             "evictions": {(reason,): times for reason, times in list(self.evictions.items())},

@@ -237,7 +237,8 @@ class SessionRoutes:
             options |= self._options_of(request, session.id)
         if (channel := session.channel).closed:
             cursor = cursor_of(request)
-            at_end = cursor.last_event_id == channel.last_event_id
+            position = channel.start_after if cursor.last_event_id == 0 else cursor.last_event_id
+            at_end = position == channel.last_event_id
             live_only = cursor.last_event_id is None and not options.get("from_beginning")
             if live_only or (at_end and cursor.epoch in {None, channel.epoch}):
                 # Nothing more will arrive. This status stops an EventSource from reconnecting.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -13,6 +14,8 @@ if TYPE_CHECKING:
     from tidegate.sessions.run import Run
     from tidegate.stream.deliveries import Deliveries
 
+
+_log = logging.getLogger("tidegate.sessions")
 
 _SESSION_ID = re.compile(r"[A-Za-z0-9._~-]{1,128}", re.ASCII)
 
@@ -48,6 +51,7 @@ class Session:
         self._active_at = now
         self._seen_head = channel.last_event_id
         self._was_occupied = False
+        self._has_warned = False  # about a snapshot from before the channel's start
 
     def publish(self, type: str, data: Any = None, **options: Any) -> ChannelEvent | None:  # noqa: A002
         """Publish into the session's channel; see `tidegate.Channel.publish`."""
@@ -56,14 +60,31 @@ class Session:
     def put_snapshot(self, state: Any, last_event_id: int) -> None:
         """Store the full state up to `last_event_id`, for clients that missed events.
 
-        `state` must be JSON-serializable and must not be modified afterwards.
+        `state` must be JSON-serializable and must not be modified afterwards. The id 0 means the
+        session's start, also if it continues the ids of a closed session.
 
         Raises:
             SnapshotConflict: the id is ahead of the channel or behind the stored snapshot.
         """
+        self._warn_if_before_start(last_event_id)
+        start = self.channel.start_after
+        if last_event_id == 0 and self.snapshot and self.snapshot.last_event_id == start:
+            last_event_id = start  # the same position, so no conflict
         self.snapshot = accept_snapshot(
             self.snapshot, Snapshot(state, last_event_id), self.channel.last_event_id
         )
+
+    def _warn_if_before_start(self, position: int) -> None:
+        if 0 < position < self.channel.start_after and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "session %s: the snapshot at position %d is before the start of this run, whose "
+                "ids continue after %d, so clients may apply events twice. Use the id of the "
+                "snapshot's last event, such as session.channel.last_event_id, not a count.",
+                self.id,
+                position,
+                self.channel.start_after,
+            )
 
     def touch(self, now: float) -> None:
         """Reset the idle time."""
@@ -126,12 +147,12 @@ def accept_snapshot(stored: Snapshot | None, offered: Snapshot, head: int) -> Sn
     return offered
 
 
-def load(snapshot: Snapshot | None, *, first: int, head: int) -> Loaded:
+def load(snapshot: Snapshot | None, *, first: int, head: int, start_after: int = 0) -> Loaded:
     """Determine where a client resumes after loading a snapshot.
 
     `first` is the oldest replayable id (``head + 1`` if there is none), and `head` is the latest
     id. If events after the snapshot have left the ring, the client resumes at the ring's start with
-    ``complete=False``, since another resync would not help.
+    ``complete=False``, since another resync would not help. The position 0 means `start_after`.
 
     Raises:
         SnapshotConflict: the snapshot is ahead of the channel, so resuming would cause another
@@ -139,6 +160,8 @@ def load(snapshot: Snapshot | None, *, first: int, head: int) -> Loaded:
     """
     snapshot = snapshot or NOTHING
     position = snapshot.last_event_id
+    if position == 0:
+        position = start_after
     if not 0 <= position <= head:
         raise SnapshotConflict(position, 0, head)
     if first > position + 1:
