@@ -50,7 +50,7 @@ SCRIPTS = [
     and following.language == "text"
     and not following.before
 ]
-APPS = {"live_list.py", "app.py", "billing.py", "chat.py", "shop.py", "answers.py"}
+APPS = {"live_list.py", "app.py", "billing.py", "chat.py", "shop.py", "answers.py", "progress.py"}
 TESTS = [
     pytest.param(fence, following.text, id=str(fence))
     for fence, following in FOLLOWED
