@@ -5,7 +5,6 @@ import os
 from contextlib import asynccontextmanager, nullcontext
 
 from fastapi import FastAPI, Request
-from sse_starlette import EventSourceResponse
 
 import tidegate
 from tidegate.sessions import Sessions
@@ -25,6 +24,10 @@ app = FastAPI(lifespan=lifespan)
 
 @app.get("/theirs")
 async def stream_theirs():
+    # A worker imports its application after uvicorn has installed the signal handlers, too late
+    # for sse-starlette's patch of them. This import has that order in a single process too.
+    from sse_starlette import EventSourceResponse
+
     async def wait():
         yield "waiting"
         await asyncio.Event().wait()
