@@ -231,3 +231,16 @@ async def test_a_second_lifespan_forgets_the_closed_sessions():
         async with sessions:
             await sessions.run("a", tokens("x"), close=True)
             assert sessions.get("a").channel.first_event_id == 1
+
+
+async def test_an_earlier_runs_end_does_not_truncate_a_later_run():
+    async def answer_after(run):
+        await run.wait()
+        await asyncio.sleep(0)
+        yield "token", "b"
+
+    async with Sessions() as sessions:
+        subscription = sessions.create("chat").channel.subscribe()
+        first = sessions.start("chat", tokens("a"), close=True)
+        await sessions.run("chat", answer_after(first), close=True)
+        assert [event.type async for event in subscription] == ["token", "token", "session_closed"]

@@ -7,7 +7,7 @@ import pytest
 from starlette.responses import Response
 
 from tests.stream.driver import Exchange
-from tidegate import Channel, EventStream
+from tidegate import Channel, EventStream, Gateway
 from tidegate.integrations.django import StreamMiddleware
 from tidegate.sessions import Sessions
 from tidegate.stream import STATE_KEY, Drain
@@ -34,8 +34,8 @@ async def test_the_drain_of_the_lifespan_state_comes_first():
         await check_drained(sessions.create(), drain, state={STATE_KEY: drain})
 
 
-async def test_a_plain_channel_uses_the_oldest_drain_that_still_serves():
-    async with Sessions() as first, Sessions() as second:
+async def test_a_plain_channel_uses_the_oldest_sessions_that_still_serve():
+    async with Gateway(), Sessions() as first, Sessions() as second:
         await check_drained(Channel(), first.drain)
         await check_drained(Channel(), second.drain)
 

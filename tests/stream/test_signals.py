@@ -9,7 +9,8 @@ import uvloop
 from tests.stream.driver import Exchange
 from tests.support.servers import eventually
 from tidegate import Channel
-from tidegate.stream import Drain, EventStream, signals
+from tidegate.sessions import Sessions
+from tidegate.stream import EventStream, signals
 from tidegate.stream.signals import chain_of_loop
 
 
@@ -150,7 +151,7 @@ async def test_undeferred_loop_handler_runs_once(received):
 
 
 async def test_a_plain_channel_is_refused_after_the_signal(received):
-    async with Drain():
+    async with Sessions():
         signal.raise_signal(signal.SIGTERM)
         await eventually(lambda: received)
         exchange = Exchange()

@@ -19,7 +19,7 @@ from tidegate.errors import InvalidSessionId, SessionLimitExceeded, SessionNotFo
 from tidegate.sessions.run import Run, RunTasks
 from tidegate.sessions.session import Loaded, Session, Snapshot, is_session_id, load
 from tidegate.stream.deliveries import Deliveries
-from tidegate.stream.drain import assign_drain
+from tidegate.stream.drain import add_fallback_drain, assign_drain
 
 if TYPE_CHECKING:
     import builtins
@@ -98,6 +98,7 @@ class SessionRegistry:
         async with AsyncExitStack() as stack:
             stack.callback(self._close)
             await stack.enter_async_context(self._runs)
+            add_fallback_drain(self.drain)
             if self._owns_drain:
                 await stack.enter_async_context(self.drain)
             if self._idle_seconds is not None:
@@ -269,10 +270,13 @@ class SessionRegistry:
         session = self._get_or_create(session_id, start_after=start_after)
         run = self._runs.start(session_id, session.channel, source)
         session.runs.add(run)
+        if close:
+            session._closing_run = run  # noqa: SLF001
 
         def ended(_: object) -> None:
             session.runs.discard(run)
-            if close:
+            if session._closing_run is run:  # noqa: SLF001
+                session._closing_run = None  # noqa: SLF001
                 reason = "completed" if run.error is None else "failed"
                 _publish_closed(session, "cancelled" if run.task.cancelled() else reason)
                 session.channel.close(keep_history=True)

@@ -48,6 +48,8 @@ class Session:
         self.deliveries = deliveries
         self.snapshot: Snapshot | None = None
         self.runs: set[Run] = set()
+        # The latest run with `close`. An earlier run that ends meanwhile must not truncate it.
+        self._closing_run: Run | None = None
         self._active_at = now
         self._seen_head = channel.last_event_id
         self._was_occupied = False

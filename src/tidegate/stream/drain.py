@@ -8,7 +8,7 @@ import logging
 import random
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from tidegate.channel.frames import stream_error
 from tidegate.stream.frames import control_bytes, retry_bytes
@@ -306,6 +306,7 @@ def drain_of(scope: Mapping[str, Any]) -> Drain | None:
 
 
 _assigned: Final[WeakKeyDictionary[Channel, Drain]] = WeakKeyDictionary()
+_fallbacks: Final[WeakSet[Drain]] = WeakSet()
 
 
 def assign_drain(channel: Channel, drain: Drain) -> None:
@@ -313,14 +314,21 @@ def assign_drain(channel: Channel, drain: Drain) -> None:
     _assigned[channel] = drain
 
 
+def add_fallback_drain(drain: Drain) -> None:
+    """While a drain is entered, let it also close the streams of channels without an owner."""
+    _fallbacks.add(drain)
+
+
 def find_channel_drain(channel: Channel) -> Drain | None:
-    """Return the channel's assigned drain, or else the oldest drain of the running loop."""
+    """Return the channel's assigned drain, or else the oldest fallback of the running loop."""
     if channel in _assigned:
         return _assigned[channel]
     chain = chain_of_loop()
     for drain in chain.drains:
+        if not isinstance(drain, Drain) or drain not in _fallbacks:
+            continue
         # After a drain without a signal, the process may keep serving its other channels.
-        if isinstance(drain, Drain) and (chain.is_signalled or not drain.draining):
+        if chain.is_signalled or not drain.draining:
             return drain
     return None
 

@@ -102,8 +102,8 @@ class EventStream(Response):
             EventSource detects a restart. ``"auto"`` is plain unless the request has
             ``?ids=epoch``. Ignored for gateway subscriptions, whose ids are cursors.
         drain: closes the stream at shutdown. Defaults to a subscription's drain, then to the drain
-            in the lifespan state. A channel then falls back to that of its `Sessions`, and to the
-            oldest drain that is entered on the event loop.
+            in the lifespan state. A channel then falls back to that of its `Sessions`, or of the
+            oldest `Sessions` that are entered on the event loop.
         headers: additional response headers.
         refusal: ``"status"`` refuses all clients, including EventSource, with an HTTP status.
         max_age: seconds (±10%) until the stream closes gracefully, so that the client reconnects,
