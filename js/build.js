@@ -5,8 +5,8 @@ import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
 import { minify } from "terser";
 
-const MAX_CLIENT_BYTES = 8800;
-const MAX_BLOCKS_BYTES = 27400;
+const MAX_CLIENT_BYTES = 9400;
+const MAX_BLOCKS_BYTES = 28000;
 const { version } = JSON.parse(readFileSync("node_modules/uplot/package.json", "utf8"));
 const uplot = `uPlot ${version}\n\n${readFileSync("node_modules/uplot/LICENSE", "utf8")}`;
 const client = "Tidegate, Apache-2.0";
@@ -16,16 +16,17 @@ const INTERNAL_PROPERTIES = `
   accept address applyPage areExpiring assumeDuration attributes avoidsBuffering baseline block
   cacheToken canRelease clues comment compare confirmVisit conflicts copy current deniedRoutes
   describeChannels doubtful drafts durationMs emptied end feed fetched fetchPage findContent finish
-  followed forgetClosed frames getToken groups hasDeniedBlock hasList hasShifted hold html inPanel
-  invalidate isCached isChecking isCurrent isEditor isFree isPinned isSideEffect isTyped item items
-  judgeRelease keepEditor keepOpen lifetimeMs list listBlocks listed listeners listSigned live
-  loader loadMs marker maxEventLength minInterval nested newest news old olds onAudiences onComment
-  onControl onData onError onEvent onRestart onStatus openAll original outcome owned packed page
-  pair pairInOrder pairs pairUnique parent pinned planNext postpone previous proxyRetries rank
-  readState release reloaded renew renumbered reopen repeated requestLoad rest restores retain
-  retargeted reviver reworded rows save score sender serverMs setAudience setChannels shared
-  showStatus signature signatures slot source staleBlocks stallTimeoutMs stamp start swapped
-  swappedAt sync tag taken tree trees versions visit waitForRenewal wasEditor withheld`;
+  followed forgetClosed frames getToken groups guard hasDeadEnd hasDeniedBlock hasList hasShifted
+  hold html inPanel invalidate isCached isChecking isCurrent isEditor isFree isPinned isSideEffect
+  isTyped item items judgeRelease keepEditor keepOpen lifetimeMs list listBlocks listed listeners
+  listSigned live loader loadMs marker maxEventLength mayFollow minInterval nested newest news
+  noteDeadEnd noteSuccess old olds onAudiences onComment onControl onData onError onEvent onRestart
+  onStatus openAll original outcome owned packed page pair pairInOrder pairs pairUnique parent
+  pinned planNext postpone previous proxyRetries rank readState release reloaded renew renumbered
+  reopen repeated requestLoad rest restores retain retargeted reviver reworded rows save score
+  sender serverMs setAudience setChannels shared showStatus signature signatures slot source
+  staleBlocks stallTimeoutMs stamp start swapped swappedAt sync tag taken tree trees versions visit
+  waitForRenewal wasEditor withheld workingTarget`;
 const COMPRESSION = {
   passes: 3,
   // The script reads no property for its side effect, and calls no plain function with `new`.

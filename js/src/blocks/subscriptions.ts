@@ -1,9 +1,11 @@
 // The streams of a page. Its signed channels share one, and each route has one.
 
+import type { TidegateError } from "../client/errors.js";
 import { watchChanges } from "../client/follow.js";
 import type { Loader } from "../client/loader.js";
+import { fetchStream, REDIRECT_STATUS } from "../client/redirects.js";
 import { backoff } from "../client/waits.js";
-import { isRedirected } from "./fetching.js";
+import { getGuard } from "./guards.js";
 import { abandonSearch, isSearching } from "./searches.js";
 import type { Signatures } from "./signatures.js";
 import { isQuiet, type Visit } from "./visit.js";
@@ -27,12 +29,13 @@ export interface Subscriber {
   confirmVisit(visit: Visit): void;
 }
 
-/** A redirect to a login on another origin would look like a network error, and be retried. */
-async function fetchStream(url: URL, init: RequestInit): Promise<Response> {
+/** Turns a redirect without a response into a refusal, which refreshes the page. */
+async function requestStream(url: URL, init: RequestInit, route = ""): Promise<Response> {
   try {
-    return await fetch(url, init);
+    return await fetchStream(url, init, getGuard(route));
   } catch (error) {
-    if (await isRedirected(url, init)) return new Response("", { status: 401 });
+    if ((error as TidegateError).status === REDIRECT_STATUS)
+      return new Response("", { status: 401 });
     throw error;
   }
 }
@@ -122,7 +125,7 @@ export class Subscriptions {
     }
     const query = new URLSearchParams(url.search);
     for (const signed of signatures.listSigned()) query.append("signed", signed.join("."));
-    const response = await fetchStream(new URL(`?${query}`, url), init);
+    const response = await requestStream(new URL(`?${query}`, url), init);
     if (response.ok) {
       signatures.lifetimeMs = 1000 * Number(response.headers.get("Tidegate-Signature-Lifetime"));
       this.#lagMs = 1000 * Number(response.headers.get("Tidegate-Replica-Lag"));
@@ -131,7 +134,7 @@ export class Subscriptions {
   }
 
   async #sendToRoute(route: string, url: URL, init: RequestInit): Promise<Response> {
-    const response = await fetchStream(url, init);
+    const response = await requestStream(url, init, route);
     const { status, redirected, headers } = response;
     const isLoginPage =
       redirected && status === 200 && /html/.test(`${headers.get("Content-Type")}`);

@@ -3,6 +3,7 @@ import { Decoder, type ServerSentEvent } from "./decoder.js";
 import { TidegateError, wrapError } from "./errors.js";
 import { FULL_CLIENT } from "./features.js";
 import { describeLogin } from "./login.js";
+import { fetchStream, RedirectGuard } from "./redirects.js";
 import type { ResultText } from "./results.js";
 import type { EarlyRetry } from "./retries.js";
 import { choosePollDelay, claimSlot, isSlotFree } from "./slots.js";
@@ -24,8 +25,10 @@ export interface ConnectionOptions extends Options {
   sync?: QuerySync;
   /** Lets a follower end a backoff, and reopen after a refusal. */
   earlyRetry?: EarlyRetry;
-  /** Replaces `fetch`. */
-  send?: (url: URL, init: RequestInit) => Promise<Response>;
+  /** Lets a follower see that the stream is redirected. */
+  guard?: RedirectGuard;
+  /** Replaces `fetchStream`. */
+  send?: typeof fetchStream;
 }
 
 const MAX_RETRY_MS = 3_600_000;
@@ -66,6 +69,7 @@ export class Connection {
   #address: Address;
   #url: URL;
   #options: ConnectionOptions;
+  #guard: RedirectGuard;
   #token: string | undefined;
   /** Whether the current request's token was not fetched for it, so a newer one may exist. */
   #cached = false;
@@ -115,6 +119,7 @@ export class Connection {
     this.#address = url;
     this.#url = buildUrl(url, options);
     this.#options = options;
+    this.#guard = options.guard ?? new RedirectGuard();
     this.#token = options.token;
     this.cursor = options.lastEventId ?? "";
     const inUrl = this.#url.searchParams.getAll("channel");
@@ -351,7 +356,7 @@ export class Connection {
   }
 
   async #request(signal: AbortSignal): Promise<Response> {
-    const { getToken, cacheToken, credentials, send = fetch } = this.#options;
+    const { getToken, cacheToken, credentials, send = fetchStream } = this.#options;
     if (FULL_CLIENT && this.#renewal) await this.#renewal;
     this.#cached = this.#token != null;
     const token = FULL_CLIENT ? `${this.#token ?? (await getToken?.()) ?? ""}`.trim() : "";
@@ -381,7 +386,11 @@ export class Connection {
       this.#options.sync?.addHeader(headers);
     }
 
-    const response = await send(url, { headers, credentials, signal, cache: "no-store" });
+    const response = await send(
+      url,
+      { headers, credentials, signal, cache: "no-store" },
+      this.#guard,
+    );
     const { status } = response;
     this.#login = describeLogin(token, this.#options, response);
     // While the stream is refused, the page may load the data of another login.
@@ -511,7 +520,7 @@ function buildUrl(base: Address, { channels, tail, from, tags = {} }: Options): 
 }
 
 /** Returns whether another token could help. A revocation is final. */
-function isRefusal({ status, code }: Pick<TidegateError, "status" | "code">): boolean {
+export function isRefusal({ status, code }: Pick<TidegateError, "status" | "code">): boolean {
   return (status === 401 || status === 403) && code !== "revoked";
 }
 

@@ -1,7 +1,8 @@
-import { type ConnectionOptions, QUERY_CHANNEL } from "./connection.js";
+import { type ConnectionOptions, isRefusal, QUERY_CHANNEL } from "./connection.js";
 import { TidegateError } from "./errors.js";
 import { createLoader, type Loader, type LoadOptions, MIN_INTERVAL_MS } from "./loader.js";
 import { createLoopBrake } from "./loops.js";
+import { RedirectGuard } from "./redirects.js";
 import { ResultText } from "./results.js";
 import { EarlyRetry } from "./retries.js";
 import { connect, type Stream } from "./stream.js";
@@ -49,7 +50,18 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   const { load, onData, signal, ...streamOptions } = options;
   if (typeof (load ?? onData) !== "function") throw new TypeError(NEEDS_LOAD);
 
+  const guard = new RedirectGuard();
+  /** Set once a 401 or 403 has closed the stream. */
+  let wasRefused = false;
+
+  /** After a logout, `load` may be redirected to the login page, and each retry would load that. */
+  function seemsLoggedOut(): boolean {
+    const hasWorked = guard.workingTarget !== undefined;
+    return guard.hasDeadEnd || (hasWorked && wasRefused && stream.status === "closed");
+  }
+
   function report(error: TidegateError): void {
+    if (error.fatal) wasRefused = isRefusal(error);
     if (options.onError) options.onError(error);
     else if (error.fatal || /_failed$/.test(error.code)) console.error(error);
   }
@@ -119,8 +131,13 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   const earlyRetry = new EarlyRetry();
   const { minInterval = load ? MIN_INTERVAL_MS : 0, onEvent = () => {} } = options;
   const read = load ?? (() => latest?.result as T);
-  const loader = createLoader({ ...options, load: read, minInterval }, report);
-  const common = { ...streamOptions, onError: report, earlyRetry };
+  const loader = createLoader(
+    { ...options, load: read, minInterval },
+    report,
+    undefined,
+    seemsLoggedOut,
+  );
+  const common = { ...streamOptions, onError: report, earlyRetry, guard };
   const forQuery: ConnectionOptions = {
     onControl: receiveResult,
     onStatus: noteQueryStatus,

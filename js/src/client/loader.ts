@@ -53,10 +53,12 @@ function estimateCost(roundTripMs: number, serverMs = Number.NaN): number {
   return serverMs >= 0 ? serverMs + SERVER_OVERHEAD_MS : roundTripMs + ROUND_TRIP_OVERHEAD_MS;
 }
 
+/** While `holdsRetries` returns true, a failed load waits for `retry`, `refresh` or `sync`. */
 export function createLoader<T>(
   { load, onData, minInterval = MIN_INTERVAL_MS, loadMs, stallTimeoutMs }: LoadOptions<T>,
   report: (error: TidegateError) => void,
   readServerMs: (data: T) => number | undefined = () => loadMs,
+  holdsRetries?: () => boolean,
 ): Loader {
   if (FULL_CLIENT && !(minInterval >= 0 && minInterval <= MAX_INTERVAL_MS)) {
     throw new TypeError(`Invalid minInterval ${minInterval}. Use milliseconds, up to one day.`);
@@ -146,6 +148,10 @@ export function createLoader<T>(
         sleep(Math.max(minInterval, duration) * (1 + JITTER * Math.random()), pause.signal),
         failures && sleep(backoff(failures - 1), failurePause.signal),
       ]);
+      const { signal } = failurePause;
+      if (FULL_CLIENT && failures && !signal.aborted && holdsRetries?.()) {
+        await new Promise((resolve) => signal.addEventListener("abort", resolve));
+      }
     }
     running = false;
   }

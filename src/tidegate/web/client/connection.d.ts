@@ -1,4 +1,6 @@
 // Tidegate client, Apache-2.0. Generated from js/src by `make js`.
+import { TidegateError } from "./errors.js";
+import { fetchStream, RedirectGuard } from "./redirects.js";
 import type { ResultText } from "./results.js";
 import type { EarlyRetry } from "./retries.js";
 import type { QuerySync } from "./sync.js";
@@ -17,8 +19,10 @@ export interface ConnectionOptions extends Options {
     sync?: QuerySync;
     /** Lets a follower end a backoff, and reopen after a refusal. */
     earlyRetry?: EarlyRetry;
-    /** Replaces `fetch`. */
-    send?: (url: URL, init: RequestInit) => Promise<Response>;
+    /** Lets a follower see that the stream is redirected. */
+    guard?: RedirectGuard;
+    /** Replaces `fetchStream`. */
+    send?: typeof fetchStream;
 }
 /** With the backoff, these take about five minutes. */
 export declare const MAX_PROXY_RETRIES = 20;
@@ -41,3 +45,5 @@ export declare class Connection {
 }
 /** Returns the names sorted and without duplicates. */
 export declare function checkChannels(channels: string | readonly string[]): string[];
+/** Returns whether another token could help. A revocation is final. */
+export declare function isRefusal({ status, code }: Pick<TidegateError, "status" | "code">): boolean;

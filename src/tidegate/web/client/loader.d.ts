@@ -30,4 +30,5 @@ export interface Loader {
     retry(): void;
     close(): void;
 }
-export declare function createLoader<T>({ load, onData, minInterval, loadMs, stallTimeoutMs }: LoadOptions<T>, report: (error: TidegateError) => void, readServerMs?: (data: T) => number | undefined): Loader;
+/** While `holdsRetries` returns true, a failed load waits for `retry`, `refresh` or `sync`. */
+export declare function createLoader<T>({ load, onData, minInterval, loadMs, stallTimeoutMs }: LoadOptions<T>, report: (error: TidegateError) => void, readServerMs?: (data: T) => number | undefined, holdsRetries?: () => boolean): Loader;
