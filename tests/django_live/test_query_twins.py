@@ -458,6 +458,41 @@ for option in "annotation", "response_model":
         assert "private" not in str(sent), (option, sent)
 assert read_query(lambda: [Adjusted.from_orm(ada)], list[Adjusted]) == [{"price": 13.5}]
 
+# A dict in an untyped place does not decide how often a validator runs.
+from collections.abc import Sequence
+from typing import Any
+from ninja.orm.fields import AnyObject
+
+class Labeled(Schema):
+    label: Any
+
+def create_product(annotation, options):
+    schema = pydantic.create_model("Product", __base__=Aliased, options=(annotation, ...))
+    return schema(cents=1250, options=options)
+
+size = {"size": [{"eu": 40}]}
+for option in "annotation", "response_model":
+    for annotation, options in [
+        (Any, size),
+        (AnyObject | None, [size]),
+        (list, [size]),
+        (list[Any] | Owner, [size]),
+        (Sequence[Any], [size]),
+        (tuple[Owner, Any], [{"id": 1}, size]),
+        (dict[str, list[AnyObject]], {"a": [size]}),
+        (list[Labeled], [{"label": size}]),
+    ]:
+        product = create_product(annotation, options)
+        sent = read_query(lambda: [product], **{option: list[type(product)]})
+        assert sent == [{"price": 12.5, "options": options}], (option, annotation, sent)
+    for annotation, assigned in [
+        (tuple[Owner, Any] | None, (secret, size)),
+        (list[Any] | Owner | None, secret),
+    ]:
+        product = create_product(annotation, None).model_copy(update={"options": assigned})
+        sent, _ = read_with_log(lambda: [product], **{option: list[type(product)]})
+        assert "private" not in str(sent), (option, annotation, sent)
+
 # What a resolver has returned was validated once, as by the route, whatever its type.
 import enum
 
