@@ -418,6 +418,18 @@ def test_a_wrongly_bound_query_is_explained(live, choose, message):
         app.test_client().get("/live")
 
 
+def test_keyword_arguments_with_other_values_share_no_result():
+    @Live.query("list")
+    def read(**filters):
+        return filters
+
+    assert read.bind(owner=1, page=2) == read.bind(page=2, owner=1)
+    filters = [{"owner": 1, "page": 2}, {"owner": 2, "page": 2}, {"owner": 2, "page": 1}]
+    assert len({read.bind(**values) for values in filters}) == len(filters)
+    with pytest.raises(TypeError, match="type dict"):
+        read.bind(where={"owner": 1})
+
+
 def test_arguments_are_compared_by_type_and_value(models):
     @Live.query("list:{key}")
     def read(key, option=None, factory=dict):

@@ -9,6 +9,7 @@ from starlette.requests import Request
 from tests.runs.support import first_event, node, read, script
 from tests.support.manual import ROOT, fences
 from tests.support.servers import eventually
+from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.runs import RunFailed, RunProtocol
 
 
@@ -115,6 +116,24 @@ async def test_a_stream_that_ends_before_its_run_leaves_the_body_open():
         with pytest.raises(RunFailed, match="interrupted"):
             await client.get(run, max_age=0.05)
     assert not client.is_complete
+
+
+@pytest.mark.parametrize("items", [("kept", "lost"), ("kept", "lost", "later")], ids="-".join)
+async def test_lost_history_leaves_the_body_open(items):
+    replica = MemoryBroker()
+
+    class Primary(MemoryBroker):
+        async def publish(self, batch):
+            await replica.publish([item for item in batch if b'"lost"' not in item.payload])
+            return await super().publish(batch)
+
+    client = Client()
+    async with node(replica) as after_failover, node(Primary()) as before_failover:
+        run = await before_failover.start("k", script(*items), user=1)
+        assert await run.wait() == "finished"
+        with pytest.raises(RunFailed) as raised:
+            await client.get(await after_failover.get("k", user=1))
+    assert (raised.value.code, client.body, client.is_complete) == ("history_lost", b"kept", False)
 
 
 async def test_a_stalled_client_gets_no_truncated_success():
