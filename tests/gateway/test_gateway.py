@@ -291,6 +291,10 @@ async def test_bad_input_is_refused_before_anything_is_published():
         good = Publishable(channel="a", type="m")
         with pytest.raises(InvalidEvent):
             await gateway.publish_many([good, Publishable(channel="a", type="")])
+        as_dict = {"channel": "a", "type": "m"}
+        for batch in [good, as_dict], as_dict:
+            with pytest.raises(TypeError, match=r"tidegate\.gateway\.Publishable"):
+                await gateway.publish_many(batch)
         assert (await gateway.channel("a")).position == ""
 
 

@@ -94,6 +94,15 @@ class _ParsedEvent(Protocol):
     meta: dict[str, Any] | None
 
 
+def check_publishable(event: object) -> None:
+    """Reject a batch's item that is no event, such as the dict that `Publisher` would accept."""
+    if not hasattr(event, "channel"):
+        raise TypeError(
+            "publish_many takes an iterable of tidegate.gateway.Publishable, but got an item of "
+            f"type {type(event).__name__}. Pass [Publishable(channel=..., type=..., data=...)]."
+        )
+
+
 def encode_event(
     event: Publishable | _ParsedEvent,
     namespaces: Namespaces,

@@ -25,11 +25,12 @@ if TYPE_CHECKING:
 __all__ = ["StreamRequest", "Subscription", "SubscriptionStatistics"]
 
 # Lazy, so that `GatewayEvent` can be imported without the server's dependencies.
-__getattr__ = build_lazy_getattr(
-    __name__,
-    {
-        "StreamRequest": f"{__name__}.stream_request",
-        "Subscription": f"{__name__}.subscription",
-        "SubscriptionStatistics": f"{__name__}.delivery",
-    },
-)
+if not TYPE_CHECKING:
+    __getattr__ = build_lazy_getattr(
+        __name__,
+        {
+            "StreamRequest": f"{__name__}.stream_request",
+            "Subscription": f"{__name__}.subscription",
+            "SubscriptionStatistics": f"{__name__}.delivery",
+        },
+    )
