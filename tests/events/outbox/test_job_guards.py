@@ -1,0 +1,95 @@
+"""Races in which a job must neither start nor disappear."""
+
+import asyncio
+
+import psycopg
+
+from tests.events.outbox.durable import make_bus, record
+from tests.events.outbox.support import item, postgres_only, sql, sqlite_only, until_status
+from tests.events.transports.durable.support import until
+from tidegate.events import Retry
+
+COPY_FIRST_JOB = """
+INSERT INTO tidegate_outbox_job
+    (handler, id, slot, event_id, event_type, event_key, targets, channels, created_at, frame)
+SELECT handler, 1000, slot, event_id, event_type, event_key, targets, channels, created_at,
+    replace(encode(frame, 'escape'), 'first', 'second')::bytea
+FROM tidegate_outbox_job
+"""
+WAITING_READS = """
+SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'
+AND strpos(query, 'tidegate_outbox_job.due_at') > 0
+"""
+
+
+@postgres_only
+async def test_a_job_that_is_read_while_its_predecessor_fails_does_not_overtake_it(url):
+    bus = make_bus(url)
+    seen = []
+    fail = asyncio.Event()
+
+    @bus.on("item", retry=Retry(base=3000))
+    async def handler(data):
+        seen.append(data)
+        if data == "first":
+            await fail.wait()
+            seen.append("failed")
+            raise OSError
+
+    async with bus:
+        await bus.publish(item("first"), key="k")
+        await until(lambda: seen)
+        async with await psycopg.AsyncConnection.connect(url) as tx:
+            await tx.execute("LOCK TABLE tidegate_outbox_job")
+            await tx.execute(COPY_FIRST_JOB)
+            await sql(url, "UPDATE tidegate_outbox_handler SET revision = 'new'")
+            await until(lambda: sql(url, WAITING_READS))
+            fail.set()
+            await until(lambda: "failed" in seen)
+        await bus.publish(item("other"))
+        await until(lambda: "other" in seen)
+    assert seen == ["first", "failed", "other"]
+
+
+@postgres_only
+async def test_no_job_starts_while_the_lease_cannot_be_renewed(url):
+    bus = make_bus(url, min_lease=1, relay_interval=0.1)
+    seen = []
+    finish = asyncio.Event()
+
+    @bus.on("item")
+    async def handler(data):
+        seen.append(data)
+        await finish.wait()
+
+    async with bus:
+        await bus.publish_batch([item(1), item(2)], key="k")
+        await until(lambda: seen)
+        async with await psycopg.AsyncConnection.connect(url) as tx:
+            await tx.execute("SELECT FROM tidegate_outbox_relay FOR UPDATE")
+            await asyncio.sleep(1)  # the lease expires
+            finish.set()
+            await until_status(bus, lambda status: status.queued < 2)
+            assert seen == [1]
+        await until_status(bus, backlog=0)
+    assert seen == [1, 2]
+
+
+@sqlite_only
+async def test_a_deduplicated_job_stays_until_its_id_is_recorded(url):
+    await sql(
+        url,
+        "CREATE TRIGGER broken BEFORE UPDATE ON tidegate_inbox WHEN NEW.status = 'completed' "
+        "BEGIN SELECT RAISE(ABORT, 'no'); END",
+    )
+    bus = make_bus(url)
+    seen = record(bus, deduplicate=True)
+    async with bus:
+        await bus.publish(item(1))
+        await until(lambda: seen)
+        await asyncio.sleep(0.5)  # time for a premature delete
+        queued = (await bus.admin.status()).queued
+        await sql(url, "DROP TRIGGER broken")
+        await until_status(bus, backlog=0)
+    assert (queued, seen) == (1, [1])
+    assert await sql(url, "SELECT status FROM tidegate_inbox") == [("completed",)]
