@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy.util import greenlet_spawn
@@ -14,7 +15,7 @@ from sqlalchemy.util import greenlet_spawn
 from tidegate.backends.sql.pool import get_pooled_watch
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import AsyncIterator, Sequence
 
     from sqlalchemy.pool import PoolProxiedConnection
 
@@ -56,6 +57,7 @@ class Session:
         self.direct = False
         self._pooled: PoolProxiedConnection | None = pooled  # while it is borrowed
         self._begin = ""  # opens each statement's transaction, if autocommit will not do
+        self._in_transaction = False  # set by `transaction`, and cleared only by its commit
         self._prepared: dict[str, Any] = {}
         # For their names. If `prepare` fails in its type lookup, the server has taken the name.
         self._numbers = itertools.count()
@@ -90,15 +92,17 @@ class Session:
             with self.watch:
                 await self.driver.execute(statement)
 
-    async def fetch_with(
-        self, settings: dict[str, str], sql: str, arguments: Sequence[object]
-    ) -> Any:
-        """Like `fetch`, with settings for this statement only. The session survives no failure."""
-        usual = self._begin
-        self._begin = f"{_BEGIN}; {_build_settings(settings, local=True)}"
-        rows = await self.fetch(sql, arguments)
-        self._begin = usual
-        return rows
+    @asynccontextmanager
+    async def transaction(self, settings: dict[str, str]) -> AsyncIterator[None]:
+        """Run calls of `fetch` in one transaction. After any error, `discard` the session."""
+        self._in_transaction = True
+        begin = self._begin or _BEGIN
+        with self.watch:
+            await self.driver.execute(f"{begin}; {_build_settings(settings, local=True)}")
+        yield
+        with self.watch:
+            await self.driver.execute("COMMIT")
+        self._in_transaction = False
 
     async def fetch(self, sql: str, arguments: Sequence[object], *, reuse: bool = False) -> Any:
         """Return a statement's rows.
@@ -107,23 +111,26 @@ class Session:
         """
         driver = self.driver
         prepared = self._prepared
+        begin = "" if self._in_transaction else self._begin
         with self.watch:
-            if self._begin:
-                await driver.execute(self._begin)
+            if begin:
+                await driver.execute(begin)
             if reuse and self.direct and sql not in prepared and len(prepared) < _MAX_PREPARED:
                 prepared[sql] = await driver.prepare(sql, name=f"tidegate_{next(self._numbers)}")
             if sql in prepared:
                 rows = await prepared[sql].fetch(*arguments)
             else:
                 rows = await driver.fetch(sql, *arguments)
-            if self._begin:
+            if begin:
                 await driver.execute("COMMIT")
         return rows
 
     def survives(self, error: BaseException) -> bool:
         """Return whether the session is as good after a failed `fetch` as before it."""
+        if self._begin or self._in_transaction:
+            return False
         refused = getattr(error, "severity_en", None) == "ERROR"
-        return refused and not self._begin and getattr(error, "sqlstate", None) != _STALE_PLAN
+        return refused and getattr(error, "sqlstate", None) != _STALE_PLAN
 
     async def release(self) -> None:
         """Return the connection to its pool."""

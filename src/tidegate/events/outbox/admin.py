@@ -21,7 +21,7 @@ from tidegate.events.outbox.handlers.admin import (
 )
 from tidegate.events.outbox.handlers.registry import addressees
 from tidegate.events.outbox.log import LOGGED_TARGETS, MIN_RETENTION, TARGET, Progress
-from tidegate.events.outbox.notifier import NOTIFY_CHANNEL
+from tidegate.events.outbox.notifier import JOBS_CHANNEL, NOTIFY_CHANNEL
 from tidegate.events.outbox.relay.slot_lease import has_claims
 from tidegate.events.outbox.relay.store import CHUNK
 from tidegate.events.outbox.row import REQUEUED, accepted_targets, unescape_error
@@ -330,11 +330,12 @@ class OutboxAdmin:
 
     @unit_of_work
     async def _notify(self) -> None:
-        """Wake the relays. Unlike the writer's notification, this one is never throttled."""
+        """Wake relays and workers. Unlike the writer's notification, this is never throttled."""
         self.on_queued()
         if self._writer.notifier is not None:
             async with self._database.begin() as connection:
-                await connection.execute(sa.select(sa.func.pg_notify(NOTIFY_CHANNEL, "")))
+                for channel in NOTIFY_CHANNEL, JOBS_CHANNEL:
+                    await connection.execute(sa.select(sa.func.pg_notify(channel, "")))
 
     @unit_of_work
     async def _find_progress(self) -> Progress:

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from contextlib import asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tidegate._internal.tasks import is_periodic
+from tidegate.backends.postgres.session import INDEX_SCANS, Session
 from tidegate.backends.sql import database as sql
 from tidegate.events.outbox.log import find_progress
 from tidegate.events.sql.database import BackgroundDatabase
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import AsyncIterator, Iterator, Sequence
     from contextlib import AbstractAsyncContextManager
 
     import sqlalchemy as sa
@@ -22,6 +23,17 @@ if TYPE_CHECKING:
     from tidegate.backends.postgres.shared import SharedPostgres
     from tidegate.errors import DatabaseUnavailable, SchemaMismatch
     from tidegate.events.outbox.log import Execute, Progress
+
+
+LONG_IDLE_LIMIT: Final = {"idle_in_transaction_session_timeout": f"{sql.TIMEOUT:.0f}s"}
+"""For transactions beside handlers, which may block the event loop for longer than `IDLE_LIMIT`."""
+
+
+class Fetch(Protocol):
+    """Runs statements on one connection. The caller reuses the statement objects."""
+
+    async def __call__(self, statement: sa.Executable, /, **values: Any) -> Sequence[Any]:
+        """Return the statement's rows, if any, as tuples."""
 
 
 class OutboxDatabase(BackgroundDatabase):
@@ -123,9 +135,54 @@ class OutboxDatabase(BackgroundDatabase):
         except Exception as error:
             raise self.translate(error) from error
 
+    async def fetch_on_listener(
+        self, statement: sa.Executable, **values: Any
+    ) -> Sequence[Any] | None:
+        """Run a short read on the listening connection. Return ``None`` if that is unavailable."""
+        if self.shared is None:
+            return None
+        text, arguments = self.compile(statement, values)
+        rows: list[Any] | None = await self.shared.listener.fetch(text, arguments, combine=False)
+        return rows
+
+    @asynccontextmanager
+    async def read_by_index(self) -> AsyncIterator[Fetch]:
+        """Like `connect`, for reads whose plans must not depend on PostgreSQL's statistics."""
+        if (shared := self.shared) is None:
+            async with self.connect() as connection:
+                yield bind_fetch(connection)
+            return
+        try:
+            async with (
+                asyncio.timeout(sql.TIMEOUT),
+                shared.session() as session,
+                session.transaction(INDEX_SCANS | LONG_IDLE_LIMIT),
+            ):
+                yield self.bind_session(session)
+        except Exception as error:
+            raise self.translate(error) from error
+
+    def bind_session(self, session: Session) -> Fetch:
+        """Return the `Fetch` of a session under `INDEX_SCANS`. It keeps the statements' plans."""
+
+        async def fetch(statement: sa.Executable, /, **values: Any) -> Any:
+            return await session.fetch(*self.compile(statement, values), reuse=True)
+
+        return fetch
+
     async def _select(self, statement: sa.Executable, values: dict[str, Any]) -> Sequence[Any]:
         async with self.connect() as connection:
             return (await connection.execute(statement, values)).all()
+
+
+def bind_fetch(connection: AsyncConnection) -> Fetch:
+    """Return the `Fetch` of a SQLAlchemy connection."""
+
+    async def fetch(statement: sa.Executable, /, **values: Any) -> Sequence[Any]:
+        result = await connection.execute(statement, values)
+        return result.all() if result.returns_rows else []
+
+    return fetch
 
 
 def bind_execute(connection: sa.Connection) -> Execute:

@@ -26,6 +26,9 @@ CLAIMS_CHANNEL: Final = "tidegate_claims"
 
 WAKE_UP: Final = "wake"
 
+JOBS_CHANNEL: Final = "tidegate_jobs"
+"""Notified when durable handlers have new jobs, with an encoded `NewJobs` or an empty payload."""
+
 QUIET_SECONDS: Final = 0.004
 """How long a notifier may stay silent. A relay then reads again, which covers those commits."""
 

@@ -59,6 +59,8 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _STATUS_INTERVAL: Final = 2.0
+_UNWANTED_COUNT_RATE: Final = 100
+"""The rows per second that the status query may count until `readings` is first called."""
 _FLUSH_POLL: Final = 1.0
 _RESTART_TIMEOUT: Final = 20.0
 _HANDOVER_TIMEOUT: Final = 0.1
@@ -319,7 +321,9 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     def readings(self) -> dict[str, Any]:
         """Return the backlog and repair metrics, for ``gateway.metrics(outbox.readings)``."""
-        self._status_wanted = True
+        if not self._status_wanted:
+            self._status_wanted = True
+            self._status_at = 0.0
         status = self._status
         relay = self._relay
         lanes = set() if relay is None else set(relay.lanes.copy())
@@ -463,19 +467,22 @@ class OutboxTransport(PreparesRelay, Monitored):
             )
 
     async def _refresh_status(self) -> None:
-        """Count the rows for `readings`. An application that never calls it gets one count."""
+        """Count the rows for `readings`. Until its first call, a gateway's host counts once."""
         clock = asyncio.get_running_loop().time
         relay = self._relay
         hosts_gateway = self._is_on_demand or (relay is not None and relay.hosts_gateway)
-        unwanted = hosts_gateway and not (self.standalone or self._status_wanted)
+        unwanted = not (self.standalone or self._status_wanted)
         started = clock()
         if started < self._status_at:
             return
-        if unwanted and self._status is not None:
+        if unwanted and hosts_gateway and self._status is not None:
             return
         try:
             self._status = await self.admin.status()
         except Exception:
             self._status = None
             raise
-        self._status_at = clock() + min(60, 10 * (clock() - started))  # counting is not free
+        pause = 10 * (clock() - started)  # counting is not free
+        if not (self.standalone or self._status_wanted):
+            pause = max(pause, self._status.backlog / _UNWANTED_COUNT_RATE)
+        self._status_at = clock() + min(60, pause)

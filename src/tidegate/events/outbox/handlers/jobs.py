@@ -1,4 +1,4 @@
-"""A worker's statements on the job table. Each is safe to repeat, also after a takeover."""
+"""A worker's reads and writes of jobs. Each is safe to repeat, also after a takeover."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ import msgspec
 import sqlalchemy as sa
 
 from tidegate.events.outbox.handlers.registry import matching
+from tidegate.events.outbox.handlers.statements import HEAD_ROWS
 from tidegate.events.outbox.row import escape_error
 from tidegate.events.outbox.writer import EVENT_COLUMNS, build_row
-from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+from tidegate.events.sql.database import unit_of_work
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
+    from tidegate.events.outbox.database import OutboxDatabase
+    from tidegate.events.outbox.handlers.statements import Statements
     from tidegate.events.outbox.sqlalchemy_writer import Writer
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.base import Frame
@@ -29,6 +32,7 @@ class Job(msgspec.Struct):
     Attributes:
         id: its place in the queue; the same for all subscriptions that get the event.
         crashes: how many consecutive calls are known to have started and never ended.
+        event: the encoded event, if it is small enough to come with the scan.
         state: a ``returned`` job stays in the table as it was read.
         delay: the seconds until a ``failed`` job is due.
         notice: tells subscribers of ``tidegate-dlq.TYPE`` about a ``dead`` job.
@@ -40,6 +44,7 @@ class Job(msgspec.Struct):
     size: int
     attempts: int
     crashes: int
+    event: bytes | None
     state: Literal["queued", "running", "returned", "done", "failed", "dead"] = "queued"
     delay: float = 0.0
     error: str = ""
@@ -50,51 +55,53 @@ class JobStore:
     """The jobs of one subscription."""
 
     def __init__(
-        self, database: BackgroundDatabase, tables: Tables, writer: Writer, handler_id: str
+        self,
+        database: OutboxDatabase,
+        tables: Tables,
+        writer: Writer,
+        statements: Statements,
+        handler_id: str,
     ) -> None:
         self._database = database
         self._tables = tables
         self._writer = writer
         self._id = handler_id
         self._job = tables.job
-        self._own = tables.job.c.handler == handler_id
+        self._statements = statements
+        self._has_backlog = False  # the last scan found too many jobs for `_read_short_queue`
 
     @unit_of_work
     async def scan(
         self, slots: Collection[int], skip: Collection[int], keys: Collection[bytes], limit: int
     ) -> tuple[list[Job], float]:
-        """Return the oldest runnable jobs outside ``skip`` and ``keys``, without their payloads.
+        """Return the oldest runnable jobs outside ``skip`` and ``keys``.
 
         The second result is the number of seconds until the next retry.
         """
-        job = self._job
-        failed = self._job.alias()
-        clock = self._database.now()
-        now = sa.bindparam("now", type_=job.c.due_at.type)  # SQLite's clock moves between rows
-        key = job.c.event_key
-        # A job that waits for its retry holds back the other jobs of its key.
-        blocked = sa.exists().where(
-            failed.c.handler == self._id, failed.c.failed_key == key, failed.c.due_at > now
-        )
-        size = sa.func.length(job.c.frame)
-        query = (
-            sa.select(job.c.id, job.c.slot, key, size, job.c.attempts, job.c.crashes)
-            .where(self._own, job.c.slot.in_(slots), job.c.id.not_in(skip), ~blocked)
-            .where(key.is_(None) | key.not_in(keys), job.c.due_at.is_(None) | (job.c.due_at <= now))
-        )
-        retry = sa.select(sa.func.min(job.c.due_at), clock).where(self._own, job.c.due_at > clock)
-        async with self._database.connect() as connection:
-            due, current = (await connection.execute(retry)).one()
-            rows = await connection.execute(query.order_by(job.c.id).limit(limit), {"now": current})
-            retry_delay = (due - current).total_seconds() if due else math.inf
-            return [Job(*row) for row in rows], retry_delay
+        if not self._has_backlog and (queue := await self._read_short_queue()) is not None:
+            own = [job for job in queue if job.slot in slots]
+            return [job for job in own if job.id not in skip and job.key not in keys], math.inf
+        filters = {"slots": list(slots), "skip": list(skip), "keys": list(keys), "limit": limit}
+        async with self._database.read_by_index() as fetch:
+            ((due, now),) = await fetch(self._statements.next_retry, owner=self._id)
+            rows = await fetch(self._statements.scan, owner=self._id, now=now, **filters)
+        self._has_backlog = len(skip) + len(rows) >= HEAD_ROWS
+        retry_delay = (due - now).total_seconds() if due else math.inf
+        return [Job(*row) for row in rows], retry_delay
 
-    @unit_of_work
+    async def _read_short_queue(self) -> list[Job] | None:
+        """Return all jobs with one round trip, if they are few and none has failed."""
+        rows = await self._database.fetch_on_listener(self._statements.head, owner=self._id)
+        if rows is None or len(rows) == HEAD_ROWS or any(due for *_, due in rows):
+            return None
+        return [Job(*columns) for *columns, _due in rows]
+
     async def load(self, jobs: Sequence[Job]) -> dict[int, bytes]:
-        """Return the encoded events of the jobs that still exist, by id."""
-        query = sa.select(self._job.c.id, self._job.c.frame).where(self._among(jobs))
-        async with self._database.connect() as connection:
-            return {row.id: row.frame for row in await connection.execute(query)}
+        """Return the encoded events by id. A job that was deleted since the scan may be missing."""
+        events = {job.id: job.event for job in jobs if job.event is not None}
+        if large := [job for job in jobs if job.event is None]:
+            events.update(await self._database.fetch(self._statements.load, **self._bind(large)))
+        return events
 
     @unit_of_work
     async def set_crashes(self, job: Job, crashes: int) -> None:
@@ -105,6 +112,9 @@ class JobStore:
     @unit_of_work
     async def save(self, jobs: Sequence[Job]) -> None:
         """Store the outcomes of jobs in one transaction."""
+        if self._database.shared is not None and all(job.state == "done" for job in jobs):
+            await self._database.fetch(self._statements.delete, **self._bind(jobs))
+            return
         async with self._database.begin() as connection:
             for job in jobs:
                 if job.state == "dead":
@@ -122,11 +132,11 @@ class JobStore:
                     )
                     await connection.execute(retry)
             if finished := [job for job in jobs if job.state in ("done", "dead")]:
-                await connection.execute(self._job.delete().where(self._among(finished)))
+                await connection.execute(self._statements.delete, self._bind(finished))
 
     async def _dead_letter(self, connection: AsyncConnection, job: Job) -> None:
         """Copy a job to the outbox as a dead row, and queue its notice if that has a handler."""
-        query = sa.select(*self._job.c[EVENT_COLUMNS]).where(self._among([job]))
+        query = sa.select(*self._job.c[EVENT_COLUMNS]).where(self._match(job))
         row = (await connection.execute(query.with_for_update())).mappings().first()
         if row is None:
             return  # it was deleted, as by an earlier `save`
@@ -146,8 +156,13 @@ class JobStore:
                 notice = build_row(job.notice, [row["targets"]])
                 await connection.execute(self._writer.insert, [notice])
 
-    def _among(self, jobs: Sequence[Job]) -> sa.ColumnElement[bool]:
-        return self._own & self._job.c.id.in_([job.id for job in jobs])
+    def _bind(self, jobs: Sequence[Job]) -> dict[str, Any]:
+        """Return the parameters of the statements ``load`` and ``delete``."""
+        ids = [job.id for job in jobs]
+        return {"owner": self._id, "ids": ids, "first": min(ids), "last": max(ids)}
+
+    def _match(self, job: Job) -> sa.ColumnElement[bool]:
+        return (self._job.c.handler == self._id) & (self._job.c.id == job.id)
 
     def _update(self, job: Job, **values: Any) -> sa.Update:
-        return self._job.update().where(self._among([job])).values(values)
+        return self._job.update().where(self._match(job)).values(values)

@@ -9,38 +9,44 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.health import Health, Problems
+from tidegate._internal.tasks import on_the_second, wait_for_event
+from tidegate.backends.postgres.listener import NotifySubscription
 from tidegate.errors import DatabaseUnavailable
 from tidegate.events.consume.dispatch import finish
 from tidegate.events.consume.handler_subscription import stable_name
 from tidegate.events.model.envelope import DLQ_PREFIX
 from tidegate.events.model.patterns import Pattern
+from tidegate.events.outbox.handlers.batch import JobBatch, NewJobs
 from tidegate.events.outbox.handlers.jobs import JobStore
-from tidegate.events.outbox.handlers.registry import Identity
+from tidegate.events.outbox.handlers.registry import Identity, find_owners
 from tidegate.events.outbox.handlers.worker import Worker
+from tidegate.events.outbox.notifier import JOBS_CHANNEL
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from sqlalchemy.ext.asyncio import AsyncConnection
-
+    from tidegate.events.outbox.database import OutboxDatabase
     from tidegate.events.outbox.handlers.registry import Registry
     from tidegate.events.outbox.relay.lease import Lease
     from tidegate.events.outbox.row import Row
     from tidegate.events.outbox.sqlalchemy_writer import Writer
     from tidegate.events.publish.router import Router
-    from tidegate.events.sql.database import BackgroundDatabase
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _POLL: Final = 0.1
+_LISTENING_POLL: Final = 1.0
 _MAINTENANCE_INTERVAL: Final = 2.0
 _WARNING_INTERVAL: Final = 60.0
 
 
 class HandlerQueue:
-    """Lives from one start of the outbox to its stop. One query polls for all subscriptions.
+    """Lives from one start of the outbox to its stop.
+
+    On PostgreSQL, relays announce the jobs that they add. One query also polls for all
+    subscriptions: slowly while every relay's announcements arrive, and otherwise quickly.
 
     A subscription that no route feeds from an outbox stays out of the database, unless this
     process relays a row for it after all.
@@ -51,7 +57,7 @@ class HandlerQueue:
 
     def __init__(
         self,
-        database: BackgroundDatabase,
+        database: OutboxDatabase,
         tables: Tables,
         writer: Writer,
         registry: Registry,
@@ -63,6 +69,8 @@ class HandlerQueue:
         self._router = router
         self._registry = registry
         self._polling = False  # `start` has been called
+        self._listener = None if database.shared is None else database.shared.listener
+        self._announcements = NotifySubscription(JOBS_CHANNEL, self._on_announcement, self.wake)
 
         # A subscription passes through these: unrouted, unregistered, running, ended.
         self._workers: dict[Identity, Worker] = {}  # all that have not been unsubscribed
@@ -89,7 +97,7 @@ class HandlerQueue:
                 self._ended.add(identity)
                 self.wake()
 
-        store = JobStore(*self._storage, identity.id)
+        store = JobStore(*self._storage, self._registry.statements, identity.id)
         worker = Worker(spec, deliver, store, self._isolation, remove)
         self._workers[identity] = worker
         self._unrouted.add(identity)
@@ -109,7 +117,7 @@ class HandlerQueue:
                 await self._registry.register(self._local())
 
     def expect(self, target: str, frames: Sequence[Frame]) -> None:
-        """Activate the unrouted subscriptions that match events which `enqueue` is about to get.
+        """Activate the unrouted subscriptions that match events which are about to become jobs.
 
         Call it in the bus's event loop.
         """
@@ -118,20 +126,27 @@ class HandlerQueue:
             if identity.target == target and any(map(Pattern(identity.pattern).matches, types)):
                 self._activate(identity)
 
-    async def enqueue(
-        self, connection: AsyncConnection, target: str, events: Sequence[tuple[Row, Frame]]
-    ) -> None:
-        """Add the jobs of some rows in the relay's transaction, which may be in another thread."""
-        types = await self._registry.enqueue(connection, target, events, self._unregistered.copy())
+    async def count_jobs(self, target: str, events: Sequence[tuple[Row, Frame]]) -> list[int]:
+        """Return how many jobs each event would become now. An unclaimed event becomes one."""
+        handlers = await self._registry.read_handlers()
+        return [max(1, len(owners)) for owners in find_owners(handlers, target, events)]
+
+    def create_batch(self, target: str, events: Sequence[tuple[Row, Frame]]) -> JobBatch:
+        """Return what adds the jobs of some rows. Pass it to `note_commit` afterwards."""
+        return JobBatch(self._registry, target, events, self._unregistered)
+
+    def note_commit(self, batch: JobBatch) -> None:
+        """Wake this process's workers for a batch's jobs, and report its unclaimed events."""
+        self._wake_owners(batch.added)
         # Subscribing to dead letters is optional, so an unclaimed letter needs no warning.
-        types = {event_type for event_type in types if not event_type.startswith(DLQ_PREFIX)}
+        types = {name for name in batch.unclaimed if not name.startswith(DLQ_PREFIX)}
         if types and monotonic() >= self._warn_at:
             self._warn_at = monotonic() + _WARNING_INTERVAL
             _LOG.warning(
                 "No handler is registered for %s on %s. The events are kept for unclaimed_ttl; "
                 "see `tidegate outbox list --status unclaimed`. A bus with relay=False runs no "
                 "handlers for them.",
-                *(", ".join(sorted(types)), target),
+                *(", ".join(sorted(types)), batch.target),
             )
 
     def wake(self) -> None:
@@ -148,14 +163,15 @@ class HandlerQueue:
                 if self._unregistered or monotonic() >= self._maintain_at:
                     await self._maintain()
                 self._notify(lease, await self._registry.revisions())
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_POLL if has_routed else _MAINTENANCE_INTERVAL):
-                    await self._wakeup.wait()
+            pause = self._choose_pause(lease) if has_routed else _MAINTENANCE_INTERVAL
+            await wait_for_event(self._wakeup, pause)
 
     def close(self) -> None:
         """Start no more jobs."""
         self.closed = True
         self.wake()
+        if self._listener is not None:
+            self._listener.unsubscribe(self._announcements)
         for worker in self._workers.values():
             worker.close()
 
@@ -194,6 +210,23 @@ class HandlerQueue:
                 task.cancel()
                 worker.leave()
 
+    def _choose_pause(self, lease: Lease) -> float:
+        is_listening = self._listener is not None and self._listener.serves(self._announcements)
+        # No notification comes when the lease is usable again.
+        if is_listening and lease.all_announce_jobs and lease.usable:
+            return on_the_second(_LISTENING_POLL)
+        return _POLL
+
+    def _on_announcement(self, payload: str) -> None:
+        self._wake_owners(NewJobs.decode(payload))
+
+    def _wake_owners(self, added: NewJobs) -> None:
+        if not added.owners:
+            self.wake()
+        for identity, (worker, _task) in self._running.items():
+            if identity.id in added.owners:
+                worker.notify(added.revision)
+
     def _choose_identity(self, target: str, spec: SubscriptionSpec) -> Identity:
         """Return an unused identity. Repeats of a subscription are named ``NAME#2`` and so on."""
         name = stable_name(spec.name)
@@ -228,12 +261,15 @@ class HandlerQueue:
 
     def _notify(self, lease: Lease, revisions: dict[str, str]) -> None:
         """Start the workers of registered subscriptions, and give each worker its revision."""
+        if self._listener is not None and lease.notifies and not self.closed:
+            self._listener.subscribe(self._announcements)
         for identity in self._local():
             worker = self._workers[identity]
             is_ready = not self.closed and identity not in self._unregistered
             if is_ready and identity not in self._running:
                 worker.join(lease, identity.id)
                 task = asyncio.create_task(worker.run(), name=f"tidegate jobs of {identity.name}")
+                task.add_done_callback(lambda _: self.wake())  # for `_remove_ended`
                 self._running[identity] = worker, task
             worker.notify(revisions.get(identity.id))
 

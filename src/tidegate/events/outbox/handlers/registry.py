@@ -9,23 +9,26 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import deque
-from datetime import timedelta
-from functools import lru_cache
+from datetime import datetime, timedelta
+from functools import cache, cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import uuid4
 
 import sqlalchemy as sa
 
-from tidegate.backends.sql.database import TIMEOUT
+from tidegate.backends.postgres.session import INDEX_SCANS
 from tidegate.events.model.patterns import Pattern
-from tidegate.events.outbox.writer import EVENT_COLUMNS, build_row
-from tidegate.events.sql.database import BackgroundDatabase, unit_of_work
+from tidegate.events.outbox.database import OutboxDatabase, bind_fetch
+from tidegate.events.outbox.handlers.statements import HandlerRow, Statements
+from tidegate.events.outbox.writer import EVENT_COLUMNS
+from tidegate.events.sql.database import unit_of_work
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
+    from tidegate.events.outbox.database import Fetch
     from tidegate.events.outbox.row import Row
     from tidegate.events.sql.tables import Tables
     from tidegate.events.transports.base import Frame
@@ -59,6 +62,14 @@ class Identity(NamedTuple):
 _LOCK: Final = Identity("")
 
 
+class Locked(NamedTuple):
+    """What the holder of the lock has read."""
+
+    handlers: dict[str, HandlerRow]  # the subscriptions, by id
+    last_job: int
+    now: datetime
+
+
 class Registry:
     """A subscription is ``active``, ``replaced`` or ``ended``. Only the last gets no new jobs.
 
@@ -66,52 +77,38 @@ class Registry:
     copies of the jobs, and the ``replaced`` subscription keeps its own in case it returns.
     """
 
-    def __init__(self, database: BackgroundDatabase, tables: Tables, ttl: float) -> None:
+    def __init__(self, database: OutboxDatabase, tables: Tables, ttl: float) -> None:
         self._database = database
         self._tables = tables
         self._handler = tables.handler
         self._job = tables.job
         self._ttl = ttl
         self._all = sa.select(tables.handler).where(tables.handler.c.id != _LOCK.id)
+        self._insert_lock = self._build_insert(_LOCK)
 
-    async def enqueue(
-        self,
-        connection: AsyncConnection,
-        target: str,
-        events: Sequence[tuple[Row, Frame]],
-        new: Collection[Identity],
-    ) -> set[str]:
-        """Register ``new``, add the jobs of some rows, and return the unclaimed event types."""
-        handlers = await self._lock(connection)
-        if new:
-            handlers = await self._register(connection, handlers, new)
-        jobs: list[dict[str, Any]] = []
-        unclaimed = set()
-        lock = sa.select(self._handler.c.last_job, self._database.now())
-        last, now = (await connection.execute(lock.where(self._handler.c.id == _LOCK.id))).one()
-        for number, (row, frame) in enumerate(events, last + 1):
-            envelope = frame.envelope
-            # A row that has failed in one subscription is only for that one, or its successors.
-            owners = _add_successors(addressees(row.delivered), handlers)
-            owners = owners or matching(handlers.values(), target, envelope.type)
-            if not owners:
-                # A subscription may register later, so the job is kept for `adopt`.
-                unclaimed.add(envelope.type)
-                owners = [Identity(target).id]
-            columns = build_row(frame, [target])  # middleware may have changed the event
-            job = {name: columns[name] for name in EVENT_COLUMNS} | {"id": number}
-            jobs += [job | {"handler": handler_id} for handler_id in owners]
-        await connection.execute(self._job.insert().values(created_at=now), jobs)
-        await self._update(connection, [_LOCK.id], last_job=last + len(events))
-        await self._update(connection, {job["handler"] for job in jobs}, revision=uuid4().hex)
-        return unclaimed
+    @cached_property
+    def statements(self) -> Statements:
+        """The frequent statements. A process that only publishes never builds them."""
+        return Statements(self._database, self._tables, _LOCK.id)
 
-    @unit_of_work
+    async def lock(self, fetch: Fetch) -> Locked:
+        """Take the lock until the transaction ends."""
+        while not await fetch(self.statements.lock):
+            await fetch(self._insert_lock)
+        # A statement does not see what commits while it waits for a lock, so this is a second one.
+        handlers = _index_handlers(await fetch(self.statements.handlers))
+        lock_row = handlers.pop(_LOCK.id)
+        return Locked(handlers, lock_row.last_job, lock_row.now)
+
+    async def read_handlers(self) -> dict[str, HandlerRow]:
+        """Return the subscriptions by id, without taking the lock."""
+        handlers = _index_handlers(await self._read(self.statements.handlers))
+        handlers.pop(_LOCK.id, None)
+        return handlers
+
     async def revisions(self) -> dict[str, str]:
         """Return a value for each subscription that changes when it gets jobs."""
-        async with self._database.connect() as connection:
-            rows = await connection.execute(sa.select(*self._handler.c["id", "revision"]))
-            return {row.id: row.revision for row in rows}
+        return dict(await self._read(self.statements.revisions))
 
     @unit_of_work
     async def retry_now(self, *conditions: sa.ColumnElement[bool]) -> int:
@@ -128,16 +125,32 @@ class Registry:
     @unit_of_work
     async def register(self, local: Collection[Identity]) -> None:
         """Record that this process has these subscriptions."""
+        max_age = timedelta(seconds=min(_HEARTBEAT, self._ttl / 4))
+        fresh = {
+            handler.id
+            for handler in (await self.read_handlers()).values()
+            if handler.state == "active" and handler.now - handler.seen_at < max_age
+        }
+        if any(identity.id not in fresh for identity in local):
+            async with self._database.begin() as connection:
+                await self.register_in(connection, local)
+
+    async def register_in(self, connection: AsyncConnection, local: Collection[Identity]) -> None:
+        """Take the lock, and store subscriptions as active."""
+        known = await self._lock(connection)
         handler = self._handler
-        recently = self._database.now(-min(_HEARTBEAT, self._ttl / 4))
-        fresh = sa.select(handler.c.id).where(
-            handler.c.state == "active", handler.c.seen_at > recently
+        ids = [identity.id for identity in local]
+        for identity in local:
+            if identity.id not in known:
+                await connection.execute(self._build_insert(identity))
+        await self._update(
+            connection, ids, state="active", successors="", seen_at=self._database.now()
         )
-        async with self._database.connect() as connection:
-            if {identity.id for identity in local} <= set(await connection.scalars(fresh)):
-                return
-        async with self._database.begin() as connection:
-            await self._register(connection, await self._lock(connection), local)
+        rows = {row.id: row for row in await connection.execute(self._all)}
+        # These run side by side, so `_succeeds` must not take one for the successor of another.
+        newest = max(rows[handler_id].created_at for handler_id in ids)
+        older = handler.update().where(handler.c.id.in_(ids), handler.c.newest_peer_at < newest)
+        await connection.execute(older.values(newest_peer_at=newest))
 
     @unit_of_work
     async def end(self, handler_id: str, lease_id: str = "") -> bool:
@@ -198,18 +211,22 @@ class Registry:
                     moved = set()
                     for handler in current:
                         moved |= await self._copy(connection, rows, handler)
-                    await connection.execute(job.delete().where(unclaimed, job.c.id.in_(moved)))
+                    await connection.execute(job.delete().where(unclaimed, self._has_id(moved)))
 
     @unit_of_work
     async def inherit(self, local: Collection[str]) -> None:
         """Give new local subscriptions the earlier jobs of those that they seem to replace."""
+        handlers = (await self.read_handlers()).values()
+        own = [handler for handler in handlers if handler.id in local]
+        others = [handler for handler in handlers if handler.id not in local]
+        if not any(_succeeds(new, old) for new in own for old in others):
+            return
         async with self._database.connect() as connection:
-            handlers = (await connection.execute(self._all)).all()
-            present = {*local, *await self.running(connection)}
-        for old in handlers:
-            if old.id in present:  # It still runs somewhere, so nothing has replaced it.
+            running = await self.running(connection)
+        for old in others:
+            if old.id in running:  # It still runs somewhere, so nothing has replaced it.
                 continue
-            heirs = [new for new in handlers if new.id in local and _succeeds(new, old)]
+            heirs = [new for new in own if _succeeds(new, old)]
             has_more = bool(heirs)
             while has_more:
                 has_more = await self._inherit_chunk(old.id, heirs)
@@ -258,7 +275,7 @@ class Registry:
                 return total
             # Subscriptions share job ids, so each statement deletes the jobs of only one.
             ids = [row.id for row in rows if row.handler == rows[0].handler]
-            delete = job.delete().where(job.c.handler == rows[0].handler, job.c.id.in_(ids))
+            delete = job.delete().where(job.c.handler == rows[0].handler, self._has_id(ids))
             async with self._database.begin() as connection:
                 await self._lock(connection)
                 total += (await connection.execute(delete.where(*conditions))).rowcount
@@ -297,6 +314,9 @@ class Registry:
 
     async def _chunk(self, connection: AsyncConnection, *conditions: Any) -> Sequence[Any]:
         job = self._job
+        if self._database.dialect == "postgresql":  # or it may sort all jobs for each chunk
+            settings = [sa.func.set_config(*setting, sa.true()) for setting in INDEX_SCANS.items()]
+            await connection.execute(sa.select(*settings))
         query = sa.select(*job.c["handler", "id", "targets", "event_type", "created_at"])
         query = query.where(*conditions).order_by(job.c.handler, job.c.id).limit(_CHUNK)
         return (await connection.execute(query)).all()
@@ -308,7 +328,7 @@ class Registry:
         ids = {row.id for row in rows if matching([to], row.targets, row.event_type)}
         if ids:
             source = sa.select(*job.c[names], sa.literal(to.id))
-            source = source.where(job.c.handler == rows[0].handler, job.c.id.in_(ids))
+            source = source.where(job.c.handler == rows[0].handler, self._has_id(ids))
             insert = self._database.insert_new(job).from_select([*names, "handler"], source)
             await connection.execute(insert)
             await self._update(connection, [to.id], revision=uuid4().hex)
@@ -316,38 +336,22 @@ class Registry:
 
     async def _lock(self, connection: AsyncConnection) -> dict[str, Any]:
         """Take the lock until the transaction ends, and return the subscriptions by id."""
-        lock = sa.select(self._handler.c.id).where(self._handler.c.id == _LOCK.id)
-        if self._database.dialect == "postgresql":  # a frozen process must not keep it
-            limit = "idle_in_transaction_session_timeout", f"{TIMEOUT:.0f}s", True
-            lock = lock.add_columns(sa.func.set_config(*limit))
-        while await connection.scalar(lock.with_for_update()) is None:
-            await self._insert(connection, _LOCK)
-        return {row.id: row for row in await connection.execute(self._all)}
+        return (await self.lock(bind_fetch(connection))).handlers
 
-    async def _register(
-        self, connection: AsyncConnection, known: Collection[str], local: Collection[Identity]
-    ) -> dict[str, Any]:
-        """Store subscriptions as active, and return all by id. The caller holds the lock."""
-        handler = self._handler
-        ids = [identity.id for identity in local]
-        for identity in local:
-            if identity.id not in known:
-                await self._insert(connection, identity)
-        await self._update(
-            connection, ids, state="active", successors="", seen_at=self._database.now()
-        )
-        rows = {row.id: row for row in await connection.execute(self._all)}
-        # These run side by side, so `_succeeds` must not take one for the successor of another.
-        newest = max(rows[handler_id].created_at for handler_id in ids)
-        older = handler.update().where(handler.c.id.in_(ids), handler.c.newest_peer_at < newest)
-        await connection.execute(older.values(newest_peer_at=newest))
-        return rows
+    async def _read(self, statement: sa.Executable) -> Sequence[Any]:
+        rows = await self._database.fetch_on_listener(statement)
+        return await self._database.fetch(statement) if rows is None else rows
 
-    async def _insert(self, connection: AsyncConnection, identity: Identity) -> None:
+    def _has_id(self, ids: Collection[int]) -> sa.ColumnElement[bool]:
+        """Match jobs by id. See `Statements` for why the range is needed."""
+        job_id = self._job.c.id
+        return job_id.in_(ids) & job_id.between(min(ids, default=0), max(ids, default=0))
+
+    def _build_insert(self, identity: Identity) -> sa.Insert:
         times = dict.fromkeys(("created_at", "seen_at", "newest_peer_at"), self._database.now())
         insert = self._database.insert_new(self._handler)
         insert = insert.values(id=identity.id, **identity._asdict())
-        await connection.execute(insert.values(state="ended", successors="", revision="", **times))
+        return insert.values(state="ended", successors="", revision="", **times)
 
     async def _update(self, connection: AsyncConnection, ids: Collection[str], **new: Any) -> None:
         handler = self._handler
@@ -368,6 +372,24 @@ def matching(handlers: Collection[Any], target: str, event_type: str) -> list[st
         and handler.state != "ended"
         and _compile(handler.pattern).matches(event_type)
     ]
+
+
+def find_owners(
+    handlers: dict[str, HandlerRow], target: str, events: Sequence[tuple[Row, Frame]]
+) -> list[list[str]]:
+    """Return, for each event, the ids of the subscriptions that get a job."""
+
+    @cache
+    def find(delivered: str | None, event_type: str) -> list[str]:
+        # A row that has failed in one subscription is only for that one, or its successors.
+        owners = _add_successors(addressees(delivered), handlers)
+        return owners or matching(handlers.values(), target, event_type)
+
+    return [find(row.delivered, frame.envelope.type) for row, frame in events]
+
+
+def _index_handlers(rows: Sequence[Any]) -> dict[str, HandlerRow]:
+    return {handler.id: handler for handler in map(HandlerRow._make, rows)}
 
 
 def _add_successors(handler_ids: list[str], handlers: dict[str, Any]) -> list[str]:

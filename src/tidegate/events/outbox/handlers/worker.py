@@ -282,7 +282,8 @@ class Worker:
     def _plan_read(self, usage: _Usage) -> set[bytes] | None:
         """Return the keys that the next query skips, or ``None`` if no query is needed."""
         skipped_keys = self._paused_keys()
-        is_half_full = len(self._held) > _WINDOW // 2 or usage.size > _WINDOW_BYTES // 2
+        running = min(len(usage.sequences), self._spec.concurrency)
+        is_half_full = len(self._held) - running > _WINDOW // 2 or usage.size > _WINDOW_BYTES // 2
         if is_half_full:
             if len(usage.sequences) >= self._spec.concurrency:
                 return None  # every concurrent call has work
@@ -299,7 +300,8 @@ class Worker:
         total_bytes = usage.size
         for job in found:
             sequence = _get_sequence(job)
-            has_room = len(self._held) + len(chosen) < _WINDOW and total_bytes < _WINDOW_BYTES
+            waiting = len(self._held) + len(chosen) - min(len(sequences), self._spec.concurrency)
+            has_room = waiting < _WINDOW and total_bytes < _WINDOW_BYTES
             feeds_idle_call = sequence not in sequences and len(sequences) < self._spec.concurrency
             if has_room or feeds_idle_call:
                 chosen.append(job)

@@ -474,10 +474,15 @@ class Lane:
         following: list[Row] = []
         if items:
             counted_in_advance = self._crash_candidates > 0
+            if counted_in_advance and self._must_send_singly(items):
+                count = 1
+            else:
+                count = await self._sender.count_fitting(items, frames)
+            if count < len(items):
+                items = items[:count]
+                frames = frames[:count]
+                read_ahead = 0  # the next step has to read the rest again
             if counted_in_advance:
-                if self._must_send_singly(items):
-                    items = items[:1]
-                    frames = frames[:1]
                 await self._count_attempts_in_advance(items)
             started = monotonic()
             results, following = await self._send(items, frames, read_ahead)

@@ -50,6 +50,9 @@ _NOTHING: Final = Holder(frozenset(), "", "")
 ID_PREFIX: Final = "v1"
 """Tells the registration of a relay with claims from that of a legacy relay."""
 
+_ANNOUNCING_PREFIX: Final = ID_PREFIX + "n"
+"""Starts the id of a relay that notifies workers of new jobs. Releases up to 0.7 do not."""
+
 _USABLE: Final = 0.8
 """No send starts after this fraction of the lease."""
 
@@ -80,6 +83,8 @@ class Lease:
     Attributes:
         id: the current registration; empty if there is none.
         changed: called when `rebalance` has new work.
+        notifies: whether this process uses the database's notifications.
+        all_announce_jobs: whether every relay that `rebalance` last saw notifies workers.
     """
 
     def __init__(
@@ -93,6 +98,8 @@ class Lease:
         self.id = ""
         self.seconds = seconds
         self.changed: Callable[[], None] = lambda: None
+        self.notifies = notify and database.dialect == "postgresql"
+        self.all_announce_jobs = False
         self._database = database
         self._tables = tables
         self._relay = tables.relay
@@ -101,7 +108,6 @@ class Lease:
         self._lenient_until = 0.0  # after our own outage, others get until then to renew
         self._pid_namespace = read_pid_namespace()
         self._neighbors: list[int] = []  # the pids of the other relays in that namespace
-        self._notify = notify and database.dialect == "postgresql"
         self._lock = SleepLock(database.name) if database.dialect == "sqlite" else None
         self._extended = False  # the registration is marked with `_ASLEEP`
         self._view = self._select_view()
@@ -187,6 +193,7 @@ class Lease:
                 claim.assign(frozenset())
             await self._register()
             view = await self._read()
+        self.all_announce_jobs = all(relay.startswith(_ANNOUNCING_PREFIX) for relay in view.live)
         await self._distribute(view)
 
     def orders_channels(self, claim: Claim) -> bool:  # noqa: ARG002
@@ -204,7 +211,7 @@ class Lease:
     async def wake_others(self) -> bool:
         """Ask sleeping relays to wake up, and return whether the database can tell them."""
         await self._announce(WAKE_UP)
-        return self._notify
+        return self.notifies
 
     async def sleep(self, keep: Claim | None) -> bool:
         """Release all claims but one until the next `rebalance`. No work may be in flight.
@@ -240,7 +247,7 @@ class Lease:
 
     async def _announce(self, payload: str) -> None:
         """Notify the other relays in a transaction that writes nothing; see ``notifier.py``."""
-        if self._notify:
+        if self.notifies:
             with suppress(DatabaseUnavailable):  # they also poll
                 async with self._database.begin() as connection:
                     await connection.execute(sa.select(sa.func.pg_notify(CLAIMS_CHANNEL, payload)))
@@ -355,7 +362,8 @@ class Lease:
         self._usable_until = asked + self.seconds * _USABLE
 
     def _create_id(self) -> str:
-        return (ID_PREFIX + uuid.uuid4().hex)[:32]
+        prefix = _ANNOUNCING_PREFIX if self.notifies else ID_PREFIX
+        return (prefix + uuid.uuid4().hex)[:32]
 
     async def _prepare_tables(self, connection: AsyncConnection) -> None:
         """Insert the fixed rows, which the application's own migration leaves out."""

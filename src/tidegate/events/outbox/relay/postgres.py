@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
@@ -12,7 +12,10 @@ from sqlalchemy.dialects.postgresql import ARRAY, REGCLASS
 from tidegate.backends.postgres.schema import quote_name
 from tidegate.backends.postgres.session import IDLE_LIMIT, INDEX_SCANS, Session
 from tidegate.backends.sql.database import TIMEOUT
-from tidegate.errors import BusStopped
+from tidegate.errors import BusStopped, DatabaseUnavailable
+from tidegate.events.outbox.database import LONG_IDLE_LIMIT
+from tidegate.events.outbox.handlers.batch import JobBatch
+from tidegate.events.outbox.notifier import JOBS_CHANNEL
 from tidegate.events.outbox.relay.journal import JournalWrite
 from tidegate.events.outbox.relay.lease import LeaseLost
 from tidegate.events.outbox.relay.store import SAMPLE_ROWS, OutboxStore
@@ -20,13 +23,15 @@ from tidegate.events.outbox.row import Row
 from tidegate.events.outbox.writer import SLOTS
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import AsyncIterator, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
+    from tidegate.events.outbox.database import Fetch
     from tidegate.events.outbox.relay.sender import Effect, Item
 
 
+_ANNOUNCE_JOBS: Final = sa.select(sa.func.pg_notify(JOBS_CHANNEL, sa.bindparam("payload")))
 _NEW_TRANSACTION_ID: Final = sa.text("SELECT pg_current_xact_id()::text::bigint")
 # The floor for this statement's snapshot. A transaction that has ended lowers it in the very read
 # that sees its rows, so they still precede the rows that were published after it.
@@ -72,11 +77,26 @@ class PostgresStore(OutboxStore):
         effect: Effect | None = None,
         new_rows: Sequence[dict[str, Any]] = (),
     ) -> None:
-        """Use one fenced statement if the batch only completes rows."""
+        """Use prepared statements if the batch only completes rows. Announce any new jobs."""
         done, changed = self._split(items)
-        if changed or new_rows or not done or not isinstance(effect, JournalWrite | None):
+        only_completes = done and not changed and not new_rows
+        if only_completes and isinstance(effect, JournalWrite | None):
+            await self._complete_rows(self._fetch, done, effect)
+        elif only_completes and isinstance(effect, JobBatch) and not effect.unregistered:
+            async with self._connect(atomic=True) as fetch:
+                await self._complete_rows(fetch, done, None)
+                await effect.insert_arrays(fetch)
+        else:
             await super().record(items, effect, new_rows)
-            return
+        if isinstance(effect, JobBatch) and self._lease.notifies:
+            # This follows the commit; see ``../notifier.py``. Workers also poll, so it may fail.
+            with suppress(DatabaseUnavailable):
+                await self._fetch(_ANNOUNCE_JOBS, payload=effect.added.encode())
+
+    async def _complete_rows(
+        self, fetch: Fetch, done: list[int], effect: JournalWrite | None
+    ) -> None:
+        """Move rows to the history with one fenced statement, or raise `LeaseLost`."""
         staged = effect.staged if effect else None
         kind = bool(effect), bool(staged)
         if kind not in self._complete:
@@ -87,7 +107,7 @@ class PostgresStore(OutboxStore):
             values |= effect.values
         if staged:
             values |= staged.values
-        ((result,),) = await self._fetch(statement, ids=done, lease=self.lease_id, **values)
+        ((result,),) = await fetch(statement, ids=done, lease=self.lease_id, **values)
         if result is None:
             raise LeaseLost
         if staged:
@@ -191,21 +211,35 @@ class PostgresStore(OutboxStore):
         floors = list(self._open.values()) or None
         return super()._scope() | {"open_ids": ids, "open_floors": floors}
 
-    async def _fetch(self, statement: Any, **values: Any) -> Any:
-        """Run a statement on a dedicated connection, if the connection limit leaves one."""
+    async def _fetch(self, statement: Any, /, **values: Any) -> Any:
+        async with self._connect() as fetch:
+            return await fetch(statement, **values)
+
+    @asynccontextmanager
+    async def _connect(self, *, atomic: bool = False) -> AsyncIterator[Fetch]:
+        """Use a dedicated connection, if the connection limit leaves one.
+
+        With ``atomic``, the statements share a transaction.
+        """
         if (shared := self._database.shared) is None:
             raise BusStopped
-        text, arguments = self._database.compile(statement, values)
+        settings = LONG_IDLE_LIMIT if atomic else {}
         try:
             async with asyncio.timeout(TIMEOUT):
                 if self._session is None or not self._session.usable:
                     await self.aclose()
                     if not shared.can_keep_session:
-                        async with shared.session() as session:
-                            return await session.fetch_with(INDEX_SCANS, text, arguments)
+                        settings = settings | INDEX_SCANS
+                        async with shared.session() as session, session.transaction(settings):
+                            yield self._database.bind_session(session)
+                        return
                     self._session = await self._kept.enter_async_context(shared.keep_session())
                     await self._session.configure(INDEX_SCANS)
-                return await self._session.fetch(text, arguments, reuse=True)
+                async with self._session.transaction(settings) if atomic else nullcontext():
+                    yield self._database.bind_session(self._session)
+        except LeaseLost:
+            await self.aclose()  # which ends the transaction
+            raise
         except Exception as error:
             await self.aclose()
             raise self._database.translate(error) from error

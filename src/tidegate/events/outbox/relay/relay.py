@@ -23,6 +23,7 @@ from tidegate.events.outbox.relay.lane import BASE_ROWS, MAX_APPEND_ROWS, Lane
 from tidegate.events.outbox.relay.lease import LeaseLost
 from tidegate.events.outbox.relay.legacy import LegacyLease
 from tidegate.events.outbox.relay.sender import QueueSender, Sender
+from tidegate.events.outbox.relay.sizing import MAX_JOB_ROWS
 from tidegate.events.outbox.relay.slot_lease import SlotLease
 from tidegate.events.outbox.relay.staging import StagingSender
 from tidegate.events.outbox.relay.store import OutboxStore
@@ -171,6 +172,8 @@ class Relay(activity.Sleeper):
         batch_size = self._config.batch_size
         max_rows = batch_size or BASE_ROWS
         if queue is not None:
+            if batch_size is None and self._database.dialect == "postgresql":
+                max_rows = MAX_JOB_ROWS  # batches grow; see ``sizing.py``
             return _Delivery(QueueSender(claim.name, self._context, queue), max_rows)
         if not isinstance(transport, RelayTarget) or _bypasses_publish(transport):
             return _Delivery(Sender(claim.name, self._context), max_rows)

@@ -11,6 +11,7 @@ import msgspec
 
 from tidegate.errors import BusStopped, QueueFull, TransportUnavailable
 from tidegate.events.codec import decode
+from tidegate.events.outbox.relay.store import MAX_BATCH_BYTES
 from tidegate.events.transports.base import Frame, rounds_by_key
 
 if TYPE_CHECKING:
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
+    from tidegate.events.outbox.handlers.batch import JobBatch
     from tidegate.events.outbox.handlers.queue import HandlerQueue
     from tidegate.events.outbox.row import Row
     from tidegate.events.transports.base import BusContext
@@ -29,6 +31,9 @@ if TYPE_CHECKING:
 
 UNAVAILABLE: Final = (TransportUnavailable, QueueFull, BusStopped, TimeoutError)
 """Errors that say nothing about the event, and so do not count as an attempt."""
+
+_SMALL_BATCH_BYTES: Final = MAX_BATCH_BYTES // 256
+"""Such a batch fits with up to 256 handlers per event, so no query counts its handlers."""
 
 
 class NotSent(TransportUnavailable):
@@ -121,6 +126,10 @@ class Sender:
     async def is_intact(self) -> bool:
         """Return false if `verify` may have work. It can run during any other method."""
         return True
+
+    async def count_fitting(self, items: list[Item], frames: list[Frame]) -> int:  # noqa: ARG002
+        """Return how many of the first events one `send` may take; at least one."""
+        return len(items)
 
     async def send(self, items: list[Item], frames: list[Frame]) -> Results:
         """Send events, and return ``None`` or an error for each."""
@@ -257,6 +266,20 @@ class QueueSender(Sender):
         super().__init__(target, context)
         self._queue = queue
         self._events: list[tuple[Row, Frame]] = []
+        self._batch: JobBatch | None = None  # from `take_effect` until `recorded`
+
+    async def count_fitting(self, items: list[Item], frames: list[Frame]) -> int:
+        """Apply `MAX_BATCH_BYTES` to the jobs, because each has its own copy of the event."""
+        rows = [item.row for item in items]
+        if len(rows) == 1 or sum([len(row.frame) for row in rows]) <= _SMALL_BATCH_BYTES:
+            return len(rows)
+        copies = await self._queue.count_jobs(self._target, list(zip(rows, frames, strict=True)))
+        total_bytes = 0
+        for index, row in enumerate(rows):
+            if total_bytes >= MAX_BATCH_BYTES:
+                return index
+            total_bytes += len(row.frame) * copies[index]
+        return len(rows)
 
     async def send(self, items: list[Item], frames: list[Frame]) -> Results:
         """Collect the events that pass the middleware."""
@@ -276,10 +299,11 @@ class QueueSender(Sender):
         """Return the insertion of the collected events."""
         events = self._events
         self._events = []
-        if not events:
-            return None
-        return lambda tx: self._queue.enqueue(tx, self._target, events)
+        self._batch = self._queue.create_batch(self._target, events) if events else None
+        return self._batch
 
     def recorded(self) -> None:
         """Wake the handlers."""
-        self._queue.wake()
+        if self._batch is not None:
+            self._queue.note_commit(self._batch)
+            self._batch = None

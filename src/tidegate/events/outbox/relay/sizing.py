@@ -19,6 +19,9 @@ BASE_ROWS: Final = 100
 MAX_APPEND_ROWS: Final = 1000
 """The largest batch for a `RelayTarget`."""
 
+MAX_JOB_ROWS: Final = 500
+"""The largest batch for durable handlers on PostgreSQL."""
+
 _GROWN_SECONDS: Final = 0.5
 _GROWN_BYTES: Final = 2 * 1024 * 1024
 

@@ -342,7 +342,7 @@ class OutboxStore:
                 self._candidate = _Candidate(last, monotonic())
 
     @unit_of_work
-    async def _query(self, statement: Any, **values: Any) -> Any:
+    async def _query(self, statement: Any, /, **values: Any) -> Any:
         async with self._database.connect() as connection:
             return (await connection.execute(statement, values)).all()
 

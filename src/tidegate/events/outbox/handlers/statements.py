@@ -1,0 +1,157 @@
+"""The statements that run for every job or batch. They are built once, for all subscriptions.
+
+A queue's statistics are always stale. So on PostgreSQL, each statement on the job table either has
+one possible plan under `INDEX_SCANS`, or names a range of the primary key.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import sqlalchemy as sa
+
+from tidegate.backends.sql.database import TIMEOUT
+from tidegate.events.outbox.writer import EVENT_COLUMNS
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from tidegate.backends.sql.database import Database
+    from tidegate.events.sql.tables import Tables
+
+
+HEAD_ROWS: Final = 32
+_SMALL_EVENT_BYTES: Final = 4096
+"""A scan includes the events up to this size. Larger events are loaded if the worker has room."""
+
+
+class HandlerRow(NamedTuple):
+    """A row of the handler table, and the database's time when it was read."""
+
+    id: str
+    target: str
+    name: str
+    group_name: str | None
+    pattern: str
+    state: str
+    successors: str
+    last_job: int
+    created_at: datetime
+    seen_at: datetime
+    newest_peer_at: datetime
+    now: datetime
+
+
+class Statements:
+    """``lock_id`` is the handler table's row that serves as a lock, and has the last job's id."""
+
+    def __init__(self, database: Database, tables: Tables, lock_id: str) -> None:
+        self._database = database
+        self._is_postgres = database.dialect == "postgresql"
+        self._handler = handler = tables.handler
+        self._job = job = tables.job
+        self._is_lock = handler.c.id == lock_id
+        self._own = job.c.handler == sa.bindparam("owner")
+
+        # The relay adds jobs.
+        self.lock = self._build_lock()
+        self.handlers = sa.select(*handler.c[HandlerRow._fields[:-1]], database.now())
+        self.insert = job.insert()
+        self.advance = self._build_advance()
+        if self._is_postgres:
+            self.insert_and_advance = self._build_array_insert().add_cte(self.advance.cte())
+
+        # A worker runs them.
+        self.revisions = sa.select(handler.c.id, handler.c.revision)
+        self.head = self._build_head()
+        self.next_retry = self._build_next_retry()
+        self.scan = self._build_scan()
+        # PostgreSQL may apply a list of ids only after reading all jobs in the index range.
+        in_range = job.c.id.between(sa.bindparam("first"), sa.bindparam("last"))
+        chosen = self._own & in_range & self._is_one_of(job.c.id, "ids")
+        self.load = sa.select(job.c.id, job.c.frame).where(chosen)
+        self.delete = job.delete().where(chosen)
+
+    def _build_lock(self) -> sa.Executable:
+        lock = sa.select(self._handler.c.id).where(self._is_lock).with_for_update()
+        if self._is_postgres:  # a frozen process must not keep it
+            limit = "idle_in_transaction_session_timeout", f"{TIMEOUT:.0f}s", True
+            return lock.add_columns(sa.func.set_config(*limit))
+        return lock
+
+    def _build_advance(self) -> sa.Update:
+        """Store the ``last`` job's id, and give the ``changed`` subscriptions a new revision."""
+        handler = self._handler
+        last = sa.bindparam("last", type_=sa.BigInteger)
+        return (
+            handler.update()
+            .where(self._is_lock | self._is_one_of(handler.c.id, "changed"))
+            .values(last_job=sa.case((self._is_lock, last), else_=handler.c.last_job))
+            .values(revision=sa.bindparam("new_revision"))
+        )
+
+    def _build_array_insert(self) -> sa.Insert:
+        """Add a job for each event and owner. An event is sent once, however many owners it has.
+
+        INSERT INTO job SELECT unnest(string_to_array(owners, ' ')), now(), id, slot, ...
+        FROM unnest(:all_owners, :all_id, :all_slot, ...) AS events (owners, id, slot, ...)
+        """
+        job = self._job
+        names = ("id", *EVENT_COLUMNS)
+        arrays = [_bind_array(f"all_{name}", job.c[name]) for name in names]
+        rows = sa.func.unnest(_bind_array("all_owners", job.c.handler), *arrays)
+        events = rows.table_valued("owners", *names).render_derived("events")
+        owner = sa.func.unnest(sa.func.string_to_array(events.c.owners, " "))
+        jobs = sa.select(owner, self._database.now(), *events.c[names])
+        return job.insert().from_select(["handler", "created_at", *names], jobs)
+
+    def _select_jobs(self) -> sa.Select[*tuple[Any, ...]]:
+        """Select the first fields of `Job` for one subscription, the oldest job first."""
+        job = self._job
+        size = sa.func.length(job.c.frame)
+        event = sa.case((size <= _SMALL_EVENT_BYTES, job.c.frame))
+        columns = job.c.id, job.c.slot, job.c.event_key, size, job.c.attempts, job.c.crashes, event
+        return sa.select(*columns).where(self._own).order_by(job.c.id)
+
+    def _build_head(self) -> sa.Executable:
+        """Select the first jobs and their retry times. With no filter, no backlog slows it down."""
+        return self._select_jobs().add_columns(self._job.c.due_at).limit(HEAD_ROWS)
+
+    def _build_next_retry(self) -> sa.Executable:
+        """Select the time of the next retry, if any, and the current time."""
+        due = self._job.c.due_at
+        now = self._database.now()
+        # For min(), PostgreSQL could read all the subscription's jobs through the primary key.
+        first = sa.select(due).where(self._own, due > now).order_by(due).limit(1)
+        return sa.select(first.scalar_subquery(), now)
+
+    def _build_scan(self) -> sa.Executable:
+        """Select the jobs in ``slots`` that can run at ``now``, outside ``skip`` and ``keys``."""
+        job = self._job
+        failed = job.alias("failed")
+        key = job.c.event_key
+        now = sa.bindparam("now", type_=job.c.due_at.type)  # SQLite's clock moves between rows
+        # A job that waits for its retry holds back the other jobs of its key. With statistics from
+        # before an outage, a join would compare every job with every failed job. The OR below rules
+        # out a join, and IS TRUE rules out every index except that on `failed_key`.
+        is_waiting = (failed.c.handler == sa.bindparam("owner")) & (failed.c.due_at > now)
+        is_blocked = sa.exists().where(failed.c.failed_key == key, is_waiting.is_(sa.true()))
+        return (
+            self._select_jobs()
+            .where(self._is_one_of(job.c.slot, "slots"), ~self._is_one_of(job.c.id, "skip"))
+            .where(job.c.due_at.is_(None) | (job.c.due_at <= now))
+            .where(key.is_(None) | (~self._is_one_of(key, "keys") & ~is_blocked))
+            .limit(sa.bindparam("limit", type_=sa.Integer))
+        )
+
+    def _is_one_of(self, column: sa.ColumnElement[Any], name: str) -> sa.ColumnElement[bool]:
+        if self._is_postgres:
+            # SQLAlchemy 2.0.16 would negate == as "!= ANY", which means something else.
+            return column.bool_op("=")(sa.any_(_bind_array(name, column)))
+        return column.in_(sa.bindparam(name, expanding=True))
+
+
+def _bind_array(name: str, column: sa.ColumnElement[Any]) -> sa.ColumnElement[Any]:
+    # asyncpg knows text[]. It would have to look up varchar[]; see `Session._inspect`.
+    item_type = sa.Text() if isinstance(column.type, sa.String) else column.type
+    return sa.cast(sa.bindparam(name), sa.ARRAY(item_type))
