@@ -131,6 +131,7 @@ check: venv-npm docs ## check formatting, lint, types, import rules and the manu
 bench: venv-bench ## run benchmarks and write bench/results/ (ARGS=--list, ARGS="--only NAME")
 	$(if $(filter --all centrifugo%,$(ARGS)),@scripts/bootstrap.sh centrifugo)
 	$(if $(filter --all proxies dashboard,$(ARGS)),@scripts/bootstrap.sh proxies browser)
+	$(if $(filter --all job%,$(ARGS)),@scripts/bootstrap.sh job-queues)
 	$(PY) -m bench.run $(ARGS)
 
 .PHONY: bench-streams

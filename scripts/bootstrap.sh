@@ -10,6 +10,7 @@
 #               also the database drivers that `make demo-cluster` needs
 #   test        also what `make test` needs
 #   dev         all other tools too; the default if none of these is named
+#   job-queues  the peers of the benchmark job_queues, which dev does not include
 #
 # The manual's tools have an environment of their own, so that a missing dependency shows.
 #
@@ -294,7 +295,8 @@ installed() { # GROUP
 
 fresh() {
     for group in $PYTHON_GROUPS; do
-        installed dev || installed "$group" || return 1
+        installed "$group" && continue
+        [ "$group" != job-queues ] && installed dev || return 1 # dev includes the other groups
     done
     compiled
 }
@@ -460,7 +462,7 @@ UWSGI=
 PYTHON_GROUPS=
 for need in "$@"; do
     case "$need" in
-        runtime | demo-cluster | test | dev) PYTHON_GROUPS="$PYTHON_GROUPS $need" ;;
+        runtime | demo-cluster | test | dev | job-queues) PYTHON_GROUPS="$PYTHON_GROUPS $need" ;;
         docs) DOCS=1 ;;
         compiler)
             # Other platforms do not build the extension.
