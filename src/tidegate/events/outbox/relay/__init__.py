@@ -6,6 +6,7 @@ process may work on (``claims.py``). The lane repeats three steps:
 1. Read the oldest pending rows (``store.py``, ``postgres.py``), when ``wakeups.py`` says so.
    ``sizing.py`` decides how many.
 2. Send them (``sender.py``). ``checkpoint_sender.py`` explains how a lost batch is repaired.
+   ``queue_sender.py`` turns them into the jobs of durable handlers instead.
 3. Record the results in one transaction, together with the batch's journal entry (``journal.py``).
 
 On SQLite, events for the default broker bypass all this: see ``../log.py`` and ``log_reader.py``.

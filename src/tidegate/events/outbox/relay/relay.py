@@ -22,7 +22,8 @@ from tidegate.events.outbox.relay.journal import Journal
 from tidegate.events.outbox.relay.lane import BASE_ROWS, MAX_APPEND_ROWS, Lane
 from tidegate.events.outbox.relay.lease import LeaseLost
 from tidegate.events.outbox.relay.legacy import LegacyLease
-from tidegate.events.outbox.relay.sender import QueueSender, Sender
+from tidegate.events.outbox.relay.queue_sender import QueueSender
+from tidegate.events.outbox.relay.sender import Sender
 from tidegate.events.outbox.relay.sizing import MAX_JOB_ROWS
 from tidegate.events.outbox.relay.slot_lease import SlotLease
 from tidegate.events.outbox.relay.staging import StagingSender
