@@ -9,6 +9,7 @@ from tests.events.outbox.durable import make_bus, record
 from tests.events.outbox.support import item, postgres_only, sql, until_status
 from tests.events.transports.durable.support import until
 from tests.support.databases import pgbouncer
+from tests.support.postgres_servers import query_in_thread
 from tidegate.events import Retry
 
 pytestmark = postgres_only
@@ -39,7 +40,7 @@ async def store_jobs(url, events, **options):
 
 
 @pytest.mark.parametrize("backlog", ["queued", "unclaimed"])
-@pytest.mark.parametrize("analyzed", [0, pytest.param(50, marks=pytest.mark.matrix)])
+@pytest.mark.parametrize("analyzed", [0, 50])
 async def test_a_backlog_is_not_read_again_for_each_batch(url, backlog, analyzed):
     events = range(5000)
     bus = make_bus(url)
@@ -56,13 +57,16 @@ async def test_a_backlog_is_not_read_again_for_each_batch(url, backlog, analyzed
     assert await count_rows_read(url) < 15 * len(events)
 
 
-async def test_waiting_jobs_are_not_compared_with_every_failed_job(url):
+@pytest.mark.parametrize("vacuumed", [False, True])
+async def test_waiting_jobs_are_not_compared_with_every_failed_job(url, vacuumed):
     bus = make_bus(url)
     seen = record(bus)
     async with bus:
         pass
     await freeze_statistics(url)
     await store_jobs(url, range(1000))
+    if vacuumed:  # the indexes of failed jobs then look empty, and so equally cheap
+        await query_in_thread(url, "VACUUM ANALYZE tidegate_outbox_job")
     await sql(
         url,
         "UPDATE tidegate_outbox_job SET event_key = int8send(mod(id, 500)); "
@@ -74,6 +78,24 @@ async def test_waiting_jobs_are_not_compared_with_every_failed_job(url):
         await until(lambda: seen)
     assert seen == ["healthy"]
     assert await count_rows_read(url) < 30_000
+
+
+async def test_a_backlog_is_counted_rarely_until_the_metrics_are_read(url, monkeypatch):
+    monkeypatch.setattr("tidegate.events.outbox.transport._STATUS_INTERVAL", 0.05)
+    monkeypatch.setattr("tidegate.events.outbox.transport._UNWANTED_COUNT_RATE", 1)
+    worker = make_bus(url)
+    record(worker)
+    async with worker:
+        pass
+    await store_jobs(url, range(100))
+    before = await count_rows_read(url)
+    async with make_bus(url):
+        await asyncio.sleep(2)  # time for further counts
+    assert await count_rows_read(url) - before <= 300  # one count, and the cleanup's two reads
+    async with make_bus(url) as bus:
+        await asyncio.sleep(0.3)  # time for the first count
+        await bus.publish(item(100))
+        await until(lambda: bus.transports["outbox"].readings().get("outbox_backlog") == 101)
 
 
 @pytest.mark.parametrize(("matching", "batches"), [(1, [20]), (10, [9, 9, 2])])
@@ -133,7 +155,8 @@ async def test_a_relay_that_loses_its_lease_during_a_batch_adds_each_job_once(ur
         assert (await until_status(relay, pending=0)).unclaimed == 1
 
 
-async def test_jobs_of_another_process_do_not_hide_a_job_behind_them(url):
+@pytest.mark.parametrize("slow", [2, 40], ids=["short_queue", "long_queue"])
+async def test_two_workers_pass_a_slow_key_and_repeat_no_job(url, slow):
     first = make_bus(url)
     second = make_bus(url)
     seen = []
@@ -147,12 +170,26 @@ async def test_jobs_of_another_process_do_not_hide_a_job_behind_them(url):
     for bus in first, second:
         bus.subscribe("item", handler, concurrency=2)
     async with first, second:
-        await first.publish_batch(map(item, ["slow"] * 40), key="k")
+        await until_status(first, lambda s: [bool(r.targets) for r in s.relays] == [True, True])
+        await first.publish_batch(map(item, ["slow"] * slow), key="k")
         await first.publish_batch(map(item, range(20)))
-        await until(lambda: len(seen) == 21)
+        await until(lambda: len(seen) >= 21)
         finish.set()
         await until_status(first, backlog=0)
-    assert len(seen) == 60
+    assert len(seen) == slow + 20
+
+
+async def test_an_unrouted_subscription_registers_before_its_first_job(url):
+    routed = make_bus(url)
+    record(routed, group="routed")  # with this owner, the event is not kept as unclaimed
+    async with routed:
+        pass
+    unrouted = make_bus(url, pattern="other")
+    seen = record(unrouted, "unrouted")
+    async with unrouted, make_bus(url, relay=False) as publisher:
+        await publisher.publish(item(1))
+        await until(lambda: seen)
+    assert seen == [1]
 
 
 @pytest.mark.backends

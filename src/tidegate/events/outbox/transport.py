@@ -174,6 +174,7 @@ class OutboxTransport(PreparesRelay, Monitored):
             raise
         self._running = True
         self._status = None
+        self._status_at = 0.0
         # This may be another event loop.
         self._jobs = Jobs(_LOG)
         self._upkeep = Jobs(_LOG)
