@@ -65,6 +65,17 @@ test("a URL that has never worked is followed after growing pauses", async (t) =
   assert.deepEqual([site.logins, follower.status], [2, "open"]);
 });
 
+test("a URL that moves during a dead end is followed after ten minutes", async (t) => {
+  const { server, wait, site, redirects, follower } = start(t);
+  await wait(100);
+  redirects[LIVE] = PROVIDER;
+  server.end();
+  await wait(590_000);
+  redirects[LIVE] = TARGET;
+  await wait(60_000);
+  assert.deepEqual([site.logins, follower.status], [1, "open"]);
+});
+
 test("a target that needs no login causes one early attempt", async (t) => {
   const { server, wait, site, redirects } = start(t, { [LIVE]: TARGET });
   await wait(100);

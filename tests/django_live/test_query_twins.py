@@ -460,7 +460,8 @@ assert read_query(lambda: [Adjusted.from_orm(ada)], list[Adjusted]) == [{"price"
 
 # A dict in an untyped place does not decide how often a validator runs.
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Literal
+from typing_extensions import TypeAliasType
 from ninja.orm.fields import AnyObject
 
 class Labeled(Schema):
@@ -478,6 +479,8 @@ for option in "annotation", "response_model":
         (list, [size]),
         (list[Any] | Owner, [size]),
         (Sequence[Any], [size]),
+        (list[Any] | list[str] | Literal["all"], [size]),
+        (TypeAliasType("Options", list[Any]), [size]),
         (tuple[Owner, Any], [{"id": 1}, size]),
         (dict[str, list[AnyObject]], {"a": [size]}),
         (list[Labeled], [{"label": size}]),

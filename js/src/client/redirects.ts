@@ -9,6 +9,8 @@ import { TidegateError } from "./errors.js";
 
 /** If no check can tell, a redirect is followed again after this pause, which then doubles. */
 const FIRST_PAUSE_MS = 60_000;
+/** The same if the checks suggest a logout. They are wrong if the URL has moved, so it must end. */
+const FIRST_LOGOUT_PAUSE_MS = 600_000;
 /** Stands for any redirect that was not followed, because browsers hide its status. */
 export const REDIRECT_STATUS = 302;
 
@@ -44,13 +46,11 @@ export class RedirectGuard {
   /** Returns whether to follow the URL's redirect in spite of a dead end. */
   async mayFollow(init: RequestInit): Promise<boolean> {
     const target = this.workingTarget;
-    if (target === "") return false;
-    if (target) {
-      if (await isRedirected(target, init)) return false;
-      // After a further dead end, the target proves nothing: it may need no login.
-      if (this.#deadEnds === 1) return true;
-    }
-    return Date.now() - this.#deadEndAt >= FIRST_PAUSE_MS * 2 ** (this.#deadEnds - 1);
+    const seemsLoggedOut = target ? await isRedirected(target, init) : target === "";
+    // After a further dead end, a working target proves nothing: it may need no login.
+    if (target && !seemsLoggedOut && this.#deadEnds === 1) return true;
+    const firstPauseMs = seemsLoggedOut ? FIRST_LOGOUT_PAUSE_MS : FIRST_PAUSE_MS;
+    return Date.now() - this.#deadEndAt >= firstPauseMs * 2 ** (this.#deadEnds - 1);
   }
 }
 
