@@ -16,7 +16,12 @@ from tests.events.outbox.support import (
 )
 from tests.events.transports.durable.support import until
 from tests.support.databases import pgbouncer
+from tidegate import EventBus
+from tidegate.backends.postgres.listener import Listener, NotifySubscription
+from tidegate.backends.sql.database import Database
 from tidegate.events import Retry
+from tidegate.events.outbox.handlers.jobs import JobStore
+from tidegate.events.sql import upgrade
 from tidegate.live.service import LiveService
 
 pytestmark = postgres_only
@@ -115,3 +120,47 @@ async def test_handlers_share_the_listening_connection_with_a_gateway(url, conne
             return len((await second.gateway.history("a")).publications) == 5
 
         await until(has_all_events)
+
+
+async def test_a_gateways_read_overtakes_those_of_handlers(url):
+    database = Database(url)
+    listener = Listener(database, asyncio.Semaphore(), None)
+    listener.wanted.set()
+    subscription = NotifySubscription("news", lambda _: None, lambda: None)
+    listener.subscribe(subscription)
+    try:
+        await until(lambda: listener.serves(subscription))
+        reads = [
+            listener.fetch("SELECT clock_timestamp()", [], combine=False, low_priority=low, wait=30)
+            for low in (True, True, False)
+        ]
+        first, second, gateways = await asyncio.gather(*reads)
+        assert gateways < first < second
+    finally:
+        await listener.close()
+        await database.close()
+
+
+async def test_the_jobs_of_another_schema_wake_no_worker(url, monkeypatch):
+    await sql(url, "CREATE SCHEMA other")
+    await upgrade(url, schema="other")
+    events = {
+        "database": {"url": url, "schema": "other"},
+        "transports": {"outbox": {"enabled": True}},
+        "routing": [{"pattern": "item", "transports": ["outbox", "memory"]}],
+    }
+    idle = EventBus.from_config({"events": events})
+    record(idle)
+    busy = make_bus(url)
+    seen = record(busy)
+    stores = []
+    scan = JobStore.scan
+    monkeypatch.setattr(
+        JobStore, "scan", lambda store, *rest: stores.append(store) or scan(store, *rest)
+    )
+    async with idle:
+        await until(lambda: stores)
+        async with busy:
+            for _ in range(4):
+                await handle_singly(busy, seen)
+    assert stores.count(stores[0]) < 10

@@ -7,6 +7,7 @@ is slow, each caller runs its own on the pool. So they must be idempotent, and n
 a lease's renewal, waits long for another.
 
 The read that a notification calls for can run here too, alone and at once. That avoids the pool.
+One notification can call for a read per durable handler, so those reads have the lowest priority.
 """
 
 from __future__ import annotations
@@ -84,6 +85,7 @@ class Listener:
         self._checks: list[_Statement] = []  # for the next combined statement
         self._checks_due = False  # their `_GATHER` has passed
         self._reads: list[_Statement] = []
+        self._low_priority_reads: list[_Statement] = []
         self._accepting = False  # connected, and not stuck on a statement
         self._changed = False  # the connection's channels may differ from the subscriptions'
         self._behind_proxy = False  # the pool's connections are not direct
@@ -114,10 +116,17 @@ class Listener:
         return self._subscriptions.get(subscription, False)
 
     async def fetch(
-        self, sql: str, arguments: Sequence[object], *, combine: bool, wait: float = _WAIT_TIMEOUT
+        self,
+        sql: str,
+        arguments: Sequence[object],
+        *,
+        combine: bool,
+        low_priority: bool = False,
+        wait: float = _WAIT_TIMEOUT,
     ) -> Any:
         """Run a quick, idempotent statement. Return its rows, or ``None`` if the caller has to."""
-        queue = self._checks if combine else self._reads
+        reads = self._low_priority_reads if low_priority else self._reads
+        queue = self._checks if combine else reads
         loop = asyncio.get_running_loop()
         if not self._accepting or len(queue) >= _MAX_WAITING:
             return None
@@ -147,6 +156,7 @@ class Listener:
 
     def _give_up(self, statement: _Statement) -> None:
         self._accepting = False
+        self._wakeup.set()  # if only the event loop was blocked, `_serve` is idle and accepts again
         _give_back([statement])
 
     async def _run(self) -> None:
@@ -195,10 +205,11 @@ class Listener:
         except Exception as error:
             raise database.translate(error) from error
         finally:
-            _give_back(self._checks + self._reads)
+            _give_back(self._checks + self._reads + self._low_priority_reads)
             self._accepting = False
             self._checks = []
             self._reads = []
+            self._low_priority_reads = []
             for subscription in [
                 subscription for subscription, served in self._subscriptions.items() if served
             ]:
@@ -226,6 +237,8 @@ class Listener:
             elif self._changed:
                 self._changed = False
                 await self._update_channels(session, channels)
+            elif self._low_priority_reads:
+                await self._send(session, [self._low_priority_reads.pop(0)], combine=False)
             else:
                 await self._wakeup.wait()
 

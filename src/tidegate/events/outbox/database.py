@@ -142,7 +142,9 @@ class OutboxDatabase(BackgroundDatabase):
         if self.shared is None:
             return None
         text, arguments = self.compile(statement, values)
-        rows: list[Any] | None = await self.shared.listener.fetch(text, arguments, combine=False)
+        rows: list[Any] | None = await self.shared.listener.fetch(
+            text, arguments, combine=False, low_priority=True
+        )
         return rows
 
     @asynccontextmanager

@@ -26,19 +26,21 @@ _MAX_PAYLOAD: Final = 7999  # PostgreSQL's limit for a notification
 class NewJobs(NamedTuple):
     """Which subscriptions got jobs, and their new revision. Without owners, any may have."""
 
+    table_id: str = ""
     revision: str = ""
     owners: Sequence[str] = ()
 
     def encode(self) -> str:
         """Return the payload of a notification."""
-        payload = " ".join([self.revision, *self.owners])
+        payload = " ".join([self.table_id, self.revision, *self.owners])
         return payload if len(payload) <= _MAX_PAYLOAD else ""
 
     @classmethod
     def decode(cls, payload: str) -> Self:
         """Reverse `encode`."""
-        revision, _, owners = payload.partition(" ")
-        return cls(revision, owners.split())
+        table_id, _, rest = payload.partition(" ")
+        revision, _, owners = rest.partition(" ")
+        return cls(table_id, revision, owners.split())
 
 
 class JobBatch:
@@ -96,7 +98,7 @@ class JobBatch:
                 # A subscription may register later, so the job is kept for `Registry.adopt`.
                 self.unclaimed.add(frame.envelope.type)
                 owners[index] = [Identity(self.target).id]
-        self.added = NewJobs(uuid4().hex, list(set().union(*owners)))
+        self.added = NewJobs(self._registry.table_id, uuid4().hex, list(set().union(*owners)))
         return owners
 
     def _build_columns(self, locked: Locked) -> list[dict[str, Any]]:

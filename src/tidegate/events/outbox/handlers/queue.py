@@ -218,7 +218,9 @@ class HandlerQueue:
         return _POLL
 
     def _on_announcement(self, payload: str) -> None:
-        self._wake_owners(NewJobs.decode(payload))
+        added = NewJobs.decode(payload)
+        if not added.owners or added.table_id == self._registry.table_id:
+            self._wake_owners(added)
 
     def _wake_owners(self, added: NewJobs) -> None:
         if not added.owners:

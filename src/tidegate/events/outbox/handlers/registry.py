@@ -75,6 +75,10 @@ class Registry:
 
     A rename looks like one service stopping and another starting. The successor therefore gets
     copies of the jobs, and the ``replaced`` subscription keeps its own in case it returns.
+
+    Attributes:
+        table_id: tells this table from those in other schemas, which share the notifications.
+            It is known after `register` or `lock`.
     """
 
     def __init__(self, database: OutboxDatabase, tables: Tables, ttl: float) -> None:
@@ -83,6 +87,7 @@ class Registry:
         self._handler = tables.handler
         self._job = tables.job
         self._ttl = ttl
+        self.table_id = ""
         self._all = sa.select(tables.handler).where(tables.handler.c.id != _LOCK.id)
         self._insert_lock = self._build_insert(_LOCK)
 
@@ -96,13 +101,13 @@ class Registry:
         while not await fetch(self.statements.lock):
             await fetch(self._insert_lock)
         # A statement does not see what commits while it waits for a lock, so this is a second one.
-        handlers = _index_handlers(await fetch(self.statements.handlers))
+        handlers = self._index_handlers(await fetch(self.statements.handlers))
         lock_row = handlers.pop(_LOCK.id)
         return Locked(handlers, lock_row.last_job, lock_row.now)
 
     async def read_handlers(self) -> dict[str, HandlerRow]:
         """Return the subscriptions by id, without taking the lock."""
-        handlers = _index_handlers(await self._read(self.statements.handlers))
+        handlers = self._index_handlers(await self._read(self.statements.handlers))
         handlers.pop(_LOCK.id, None)
         return handlers
 
@@ -338,6 +343,12 @@ class Registry:
         """Take the lock until the transaction ends, and return the subscriptions by id."""
         return (await self.lock(bind_fetch(connection))).handlers
 
+    def _index_handlers(self, rows: Sequence[Any]) -> dict[str, HandlerRow]:
+        handlers = {handler.id: handler for handler in map(HandlerRow._make, rows)}
+        if _LOCK.id in handlers:
+            self.table_id = handlers[_LOCK.id].created_at.isoformat()
+        return handlers
+
     async def _read(self, statement: sa.Executable) -> Sequence[Any]:
         rows = await self._database.fetch_on_listener(statement)
         return await self._database.fetch(statement) if rows is None else rows
@@ -386,10 +397,6 @@ def find_owners(
         return owners or matching(handlers.values(), target, event_type)
 
     return [find(row.delivered, frame.envelope.type) for row, frame in events]
-
-
-def _index_handlers(rows: Sequence[Any]) -> dict[str, HandlerRow]:
-    return {handler.id: handler for handler in map(HandlerRow._make, rows)}
 
 
 def _add_successors(handler_ids: list[str], handlers: dict[str, Any]) -> list[str]:
