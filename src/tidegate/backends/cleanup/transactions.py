@@ -6,6 +6,7 @@ import re
 import sys
 import threading
 from contextlib import suppress
+from functools import cached_property
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
@@ -41,11 +42,16 @@ _begun_by: Final[WeakKeyDictionary[Any, Transactions]] = WeakKeyDictionary()
 class Transactions:
     """The sessions and connections whose transactions one call has begun."""
 
-    def __init__(self) -> None:
-        # For each, whether a rollback would undo only this call's work. The keys are weak, because
-        # a handler may leave its sessions to the garbage collector.
-        self.begun: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
-        self.is_shared = False  # whether another call has added its work to one of them
+    is_empty = True  # until the first has begun, which spares a call without SQL the dict below
+    is_shared = False  # whether another call has added its work to one of them
+
+    @cached_property
+    def begun(self) -> WeakKeyDictionary[Any, bool]:
+        """For each, whether a rollback would undo only this call's work.
+
+        The keys are weak, because a handler may leave its sessions to the garbage collector.
+        """
+        return WeakKeyDictionary()
 
     def record(self, call: Callable[[], _T]) -> _T:
         """Call a function. If it raises, roll back the transactions that it began."""
@@ -62,7 +68,7 @@ class Transactions:
 
     def list_open(self) -> list[Any]:
         """Return the sessions and connections whose transactions have not ended."""
-        if not self.begun:
+        if self.is_empty:
             return []
         return [
             owner for owner in self.begun if _begun_by.get(owner) is self and owner.in_transaction()
@@ -114,6 +120,7 @@ def _note_begin(owner: Any) -> None:
         return
     _begun_by[owner] = _thread.transactions
     _thread.transactions.begun[owner] = True
+    _thread.transactions.is_empty = False
     _may_have_written.discard(owner)
 
 
