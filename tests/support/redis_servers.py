@@ -280,5 +280,9 @@ def redis_cluster(*config: str) -> Iterator[RedisCluster]:
     """Run a `RedisCluster`; ``config`` applies to every server."""
     config = ("cluster-enabled yes", *config)
     with ExitStack() as stack:
-        servers = [redis_server(f"cluster-port {free_port()}", *config) for _ in range(3)]
-        yield RedisCluster([stack.enter_context(server) for server in servers])
+        # A port is chosen just before its server starts, or an earlier server could take it.
+        servers = [
+            stack.enter_context(redis_server(f"cluster-port {free_port()}", *config))
+            for _ in range(3)
+        ]
+        yield RedisCluster(servers)
