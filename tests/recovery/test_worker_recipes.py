@@ -72,7 +72,7 @@ def store(name, number):
     db.session.commit()
 """
 FLASK_POOL = '"pool_size": 2, "max_overflow": 0, "connect_args": {"application_name": "shop", '
-FLASK_PAY = "from shop import app; assert app.test_client().post('/pay').status_code == 204"
+FLASK_PAY = "from invoices import app; assert app.test_client().post('/pay').status_code == 204"
 
 
 def append(path, text):
@@ -94,7 +94,7 @@ def write_project(framework, folder):
         append(folder / "mysite/settings.py", DJANGO_SETTINGS)
         append(folder / "shop/events.py", DJANGO_STORE + HANDLERS)
     else:
-        append(folder / "shop.py", FLASK_STORE + HANDLERS)
+        append(folder / "invoices.py", FLASK_STORE + HANDLERS)
     (commands,) = [fence.text.splitlines() for fence in recipe if fence.language == "sh"]
     return commands
 
