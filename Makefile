@@ -20,7 +20,13 @@ SEEDED_PY := PYTHONHASHSEED=$(SEED_NUMBER) $(PY)
 SEED_OPTIONS := --randomly-seed=$(SEED_NUMBER) --hypothesis-seed=$(SEED_NUMBER)
 # Distributing by file starts each file's servers and browser only once. tests/conftest.py orders them.
 PYTEST = -m pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(SEED_OPTIONS)
+QUICK := -m "not slow and not backends and not matrix and not long" --ignore-slow-files
 QUICK_AND_SLOW := -m "not backends and not long"
+
+# The quick tests in these paths need no system package.
+CORE_TESTS := tests/sse tests/channel tests/sessions
+CORE_TESTS += $(addprefix tests/gateway/,test_gateway.py publish streams subscription wire)
+CORE_TESTS += $(addprefix tests/events/,test_bus.py test_codec.py test_dlq.py consume middleware model publish)
 
 # `make cover` requires 100 % branch coverage of these modules.
 EVENTS := src/tidegate/events
@@ -68,7 +74,12 @@ screenshot: venv-slow
 
 .PHONY: test
 test: venv-test ## run the quick tests, and the main paths on SQLite, PostgreSQL, Redis and Chromium
-	$(SEEDED_PY) $(PYTEST) -m "not slow and not backends and not matrix and not long" --ignore-slow-files $(ARGS)
+	$(SEEDED_PY) $(PYTEST) $(QUICK) $(ARGS)
+
+.PHONY: test-core
+test-core: ## test the three systems with Python alone: no root, server or browser
+	@TIDEGATE_NO_APT=1 scripts/bootstrap.sh test
+	$(SEEDED_PY) $(PYTEST) $(QUICK) $(CORE_TESTS) $(ARGS)
 
 .PHONY: test-slow
 test-slow: venv-slow ## run the other tests on SQLite, PostgreSQL, Redis and Chromium

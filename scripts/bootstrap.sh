@@ -8,7 +8,7 @@
 #   runtime     only Tidegate and its dependencies
 #   demo-cluster
 #               also the database drivers that `make demo-cluster` needs
-#   test        also what `make test` needs
+#   test        also what `make test` and `make test-core` need
 #   dev         all other tools too; the default if none of these is named
 #   job-queues  the peers of the benchmark job_queues, which dev does not include
 #
@@ -39,8 +39,8 @@
 #   bench       taskset, wrk, and where available iproute2 and nginx with nchan
 #   centrifugo  Centrifugo, built into .tools with Go
 #
-# On Debian and Ubuntu, apt installs missing system packages. Elsewhere the script names them and
-# exits with 1. pip and npm use their own index, proxy and certificate settings.
+# On Debian and Ubuntu, apt installs missing system packages. Without apt or root, the script names
+# them and exits with 1. pip and npm use their own index, proxy and certificate settings.
 #
 #   PYTHON=/path/to/python3   the interpreter for .venv (CPython >= 3.11)
 #   TIDEGATE_NO_APT=1         report missing system packages without installing them
@@ -64,17 +64,29 @@ die() { say "$*"; exit 1; }
 
 # --- system packages ---------------------------------------------------------------------------
 
+MISSING= # a line for each program that could not be installed
+NO_APT=${TIDEGATE_NO_APT:-} # also set once sudo has failed, so that it does not ask again
+
+note_missing() { # DESCRIPTION
+    MISSING="$MISSING
+  $*"
+}
+
+exit_if_missing() {
+    [ -z "$MISSING" ] && return 0
+    say "missing:$MISSING"
+    die "install these and run this again. \`make test-core\` tests the three systems with Python alone."
+}
+
 can_apt() {
-    [ -z "${TIDEGATE_NO_APT:-}" ] && [ -r /etc/debian_version ] && command -v apt-get >/dev/null 2>&1
+    [ -z "$NO_APT" ] && [ -r /etc/debian_version ] && command -v apt-get >/dev/null 2>&1
 }
 
 as_root() {
     if [ "$(id -u)" = 0 ]; then
         "$@"
-    elif command -v sudo >/dev/null 2>&1; then
-        sudo "$@"
     else
-        die "root rights are needed for: $* (and there is no sudo)"
+        command -v sudo >/dev/null 2>&1 && sudo "$@"
     fi
 }
 
@@ -82,18 +94,23 @@ apt_lists_empty() {
     [ -z "$(find /var/lib/apt/lists -maxdepth 1 -type f -name '*_Packages*' 2>/dev/null | head -n 1)" ]
 }
 
-apt_install() { # PACKAGE...
+apt_get_install() { # PACKAGE...
+    as_root env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends "$@" >&2
+}
+
+apt_install() { # PACKAGE...: fails if apt is unavailable, or cannot install them
+    can_apt || return 1
     say "installing by apt: $*"
-    if apt_lists_empty; then
-        as_root apt-get update -q >&2 || die "apt-get update failed; without it nothing can be installed"
+    if ! as_root true; then
+        say "apt needs root, and sudo is missing or has refused"
+        NO_APT=1
+        return 1
     fi
-    if ! as_root env DEBIAN_FRONTEND=noninteractive \
-        apt-get install -q -y --no-install-recommends "$@" >&2; then
-        # The lists may be older than the mirror.
-        as_root apt-get update -q >&2 || die "apt-get update failed"
-        as_root env DEBIAN_FRONTEND=noninteractive \
-            apt-get install -q -y --no-install-recommends "$@" >&2 || die "apt could not install: $*"
+    if ! apt_lists_empty && apt_get_install "$@"; then
+        return 0
     fi
+    # The lists are missing, or may be older than the mirror.
+    as_root apt-get update -q >&2 && apt_get_install "$@"
 }
 
 need_browser() {
@@ -105,31 +122,27 @@ need_browser() {
     # The headless shell needs half the CPU, but that is no reason to ask for a password.
     [ "$(id -u)" != 0 ] && scripts/find_browser.sh >/dev/null && return 0
     # Ubuntu's Chromium is a snap, which a container cannot run.
-    if can_apt && ! grep -qi '^ID=ubuntu' /etc/os-release 2>/dev/null; then
-        (apt_install chromium-headless-shell) && return 0
+    if ! grep -qi '^ID=ubuntu' /etc/os-release 2>/dev/null; then
+        apt_install chromium-headless-shell && return 0
     fi
     scripts/find_browser.sh >/dev/null ||
-        die "missing: Chromium or Chrome, for the browser tests. Install one," \
-            "or set TIDEGATE_CHROMIUM to its program"
+        note_missing "Chromium or Chrome; if you have one, set TIDEGATE_CHROMIUM to its program"
 }
 
 need_firefox() {
     command -v firefox-esr >/dev/null 2>&1 && return 0
     command -v firefox >/dev/null 2>&1 && return 0
-    can_apt || die "missing: Firefox; install it and run this again"
-    apt_install firefox-esr
+    apt_install firefox-esr || note_missing Firefox
 }
 
 need_compiler() {
     command -v gcc >/dev/null 2>&1 && return 0
-    can_apt && apt_install gcc libc6-dev
-    command -v gcc >/dev/null 2>&1 || die "missing: gcc; install it and run this again"
+    apt_install gcc libc6-dev || note_missing gcc
 }
 
 need_curl() {
     command -v curl >/dev/null 2>&1 && return 0
-    can_apt && apt_install curl
-    command -v curl >/dev/null 2>&1 || die "missing: curl; install it and run this again"
+    apt_install curl || note_missing curl
 }
 
 server_found() { # PROGRAM
@@ -146,10 +159,12 @@ need_servers() { # PROGRAM:PACKAGE...
         server_found "${server%:*}" || wanted="$wanted ${server#*:}"
     done
     [ -z "$wanted" ] && return 0
-    can_apt || die "missing packages:$wanted; install them and run this again"
-    say "apt may start these as system services, which the tests do not use:$wanted"
+    can_apt && say "apt may start these as system services, which the tests do not use:$wanted"
     # shellcheck disable=SC2086 # a list of words
-    apt_install $wanted
+    apt_install $wanted && return 0
+    for package in $wanted; do
+        note_missing "$package"
+    done
 }
 
 find_conda() { command -v micromamba || command -v mamba || command -v conda; }
@@ -219,9 +234,9 @@ need_bench() {
             *nchan*) say "the package of nginx may start it as a service, which is not needed here" ;;
         esac
         # shellcheck disable=SC2086 # a list of words
-        apt_install $wanted
+        apt_install $wanted || true # reported below
     fi
-    command -v taskset >/dev/null 2>&1 || die "missing: taskset (util-linux); install it and run this again"
+    command -v taskset >/dev/null 2>&1 || note_missing "taskset (util-linux)"
     command -v ip >/dev/null 2>&1 || say "missing: ip (iproute2); the machine's own loopback will be measured"
     [ -e /usr/lib/nginx/modules/ngx_nchan_module.so ] || say "missing: nginx with nchan; it will not be measured"
 }
@@ -261,7 +276,7 @@ choose_python() { # sets PY
             "" | /usr/bin/python3 | /usr/bin/python3.*)
                 package=python3-venv
                 [ -z "$PY" ] || package=$("$PY" -I -c 'import sys; print("python%d.%d-venv" % sys.version_info[:2])')
-                apt_install "$package"
+                apt_install "$package" || true # reported below
                 ;;
         esac
         if [ -n "${PYTHON:-}" ]; then
@@ -310,9 +325,10 @@ need_headers() {
     has_headers && return 0
     base=$("$VENV/bin/python" -I -c 'import os, sys; print(os.path.realpath(sys.executable))')
     case "$base" in
-        /usr/bin/python3.*) can_apt && apt_install "${base#/usr/bin/}-dev" ;;
+        /usr/bin/python3.*) apt_install "${base#/usr/bin/}-dev" || true ;;
     esac
-    has_headers || die "missing: Python.h of $base (Debian: python3-dev); install it and run this again"
+    has_headers || note_missing "Python.h of $base (Debian: python3-dev)"
+    exit_if_missing
 }
 
 venv_usable() { # it runs and was created at this path; its scripts have absolute shebangs
@@ -354,6 +370,7 @@ install_python_side() {
 install_uwsgi() {
     say "compiling uWSGI into $VENV"
     need_compiler
+    exit_if_missing
     need_headers
     "$VENV/bin/python" -m pip --disable-pip-version-check --no-input install -q -c "$LOCK" uwsgi ||
         die "pip could not build uWSGI (see above)"
@@ -491,6 +508,7 @@ for need in "$@"; do
         *) die "unknown group: $need" ;;
     esac
 done
+exit_if_missing
 [ "$*" = docs ] || : "${PYTHON_GROUPS:= dev}"
 case "$NPM$PYTHON_GROUPS" in
     1*test* | 1*dev*) ;;
