@@ -1,4 +1,9 @@
-"""The lists of slow and quick tests, and the rules of the matrix."""
+"""The lists of slow and quick tests, the shards, and the rules of the matrix."""
+
+import argparse
+import re
+import subprocess
+import sys
 
 import pytest
 
@@ -19,6 +24,33 @@ def test_quick_tests_exist(pytestconfig):
 
 def test_quick_entries_are_exceptions_to_slow():
     assert {entry for entry in tiers.QUICK if not tiers.SLOW & tiers.expand(entry)} == set()
+
+
+def collect(*arguments):
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *arguments]
+    output = subprocess.check_output(command, cwd=tiers.TESTS.parent, text=True, timeout=100)
+    return [line for line in output.splitlines() if "::" in line]
+
+
+@pytest.mark.slow
+def test_the_shards_collect_each_test_once():
+    first = collect("tests/channel", "--shard=1/2")
+    second = collect("tests/channel", "--shard=2/2")
+    assert first
+    assert second
+    assert sorted(first + second) == sorted(collect("tests/channel"))
+
+
+def test_the_workflow_runs_every_shard():
+    workflow = (tiers.TESTS.parent / ".github/workflows/test.yml").read_text("utf-8")
+    shards = re.search(r"shard: \[(.*)\]", workflow)[1].split(", ")
+    assert shards == [f"{number}/{len(shards)}" for number in range(1, len(shards) + 1)]
+
+
+@pytest.mark.parametrize("text", ["0/5", "6/5", "1/0", "2", "", "a/b"])
+def test_an_invalid_shard_is_refused(text):
+    with pytest.raises(argparse.ArgumentTypeError, match="1/5 to 5/5"):
+        tiers.parse_shard(text)
 
 
 class Case:
