@@ -1,4 +1,4 @@
-"""Reports that another library has changed a private name; see docs/reference/internals.md."""
+"""Reports that another library has changed a private name; see private_names.md."""
 
 from __future__ import annotations
 
