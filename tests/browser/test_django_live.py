@@ -70,7 +70,7 @@ async def lend(client, title, to):
 
 @contextmanager
 def serve_behind_nginx(project, stream_port):
-    guide = Path(__file__).parents[2] / "docs/reference/wsgi.md"
+    guide = Path(__file__).parents[2] / "docs/guides/wsgi.md"
     (location,) = (fence.text for fence in fences(guide) if fence.language == "nginx")
     port = free_port()
     with project.serve("wsgi") as site:

@@ -154,9 +154,12 @@ def test_streams_work_after_runserver_reloads(create_project):
 def test_the_uwsgi_recipes_serve_sqlite(create_project, recipe):
     project, port, stream_port = create_project("sqlite"), free_port(), free_port()
     project.set_up()
-    (text,) = (
-        fence.text for fence in fences(ROOT / "docs/reference/wsgi.md") if fence.name == recipe
-    )
+    guide = ROOT / "docs/guides/wsgi.md"
+    (text,) = (fence.text for fence in fences(guide) if fence.name == "daemon.ini")
+    if recipe == "threads.ini":
+        # The guide prints one file, and names the two settings that differ for threads.
+        assert "`processes = 1` and `threads = 8`" in guide.read_text("utf-8")
+        text = text[: text.index("processes =")] + "processes = 1\nthreads = 8\n"
     Path(recipe).write_text(text.replace(":8000", f":{port}").replace(" 8765", f" {stream_port}"))
     programs = Path(sys.executable).parent
     env = project.env | {"PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"}
