@@ -23,7 +23,7 @@ DOCS = Path(__file__).parent
 NAVIGATION = {
     "Get started": "start/install start/demo choosing",
     "The three systems": """
-        guides/sessions "Gateway <operations/redis>" guides/events origins
+        guides/sessions guides/gateway guides/events origins
     """,
     "Live updates": """
         start/fastapi start/django start/flask how-it-works
@@ -36,30 +36,30 @@ NAVIGATION = {
         operations/databases operations/sqlite operations/brokers operations/metrics
         reference/guarantees guides/troubleshooting upgrading
     """,
-    "Reference": "reference/index",
+    "Reference": """
+        reference/live reference/config reference/cli reference/errors reference/api
+        reference/javascript reference/sessions reference/gateway reference/event-bus
+        reference/runs reference/glossary benchmarks architecture
+    """,
 }
 # The pages below another page. The sidebar shows them only when it is expanded.
 SUBPAGES = {
-    "docs/guides/sessions": "../start/without-a-database raw-streams",
-    "docs/operations/redis": """
-        ../guides/other-languages ../guides/flask-celery ../guides/django-gateway
-        ../guides/access ../guides/presence
-    """,
-    "docs/guides/events": "outbox consumers events-django events-flask testing-tools vef",
+    "docs/guides/gateway": "other-languages raw-streams access presence",
+    "docs/guides/events": "outbox consumers events-django events-flask vef",
     "docs/start/fastapi": '"Example: a shop </examples/fastapi_orders/README>"',
     "docs/start/django": '"Example: a shop </examples/django_orders/README>"',
-    "docs/operations/brokers": "postgres nats history",
-    "docs/operations/metrics": "dashboard doctor",
-    "docs/upgrading": "/CHANGELOG advisories",
-    "docs/reference/index": """
-        live extras config events-config cli errors api javascript
-        channel sessions gateway access deployment brokers client detach event-bus
-        watching live-blocks queries hosting wsgi tables connections sqlite failures
-        footprint internals runs
-        glossary ../benchmarks ../architecture
+    "docs/operations/brokers": "postgres redis nats history",
+    "docs/operations/metrics": "dashboard",
+    "docs/upgrading": "/CHANGELOG advisories older-releases",
+    "docs/reference/live": "watching live-blocks queries hosting connections footprint",
+    "docs/reference/config": "events-config",
+    "docs/reference/gateway": "deployment client",
+    "docs/benchmarks": "/bench/README /bench/streams/README",
+    "docs/architecture": """
+        /CONTRIBUTING /tests/README /SECURITY /js/src/client/README
+        /src/tidegate/gateway/brokers/redis/README /src/tidegate/gateway/brokers/nats/README
+        /src/tidegate/_internal/hooks /src/tidegate/_internal/private_names "README </README>"
     """,
-    "docs/benchmarks": "/bench/streams/README",
-    "docs/architecture": '/CONTRIBUTING /SECURITY "README </README>"',
 }
 # The API reference has a module's names in the order of `__all__`, but these come first.
 FIRST_NAMES = ("Live", "broadcasts")
@@ -88,7 +88,15 @@ METHOD_WRAPPERS = (classmethod, staticmethod, property)
 
 project = html_title = "Tidegate"
 root_doc = "docs/index"
-include_patterns = ["*.md", "docs/**", "examples/*/README.md", "bench/streams/README.md"]
+include_patterns = [
+    "*.md",
+    "docs/**",
+    "examples/*/README.md",
+    "bench/**.md",
+    "js/src/client/README.md",
+    "src/**.md",
+    "tests/README.md",
+]
 exclude_patterns = [".*", "build", "mutants", "**/node_modules"]
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 
