@@ -35,7 +35,7 @@ application = get_asgi_application()
     "urls.py": """
 from django.http import HttpResponse
 from django.shortcuts import render
-from notes import answers
+from notes import async_views
 from notes.live import follow_notes
 from tidegate.django.runtime import get_runtime
 
@@ -61,8 +61,8 @@ urlpatterns[:0] = [
     path("add", add),
     path("notes", follow_notes),
     path("revoke", revoke),
-    path("ask/<int:chat_id>", answers.ask),
-    path("read/<int:chat_id>", answers.read),
+    path("ask/<int:chat_id>", async_views.ask),
+    path("read/<int:chat_id>", async_views.read),
     path("live/", include("tidegate.django.urls")),
 ]
 """,
@@ -100,11 +100,24 @@ for invalid in "no.such.function", 7:
 """
 
 
+def adapt_async_views():
+    """Return the async views of docs/guides/views.md, changed as the guide to tenants says."""
+    listings = {fence.name: fence.text for fence in fences(ROOT / "docs/guides/views.md")}
+    views = listings["async_views.py"].replace(
+        "runs.start(chat_id, answer(), user=user.pk)",
+        'start_answer(runs, request, chat_id, answer(request.POST["question"]))',
+    )
+    views = views.replace("user=user.pk", "user=await identify_user(request)")
+    imports = "from notes.answers import identify_user, start_answer\nfrom notes.llm import answer"
+    return f"{imports}\n{views}"
+
+
 def set_up_guide(project, *, limits_calls=False):
     project.configure(f"{SETTINGS}TENANT_LIMIT_SET_CALLS = {limits_calls}")
     guide = {
         fence.name: fence.text for fence in fences(ROOT / "docs/guides/tenants.md") if fence.name
     }
+    guide["notes/async_views.py"] = adapt_async_views()
     for name, text in (FILES | guide).items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         with Path(name).open("a") as file:
