@@ -1,4 +1,4 @@
-"""docs/reference/internals.md names each private attribute of another library that we use."""
+"""_internal/private_names.md names each private attribute of another library that we use."""
 
 import ast
 import re
@@ -40,7 +40,7 @@ def test_the_page_lists_each_private_attribute():
     source = ROOT / "src/tidegate"
     trees = {path: ast.parse(path.read_text("utf-8")) for path in source.rglob("*.py")}
     known = set(NAMED_TUPLE_METHODS)
-    known.update(re.findall(r"\w+", (ROOT / "docs/reference/internals.md").read_text("utf-8")))
+    known.update(re.findall(r"\w+", (source / "_internal/private_names.md").read_text("utf-8")))
     for tree in trees.values():
         known.update(list_defined(tree))
     unlisted = set()

@@ -15,6 +15,7 @@ from tests.support.tiers import TESTS
 from tidegate import Live
 
 MANUAL = TESTS.parent / "docs/reference/footprint.md"
+HOOKS = TESTS.parent / "src/tidegate/_internal/hooks.md"
 
 OWN_TAG = """
 import django
@@ -65,9 +66,10 @@ def run_program(source):
     return done.stdout.strip()
 
 
-def test_each_change_has_a_scenario_that_exists():
+@pytest.mark.parametrize("page", [MANUAL, HOOKS], ids=["manual", "hooks"])
+def test_each_change_has_a_scenario_that_exists(page):
     header = r"(?m)^\|.*\| (?:When and why|Change) \|\n\| --- .*\n"
-    tables = re.findall(header + r"((?:\|.*\n)+)", MANUAL.read_text())
+    tables = re.findall(header + r"((?:\|.*\n)+)", page.read_text())
     rows = [row for table in tables for row in table.splitlines()]
     scenarios = {re.search(r"<!-- (\S+) --> \|$", row)[1] for row in rows}
     scenarios.remove("Twins")

@@ -11,6 +11,7 @@ from tests.browser.twins.script import Script
 from tests.support.manual import ROOT
 
 MANUAL = ROOT / "docs/reference/footprint.md"
+HOOKS = ROOT / "src/tidegate/_internal/hooks.md"
 MAX_REFRESHES_OF_A_COUNTER = 3
 MAX_CONNECTIONS = 4
 MAX_IDLE_LOG_LINES = 5
@@ -49,11 +50,11 @@ def list_differences(plain, live):
     if after.get("connections", 0) > MAX_CONNECTIONS:
         found.append(f"Tidegate has {after['connections']} connections")
 
-    documented = set(re.findall(r"`(.+?)`", MANUAL.read_text()))
+    documented = set(re.findall(r"`(.+?)`", MANUAL.read_text() + HOOKS.read_text()))
     for name in sorted((plain.inventory.keys() | live.inventory.keys()) - documented):
         old, new = plain.inventory.get(name), live.inventory.get(name)
         if old != new:
-            found.append(f"{MANUAL.name} does not list {name}: {old} became {new}")
+            found.append(f"{MANUAL.name} and {HOOKS.name} do not list {name}: {old} became {new}")
     return found
 
 
