@@ -129,22 +129,15 @@ def describe_live_arguments() -> str:
     return format_table(("Argument", "Default", "Meaning"), rows)
 
 
-def walk_exceptions(parent: type[Exception], seen: set[type]) -> Iterable[type]:
-    """Yield an exception and then its subclasses, in the order of errors.py."""
-    if parent.__module__ == errors.__name__ and parent not in seen:
-        seen.add(parent)
-        yield parent
-        for child in parent.__subclasses__():
-            yield from walk_exceptions(child, seen)
-
-
 def describe_exceptions() -> str:
+    """Show the hierarchy. The meaning of each exception stays in the API reference."""
+    exceptions = [value for name, value in vars(errors).items() if name in errors.__all__]
     rows = []
-    for exception in walk_exceptions(errors.TidegateError, set()):
-        bases = ", ".join(f"`{base.__name__}`" for base in exception.__bases__)
-        meaning = read_docstring(exception).partition("\n\nAttributes:")[0]
-        rows.append((f"`{exception.__name__}`", bases, unwrap(meaning)))
-    return format_table(("Exception", "Inherits from", "Meaning"), rows)
+    for base in exceptions:
+        names = [f"`{child.__name__}`" for child in exceptions if base in child.__bases__]
+        if names:
+            rows.append((f"`{base.__name__}`", ", ".join(names)))
+    return format_table(("Base class", "Subclasses"), rows)
 
 
 def format_help(text: str) -> str:
@@ -153,46 +146,23 @@ def format_help(text: str) -> str:
     return re.sub(r"(?<![\w`-])(--[a-z][\w-]*|TIDEGATE_\w+|'[^' ]*[*{][^' ]*')", r"`\1`", text)
 
 
-def format_choices(option: Any) -> str:
-    """Return the values of an option as `--help` shows them, such as `text|json` or `INT`."""
-    usage, _ = option.get_help_record(typer.Context(typer.main.get_command(app)))
-    values: str = usage.partition(" ")[2].strip("<>[]")
-    return values if "|" in values else values.upper().removesuffix(" RANGE")
-
-
-def format_parameter_name(parameter: Any) -> str:
-    if parameter.param_type_name == "argument":
-        return str(parameter.metavar or parameter.name.upper()).strip("[]")
-    names = ", ".join([*parameter.opts, *parameter.secondary_opts])
-    if parameter.is_flag:
-        return names
-    return f"{names} {parameter.metavar or format_choices(parameter)}"
-
-
-def list_parameters(command: Any) -> str:
-    """Name a command's arguments and options. Their meanings and defaults stay in `--help`."""
-    return ", ".join(f"`{format_parameter_name(parameter)}`" for parameter in command.params)
-
-
-def describe_command(command: Any) -> str:
-    summary = format_help(command.help.partition("\n\n")[0])
-    return f"{summary}\n\nArguments: {list_parameters(command)}."
-
-
-def describe_group(group: Any) -> str:
-    rows = [
-        (f"`{group.name} {name}`", format_help(command.help), list_parameters(command))
-        for name, command in group.commands.items()
-    ]
-    return format_table(("Command", "Purpose", "Arguments"), rows)
+def walk_commands(name: str, command: Any) -> Iterable[tuple[str, str]]:
+    """Yield the full name and the purpose of a command, or of each command in a group."""
+    if hasattr(command, "commands"):
+        for child_name, child in command.commands.items():
+            yield from walk_commands(f"{name} {child_name}", child)
+    else:
+        yield name, format_help(command.help.partition("\n\n")[0])
 
 
 def describe_commands() -> str:
-    parts = []
+    rows = []
     for name, command in typer.main.get_group(app).commands.items():
-        describe = describe_group if hasattr(command, "commands") else describe_command
-        parts += [f"## {name}", describe(command)]
-    return "\n\n".join(parts)
+        anchor = f'<a id="{name}"></a>'
+        for full_name, purpose in walk_commands(name, command):
+            rows.append((f"{anchor}`{full_name}`", purpose))
+            anchor = ""  # a link to a group leads to its first row
+    return format_table(("Command", "Purpose"), rows)
 
 
 GENERATORS: dict[str, Callable[..., str]] = {
