@@ -1,4 +1,4 @@
-"""The guide's examples of `follow` as printed, and the state of `useFollow`, in Chromium."""
+"""The examples of `follow` in js/examples, and the state of `useFollow`, in Chromium."""
 
 import re
 import subprocess
@@ -7,7 +7,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.browser.todo_site import serve_todos
-from tests.support.manual import ROOT, fences
+from tests.support.manual import ROOT
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -63,10 +63,8 @@ function Todos() {
 """
 
 
-def read_example(text):
-    guide = ROOT / "docs/guides/browser-client.md"
-    [example] = [fence.text for fence in fences(guide) if text in fence.text]
-    return example
+def read_example(name):
+    return (ROOT / "js/examples" / name).read_text(encoding="utf-8")
 
 
 def bundle(source):
@@ -95,7 +93,7 @@ def site(tmp_path_factory):
 @pytest.mark.parametrize("clicks", [6, pytest.param(30, marks=pytest.mark.long)])
 @pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "gunicorn-push"])
 async def test_an_optimistic_checkbox_never_flips_back(page, tmp_path, server, clicks):
-    example = read_example("useOptimistic")
+    example = read_example("optimistic-todos.jsx")
     with serve_todos(server, tmp_path) as url:
         assert await count_flips(page, url, example, clicks) == 0
         await expect(page.get_by_role("alert")).to_be_empty()
@@ -105,7 +103,7 @@ async def test_an_optimistic_checkbox_never_flips_back(page, tmp_path, server, c
 
 async def test_a_rejected_write_is_undone_and_reported(page, site):
     await page.route(re.compile(r"/todos/\d+$"), lambda route: route.fulfill(status=403))
-    assert await count_flips(page, site, read_example("useOptimistic"), 1) == 1
+    assert await count_flips(page, site, read_example("optimistic-todos.jsx"), 1) == 1
     await expect(page.get_by_role("alert")).to_have_text("The change was not saved.")
 
 
@@ -115,7 +113,7 @@ async def test_every_row_of_a_longer_list_stays_live(page, site):
 
     titles = [f"Todo {number}" for number in range(1, 51)]
     await page.goto(site)
-    await page.add_script_tag(content=read_example("limit += 20"), type="module")
+    await page.add_script_tag(content=read_example("load-more.js"), type="module")
     await shows(titles[:20])
     await page.click("button")
     await shows(titles[:40])

@@ -17,7 +17,11 @@ from tests.support.servers import serve_command
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(300)]
 
 TIMEOUT_MS = 60_000
-RECIPES = {fence.name: fence.text for fence in fences(ROOT / "docs/guides/live-pages.md")}
+RECIPES = {
+    fence.name: fence.text
+    for page in ("docs/guides/live-pages.md", "docs/reference/live-blocks.md")
+    for fence in fences(ROOT / page)
+}
 TEMPLATES = {
     "form": """{% if not hidden %}{% live %}<h1>{{ rows|length }}</h1><form onsubmit="return false">
         {% for row in rows + [""] %}<p><input name="f-{{ loop.index }}-name" value="{{ row }}">

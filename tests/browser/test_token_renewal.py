@@ -1,4 +1,4 @@
-"""The guide's `auth.js` as printed, in a React page whose API is on another origin."""
+"""The example `auth.js`, in a React page whose API is on another origin."""
 
 import asyncio
 import itertools
@@ -13,7 +13,7 @@ import pytest
 from fastapi import FastAPI
 from playwright.async_api import expect
 
-from tests.support.manual import ROOT, fences
+from tests.support.manual import ROOT
 from tests.support.redis_servers import free_port
 from tests.support.servers import serve_app, serve_command
 
@@ -52,8 +52,7 @@ STORE_TOKENS = "tokens => Object.assign(localStorage, tokens)"
 
 
 def bundle_page(api):
-    guide = ROOT / "docs/guides/browser-client.md"
-    [recipe] = [fence.text for fence in fences(guide) if fence.name == "auth.js"]
+    recipe = (ROOT / "js/examples/auth.js").read_text(encoding="utf-8")
     command = [
         ROOT / "js/node_modules/.bin/esbuild",
         "--bundle",

@@ -1,4 +1,4 @@
-"""The server of the examples in docs/guides/browser-client.md, in FastAPI and in Flask."""
+"""The server of the to-do lists in js/examples, in FastAPI and in Flask."""
 
 import os
 import sys
