@@ -66,12 +66,12 @@ def run(*command: str | Path, cwd: Path, timeout: float | None = None) -> None:
     subprocess.run(command, cwd=cwd, env=env, timeout=timeout, check=True)
 
 
-def read_example(language: str) -> str:
-    """Return the README's first code block in a language."""
+def read_example(label: str) -> str:
+    """Return the README's code block with this label: a language, and a file name if it has one."""
     readme = (ROOT / "README.md").read_text("utf-8")
-    block = re.search(rf"^```{language}\b.*?\n(.*?)^```$", readme, re.MULTILINE | re.DOTALL)
+    block = re.search(rf"^```{re.escape(label)}\n(.*?)^```$", readme, re.MULTILINE | re.DOTALL)
     if block is None:
-        sys.exit(f"README.md has no {language} example.")
+        sys.exit(f"README.md has no code block labelled {label!r}.")
     return block[1]
 
 
@@ -90,7 +90,8 @@ def run_example(scratch: Path) -> None:
     (scratch / "package.json").write_text('{"type": "module"}')
     run("npm", "install", "--offline", "--no-audit", "--no-fund", tarball, cwd=scratch)
 
-    app = APP.format(database=f"sqlite:///{scratch}/app.db", example=read_example("python"))
+    example = read_example("python live_list.py")
+    app = APP.format(database=f"sqlite:///{scratch}/app.db", example=example)
     (scratch / "app.py").write_text(app, "utf-8")
     command = str(programs / "uvicorn"), "app:app", "--port=0", f"--app-dir={scratch}"
     with serve_command(*command, alive="/live/client.js", env={"PYTHONPATH": ""}) as url:

@@ -3,7 +3,9 @@
 A python fence carries a file name. Followed by a text fence, it is a script with that output;
 ``app.py`` is served by the command of the shell fence behind it, and ``test_*.py`` is given to
 pytest. Beside each lie the other files of its page. No python fence is left out, so an excerpt
-that cannot run alone is marked ``py``.
+that cannot run alone is marked ``py``. In the README, a comment gives a script's output.
+
+test_guides.py follows the guides to sessions and the gateway, with their shell commands.
 """
 
 import contextlib
@@ -11,9 +13,7 @@ import json
 import re
 import shlex
 import signal
-import subprocess
 import sys
-import threading
 import time
 import tomllib
 from pathlib import Path
@@ -25,7 +25,6 @@ from tests.support.manual import (
     ROOT,
     TIMEOUT,
     TUTORIALS,
-    environment,
     fences,
     lay_out,
     run,
@@ -50,7 +49,22 @@ SCRIPTS = [
     and following.language == "text"
     and not following.before
 ]
-APPS = {"live_list.py", "app.py", "billing.py", "chat.py", "shop.py", "answers.py", "progress.py"}
+SCRIPTS += [
+    pytest.param(fence, "".join(re.findall(r"# prints: (.*\n)", fence.text)), id=str(fence))
+    for fence in fences(ROOT / "README.md")
+    if "# prints: " in fence.text
+]
+APPS = {
+    "rooms.py",
+    "ticker.py",
+    "live_list.py",
+    "app.py",
+    "billing.py",
+    "chat.py",
+    "shop.py",
+    "answers.py",
+    "progress.py",
+}
 TESTS = [
     pytest.param(fence, following.text, id=str(fence))
     for fence, following in FOLLOWED
@@ -66,13 +80,13 @@ def argv(command):
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    """``tidegate serve --dev``, at a free port, with what the pages' shell fences publish."""
+    """``tidegate serve --dev``, at a free port, with what the Python client's page publishes."""
     commands = [
         line
-        for fence in ALL
+        for fence in fences(ROOT / "docs/reference/client.md")
         if fence.language == "sh"
         for line in fence.text.splitlines()
-        if line.startswith(("tidegate pipe", "tidegate publish"))
+        if line.startswith("tidegate publish")
     ]
     with serve_process("--dev") as url:
         for command in commands:
@@ -165,9 +179,9 @@ def test_the_app_of_the_quickstart_streams_resumes_and_drains(tmp_path):
 
 def test_the_app_with_sessions_publishes_what_its_generator_yields(tmp_path):
     with served("chat.py", tmp_path) as url:
-        answer = httpx.post(f"{url}/ask/a1", params={"question": "why?"}, timeout=TIMEOUT).json()
+        answer = httpx.post(f"{url}/ask/a1", params={"question": "why?"}, timeout=TIMEOUT)
         words = []
-        with connect_sync(f"{url}{answer['events']}") as stream:
+        with connect_sync(f"{url}{answer.text}") as stream:
             for event in stream:
                 if event.type == "done":
                     break
@@ -210,67 +224,21 @@ def test_a_server_starts_with_the_configuration_and_the_secrets_of_the_page(tmp_
         assert httpx.get(f"{url}/v1/channels/room:1", headers=token).status_code == 200
 
 
-def test_tail_shows_what_pipe_published(server, tmp_path):
-    command = next(
-        line
-        for fence in fences(ROOT / "docs/start/without-a-database.md")
-        if fence.language == "sh"
-        for line in fence.text.splitlines()
-        if line.startswith("tidegate tail session/")
-    )
-    process = subprocess.Popen(
-        argv(command),
-        cwd=tmp_path,
-        env=environment(TIDEGATE_URL=server),
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
-    watchdog = threading.Timer(TIMEOUT, process.kill)
-    watchdog.start()
-    try:
-        seen = ""
-        for line in process.stdout:
-            seen += line
-            if "exit" in line:
-                break
-        assert "compiling" in seen, seen
-        assert "linking" in seen, seen
-    finally:
-        watchdog.cancel()
-        process.send_signal(signal.SIGINT)
-        process.wait(timeout=TIMEOUT)
-        process.stdout.close()
-
-
-def test_tail_shows_what_was_published_to_the_channels_of_the_quickstart(server, tmp_path):
-    command = next(
-        line
-        for fence in fences(ROOT / "docs/start/without-a-database.md")
-        if fence.language == "sh"
-        for line in fence.text.splitlines()
-        if line.startswith("tidegate tail chat:1")
-    )
-    shown = run([*argv(command), "--count", "1"], tmp_path, TIDEGATE_URL=server)
-    assert 'chat:1 said {"text":"hello"}' in shown
-
-
-def run_example_of(system_class):
+def run_example_of(system):
     """Run the script in the README's row for a system, and return its output."""
     readme = (ROOT / "README.md").read_text("utf-8")
-    script = re.search(rf"`{system_class}` \| `\.venv/bin/python (examples/\S+)`", readme)[1]
+    script = re.search(rf"\| \[{system}\].* \| `\.venv/bin/python (examples/\S+)`", readme)[1]
     return run([sys.executable, script], ROOT)
 
 
 def test_the_event_bus_example_writes_one_invoice_per_committed_order():
-    output = run_example_of("EventBus")
+    output = run_example_of("Event bus")
     assert set(re.findall(r"receives OrderPaid\(.*order_id=(\d)\)", output)) == {"1", "3"}
     assert output.endswith("Invoices: [1, 3]\n")
 
 
 def test_the_sessions_example_prints_a_replay_and_an_eviction():
-    lines = run_example_of("Sessions").splitlines()
+    lines = run_example_of("Per-session streams").splitlines()
     assert [line.strip() for line in lines if line.startswith(" ")] == [
         "2 step link",
         "3 step test",
@@ -282,18 +250,6 @@ def test_the_sessions_example_prints_a_replay_and_an_eviction():
         "4 downloaded part-4",
         "client_evicted",
     ]
-
-
-def test_the_sessions_guide_replays_the_missed_event(server):
-    fence = next(fence for fence in ALL if "session/build/events" in fence.text)
-    curl = shlex.split(fence.text.splitlines()[-1].replace(SERVER, server))
-    name, _, value = curl[curl.index("-H") + 1].partition(": ")
-    with httpx.stream("GET", curl[-1], headers={name: value}, timeout=TIMEOUT) as response:
-        lines = response.iter_lines()
-        identity, kind, envelope = event_of(lines)
-        assert (identity, kind, envelope["data"]) == ("2", "step", "link")
-        _, kind, envelope = event_of(lines)
-        assert (kind, envelope["data"]["replayedCount"]) == ("replay_complete", 1)
 
 
 def test_every_make_target_that_a_page_names_exists():
@@ -313,7 +269,7 @@ def test_every_test_that_origins_names_exists():
 
 
 def test_the_documented_extras_are_those_of_the_package():
-    text = (ROOT / "docs/reference/extras.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/start/install.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `([\w-]+)` \| .* \| (.*) \|$", text, re.MULTILINE)
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
     extras = declared["project"]["optional-dependencies"]

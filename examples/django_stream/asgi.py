@@ -1,4 +1,12 @@
-"""Per-user streams behind Django's login. See docs/guides/django-gateway.md."""
+"""Per-user streams behind Django's login. See docs/guides/gateway.md.
+
+From this directory:
+
+    pip install '../..[server]' django
+    python manage.py migrate
+    python manage.py createsuperuser
+    uvicorn asgi:application   # open http://127.0.0.1:8000 in two tabs
+"""
 
 import os
 

@@ -1,4 +1,13 @@
-"""Live progress of a Celery task. See docs/guides/flask-celery.md."""
+"""Live progress of a Celery task. See docs/guides/other-languages.md.
+
+From this directory, with Redis running for Celery:
+
+    pip install '../..[server,cli,redis]' flask celery
+    export PUBLISH_KEY=$(openssl rand -hex 32) CELERY_BROKER_URL=redis://127.0.0.1:6379
+    tidegate serve --config tidegate.toml --data history &
+    celery -A app.celery worker &
+    flask run   # open http://127.0.0.1:5000 (not localhost)
+"""
 
 import os
 import time

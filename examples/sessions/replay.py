@@ -1,6 +1,7 @@
 """One client resumes, and another is evicted for being slow. See docs/guides/sessions.md.
 
-The clients subscribe in this process. Over HTTP, `Sessions` sends the same frames.
+The clients subscribe in this process. Over HTTP, the replay is the same, but an evicted client
+loses its queue and may miss `client_evicted`.
 """
 
 import asyncio

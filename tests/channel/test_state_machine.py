@@ -1,4 +1,4 @@
-"""`Channel` compared with a simple model of docs/reference/channel.md."""
+"""`Channel` compared with a simple model of docs/reference/sessions.md."""
 
 import asyncio
 from collections import Counter

@@ -9,7 +9,7 @@ import httpx
 from tests.integration.followers import NODE, PROGRAMS
 from tests.support.servers import serve_process
 
-GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "other-languages.md"
+EXAMPLE = Path(__file__).parents[2] / "examples/fetch_event_source.js"
 TOKEN = "a-token-of-many-characters"
 PAGE = f"""
 import {{ createRequire }} from "node:module";
@@ -21,9 +21,7 @@ const [url, show, getToken] = [process.argv[1], console.log, () => "{TOKEN}"];
 
 
 def test_the_recipe_follows_a_session_to_its_end():
-    (recipe,) = re.findall(
-        r"import { fetchEventSource }.*?\n(.*?)```", GUIDE.read_text(), re.DOTALL
-    )
+    (recipe,) = re.findall(r"import { fetchEventSource }.*?\n(.*)", EXAMPLE.read_text(), re.DOTALL)
     headers = {"Authorization": f"Bearer {TOKEN}"}
     with (
         serve_process("--token", TOKEN) as server,

@@ -35,9 +35,10 @@ const showItems = (count) => { document.querySelector("output").value = count; }
 
 @on_sqlite
 async def test_readme(page, engine, models):  # noqa: F811
-    code = {fence.language: fence.text for fence in fences(ROOT / "README.md")}
+    code = {fence.name or fence.language: fence.text for fence in fences(ROOT / "README.md")}
     app, user = FastAPI(), Annotated[object, Depends(lambda: models.User(id=7))]
-    exec(code["python"], {"engine": engine, "Item": models.Item, "app": app, "CurrentUser": user})
+    own_names = {"engine": engine, "Item": models.Item, "app": app, "CurrentUser": user}
+    exec(code["live_list.py"], own_names)
     models.Base.metadata.create_all(engine)
     with Session(engine) as session, session.begin():
         session.add(models.User(id=7))

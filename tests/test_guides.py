@@ -1,0 +1,223 @@
+"""The guides to sessions and the gateway work as printed, with only their ports replaced."""
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.support.manual import ROOT, TIMEOUT, fences, lay_out, run
+from tests.support.redis_servers import free_port
+from tests.support.servers import serve_command, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+# Node has no page to resolve relative URLs against.
+PAGE = """
+class EventSource extends globalThis.EventSource {
+  constructor(path) { super(process.argv[2] + path); }
+}
+"""
+
+
+class Terminal:
+    """A shell command that runs until it ends or `close` is called."""
+
+    def __init__(self, command, env, log):
+        self.log = log
+        with log.open("w") as output:
+            self.process = subprocess.Popen(
+                ["sh", "-c", command],
+                env=os.environ | env,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                start_new_session=True,
+            )
+
+    def read_until(self, *texts):
+        """Return the output once it has all these texts."""
+
+        def has_texts():
+            return all(text in self.log.read_text() for text in texts)
+
+        wait_until(lambda: has_texts() or self.process.poll() is not None, TIMEOUT, pause=0.05)
+        assert has_texts(), self.log.read_text()
+        return self.log.read_text()
+
+    def close(self):
+        if self.process.poll() is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait(TIMEOUT)
+
+
+class Guide(ExitStack):
+    """Runs a page's shell lines in order, in the current directory."""
+
+    def __init__(self, name, redis_port=None):
+        super().__init__()
+        self.ports = {port: free_port() for port in (8000, 8001, 8002, 8765, 8766)}
+        if redis_port is not None:
+            self.ports[6379] = redis_port
+        text = (ROOT / "docs/guides" / name).read_text("utf-8")
+        pattern = "|".join(rf"\b{port}\b" for port in self.ports)
+        page = Path(name)
+        page.write_text(re.sub(pattern, lambda port: str(self.ports[int(port[0])]), text), "utf-8")
+        lay_out(page, Path.cwd())
+        self.fences = fences(page)
+        self.outputs = self.find_listings("text")
+        install, *self.commands = "".join(self.find_listings("sh")).splitlines()
+        assert install.startswith("pip install")  # this environment stands in for it
+        self.terminals = 0
+        self.env = {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "no_proxy": "127.0.0.1",
+            # For the commands that use a default port.
+            "TIDEGATE__SERVER__PORT": str(self.ports[8765]),
+            "TIDEGATE_URL": f"http://127.0.0.1:{self.ports[8765]}",
+            "UVICORN_PORT": str(self.ports[8000]),
+        }
+
+    def find_listings(self, language):
+        return [fence.text for fence in self.fences if fence.language == language]
+
+    def open_terminal(self, command):
+        self.terminals += 1
+        terminal = Terminal(command, self.env, Path(f"terminal-{self.terminals}.log"))
+        self.callback(terminal.close)
+        return terminal
+
+    def serve_next(self):
+        command = shlex.split(self.commands.pop(0))
+        alive = "/openapi.json" if command[0] == "uvicorn" else "/readyz"
+        return self.enter_context(serve_command(*command, alive=alive, env=self.env))
+
+    def start_next(self):
+        return self.open_terminal(self.commands.pop(0))
+
+    def run_next(self):
+        assert self.start_next().process.wait(TIMEOUT) == 0
+
+    def check_next_output(self, output):
+        pattern = re.escape(self.outputs.pop(0).strip()).replace("…", ".*")
+        assert re.search(pattern, output), output
+
+
+@pytest.fixture(autouse=True)
+def work_in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def test_the_sessions_guide():
+    with Guide("sessions.md") as guide:
+        guide.serve_next()
+        guide.run_next()
+        guide.run_next()
+        guide.check_next_output(guide.start_next().read_until("lastReplayedEventId"))
+        guide.run_next()
+        guide.start_next().read_until("compiling", "linking", "exit")
+
+        prices = guide.serve_next()
+        guide.run_next()
+        guide.start_next().read_until('{"price":101}')
+        (script,) = guide.find_listings("js")
+        Path("page.mjs").write_text(PAGE + script)
+        guide.open_terminal(f"node --experimental-eventsource page.mjs {prices}").read_until("101")
+
+        guide.serve_next()
+        answer = guide.start_next().read_until("event: done")
+        assert re.findall(r'"data":"([^"]+)"', answer) == ["You", "asked:", "why"]
+        assert guide.commands == guide.outputs == []
+
+
+def test_a_chat_cursor_from_before_a_restart_skips_no_token():
+    def ask(server):
+        return httpx.post(f"{server}/ask/a1?question=why", timeout=TIMEOUT).text
+
+    def read_answer(url, cursor=""):
+        curl = guide.open_terminal(f"curl -sN -H 'Last-Event-ID: {cursor}' '{url}'")
+        return curl.read_until("replay_complete")
+
+    with Guide("sessions.md") as guide:
+        chat = Path("chat.py")
+        chat.write_text(chat.read_text() + 'SECRET = b"survives a restart"\n')
+        command = sys.executable, "-m", "uvicorn", "chat:app", "--port", "0"
+        with serve_command(*command, alive="/openapi.json") as server:
+            ask(server)
+            path = ask(server)
+            received_id = re.search(r"^id: (.+)", read_answer(server + path), re.MULTILINE)[1]
+        with serve_command(*command, alive="/openapi.json") as server:
+            ask(server)
+            ask(server)
+            for cursor in (received_id, ""):  # without the header, the URL's cursor applies
+                answer = read_answer(server + path, cursor)
+                assert "epoch_reset" in answer
+                assert answer.count("event: token") == 6
+
+
+def test_the_gateway_guide(redis_url):
+    with Guide("gateway.md", httpx.URL(redis_url).port) as guide:
+        guide.serve_next()
+        second_node = guide.serve_next()
+        guide.run_next()
+        curl = guide.start_next()
+        guide.check_next_output(curl.read_until("replay_complete"))
+        second_node.process.send_signal(signal.SIGINT)
+        second_node.process.wait(TIMEOUT)
+        curl.process.wait(TIMEOUT)
+        guide.run_next()
+        resumed = guide.start_next().read_until("replay_complete")
+        guide.check_next_output(resumed)
+        assert "data: one" not in resumed
+        assert "state_resync_required" not in resumed
+
+        first_app = guide.serve_next()
+        second_app = guide.serve_next()
+        guide.run_next()
+        received = guide.start_next().read_until("replay_complete")
+        cursor = re.search(r"data: hello\nid: (.+)", received)[1]
+        httpx.post(f"{second_app}/rooms/8?text=again", timeout=TIMEOUT).raise_for_status()
+        curl = guide.open_terminal(f"curl -sN -H 'Last-Event-ID: {cursor}' {first_app}/rooms/8")
+        assert "data: hello" not in curl.read_until("data: again")
+
+        guide.serve_next()
+        assert "data: 101" not in guide.start_next().read_until("data: welcome", "data: 102")
+        assert guide.commands == []
+
+
+LOG_IN = """
+from django.contrib.auth.models import User
+from django.core.management import call_command
+from django.test import Client
+
+call_command("migrate")
+client = Client()
+client.force_login(User.objects.create_user("ada"))
+print(client.session.session_key)
+"""
+
+
+def test_the_django_excerpts_of_the_gateway_guide(tmp_path):
+    skipped = shutil.ignore_patterns("*.db", "__pycache__")
+    shutil.copytree(ROOT / "examples/django_stream", tmp_path, ignore=skipped, dirs_exist_ok=True)
+    env = {"DJANGO_SETTINGS_MODULE": "settings", "BROKER_URL": "memory:"}
+    with Guide("gateway.md") as guide:
+        wrapper, view = guide.find_listings("py")
+        Path("asgi.py").write_text(wrapper)
+        urls = Path("urls.py")
+        urls.write_text(urls.read_text().replace("urlpatterns =", f"{view}\nurlpatterns ="))
+        output = run([sys.executable, "manage.py", "shell", "-c", LOG_IN], tmp_path, **env)
+        csrf_token = "x" * 32
+        cookie = f"sessionid={output.split()[-1]}; csrftoken={csrf_token}"
+        command = sys.executable, "-m", "uvicorn", "asgi:application", "--port", "0"
+        with serve_command(*command, alive="/login", env=env) as server:
+            note = {"text": "hello", "csrfmiddlewaretoken": csrf_token}
+            httpx.post(f"{server}/notes", data=note, headers={"Cookie": cookie}, timeout=TIMEOUT)
+            guide.open_terminal(f"curl -sN -b '{cookie}' {server}/events").read_until("data: hello")
