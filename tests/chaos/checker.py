@@ -13,6 +13,7 @@ from tests.chaos.programs.writer import APIS, SHAPES
 from tidegate.events.outbox.log import IS_LOGGED
 
 STALL_SECONDS = 90
+LOSS_CHECK_SECONDS = 6  # a node looks for its lost direct publishes every 5 s
 NEW_CHANGES = """
 SELECT id, api, padding <> '' FROM changes WHERE channel = :channel AND number > :known
 ORDER BY number
@@ -55,8 +56,14 @@ class Checker:
         start(*workers)
         stopped = [node.name for node, popen in nodes.items() if node.popen is not popen]
         self.oracle.start_round(loss, offline, stopped)
+        earlier_resyncs = self.oracle.resyncs.copy()
         # Recovery must not need a later event.
         self._settle(final=False)
+        resyncs = self.oracle.resyncs - earlier_resyncs
+        if resyncs["event_lost (direct)"] or resyncs["history_rewound (direct)"]:
+            # One resync satisfies a client, but each node reports its own lost publishes.
+            # The other node's report belongs to this round too.
+            time.sleep(LOSS_CHECK_SECONDS)
         # One more event per channel keeps late resyncs and duplicates out of the next round.
         self._settle(final=True)
 
