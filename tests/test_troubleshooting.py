@@ -98,7 +98,6 @@ SELF_EXPLANATORY = (
     "Kept Tidegate's tables",
     "are from an earlier release. Run",
     # Watched models
-    "does not tell them apart",
     "can give different values the same name",
     "Raw SQL wrote the watched table",
     "without an event on every affected channel",
@@ -117,11 +116,7 @@ SELF_EXPLANATORY = (
     "queued a message for its user",
     "scripts changed the session keys",
     # Live queries
-    "sends these columns of",
-    "returns values without names",
-    "sends unfiltered values",
     "sends aliases as keys, unlike its Ninja route",
-    "has a wrapt decorator under another name",
     "returns a dict where its annotation names a collection",
     "sends the default of",
     # Runs
@@ -151,7 +146,6 @@ SELF_EXPLANATORY = (
     "lost its lease and registers again",
     "Tidegate cannot run its Python child process",
     "This process forked while Tidegate was using",
-    "revocations were lifted",
     "is new or was emptied",
     "has lost events that it had accepted",
     "older than the outbox's journal",
@@ -163,7 +157,6 @@ SELF_EXPLANATORY = (
     "has maxmemory-policy",
     "idempotency keys fill half of max_history_bytes",
     "in-memory history reached max_history_bytes",
-    "revocations: dropping the",
     "authorize failed",
     "authorize must return a Grant or None",
     "this Gateway has no authorization",

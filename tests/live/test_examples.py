@@ -153,7 +153,6 @@ def test_the_documented_handler_runs_after_the_commit(engine, models):
         "send_email": lambda order_id, idempotency_key: sent.append(order_id),
     }
     exec(source, names)
-    names["live"].channels(app)(lambda: None)
     models.Base.metadata.create_all(engine)
     with serve_app(app) as url:
         assert httpx.post(f"{url}/orders/7/pay", timeout=TIMEOUT_MS / 1000).is_success
