@@ -42,15 +42,19 @@ class Client(Follower):
 async def main(nodes, subscriptions):
     clients = [Client(*each) for each in enumerate(subscriptions)]
     online, offline, urls, moved = {}, [], list(nodes.values()), False
-    async with http_client() as http, asyncio.TaskGroup() as tasks:
+    async with asyncio.TaskGroup() as tasks:
         while True:
             for index, client in enumerate(clients):
                 if index in online and (index in offline or moved):
-                    task = online.pop(index)
+                    task, http = online.pop(index)
                     while task.cancel():  # httpx can swallow a cancellation while it connects.
                         await asyncio.wait([task], timeout=0.1)
+                    # If `follow` had just timed out, the cancellation interrupted httpx's cleanup.
+                    # That stream is still open, and would keep its node awake.
+                    await http.aclose()
                 if index not in online and index not in offline:
-                    online[index] = tasks.create_task(client.follow(http, urls))
+                    http = http_client()
+                    online[index] = tasks.create_task(client.follow(http, urls)), http
             await eventually(lambda: all(client.held for client in clients), 90)
             confirm()
             command = json.loads(await asyncio.to_thread(input))
