@@ -973,16 +973,17 @@ def test_a_cursor_from_before_a_fork_requires_a_resync():
     assert (process.exitcode, channel.epoch) == (0, epoch)
 
 
-def test_publish_threadsafe_after_close_is_ignored():
+def test_close_keeps_only_the_earlier_events_of_publish_threadsafe():
     async def main():
         channel = Channel()
         channel.publish_threadsafe("t")
         channel.close()
+        channel.publish_threadsafe("t")
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         return channel.last_event_id
 
-    assert asyncio.run(main()) == 0
+    assert asyncio.run(main()) == 1
 
 
 def test_a_channel_serves_three_event_loops_in_turn():

@@ -122,9 +122,10 @@ class Channel:
         self._diagnostics = Diagnostics(name, on_diagnostic)
         self._failed: list[Subscriber] = []
         # Re-entrant calls from signal handlers, finalizers or custom serializers would see
-        # inconsistent state, so they are deferred.
+        # inconsistent state, so they are deferred. So are calls during a batch of the handoff,
+        # which would overtake the rest of that batch.
         self._busy = False
-        self._deferred: deque[tuple[Any, Any, Any, Any, bool]] = deque()
+        self._deferred: deque[tuple[Any, ...]] = deque()
         self._known_types: set[object] = set()
         self._closing = False
         self._replays_when_closed = False
@@ -132,13 +133,16 @@ class Channel:
         # The subscribers of a closed channel, until they are aborted or garbage-collected.
         self._late_readers: set[Subscriber] = set()
         self._on_close: Callable[[], None] | None = None
+        # Set by a session. The first publish after the close calls it, in any thread.
+        self._on_drop: Callable[[], None] | None = None
+        self._final_event: tuple[str, Any] | None = None  # from `_close_with` until it is published
         self._evicted = 0
         self._warned = 0
         # Additional streams that share an existing subscriber.
         self._sharing = 0
         # All events share this weak reference, so they do not keep the channel alive.
         self._weak = weakref.ref(self)
-        self._handoff = Handoff(self._publish_handed_over)
+        self._handoff = Handoff(self._publish_handed_over, self._finish_batch)
         self._bind_loop()
 
     # Properties and statistics.
@@ -215,6 +219,8 @@ class Channel:
     ) -> ChannelEvent | None:
         """Append an event and queue it for every subscriber. Never raises or waits.
 
+        The event follows those that `publish_threadsafe` has accepted.
+
         Args:
             type: 1 to 128 characters from ``A-Z a-z 0-9 . _ : -``, and not ``open``, ``error`` or a
                 reserved name. An invalid type triggers a diagnostic and is sent as
@@ -255,7 +261,13 @@ class Channel:
         The event is handed to the event loop that uses the channel. While there is none, it goes
         straight into the ring. If over a million events are waiting for the loop, it is dropped
         and ``threadsafe_dropped`` is reported in the calling thread.
+
+        No later `publish` or `close` overtakes the event. While a thread is thousands of events
+        ahead of the loop, each of its calls pauses for a millisecond.
         """
+        if self._closing:
+            self._report_drop()
+            return
         reason = self._handoff.put((type, data, meta, originator_client_id))
         if reason is not None:
             self._diagnostics.emit_from_thread(
@@ -263,12 +275,36 @@ class Channel:
             )
 
     def _publish_handed_over(self, call: tuple[Any, ...]) -> None:
-        event_type, data, meta, originator_client_id = call
-        self.publish(event_type, data, meta=meta, originator_client_id=originator_client_id)
+        if self._closed:  # the thread's call coincided with `close`
+            self._report_drop()
+        elif self._busy:
+            self._deferred.append(call)
+        else:
+            with contextlib.suppress(RecursionError):
+                self._publish_now(*call)
 
     def _publish_reserved(self, type: str, data: Any = None) -> ChannelEvent | None:  # noqa: A002
         """Publish an event with a reserved type, such as ``session_closed``."""
-        return self._publish(type, data, None, None, reserved=True)
+        return self._publish_now(type, data, None, None, reserved=True)
+
+    def _finish_batch(self) -> None:
+        """Do what was postponed while the events of threads were published."""
+        if not self._busy:
+            self._diagnostics.flush()
+            self._run_deferred()
+
+    def _catch_up(self) -> bool:
+        """Publish the events that threads have handed over. Return false if that must wait."""
+        if self._busy or self._handoff.batch_size:
+            return False
+        return self._handoff.flush()
+
+    def _report_drop(self) -> None:
+        on_drop = self._on_drop
+        self._on_drop = None  # first, because a log handler may publish
+        if on_drop is not None:
+            with contextlib.suppress(Exception):
+                on_drop()
 
     def _publish(
         self,
@@ -276,21 +312,24 @@ class Channel:
         data: Any,
         meta: object,
         originator_client_id: str | None,
-        *,
-        reserved: bool = False,
     ) -> ChannelEvent | None:
-        if self.closed:
+        if self._closing:
+            self._report_drop()
             return None
-        if self._busy:
-            self._deferred.append((type, data, meta, originator_client_id, reserved))
+        if self._busy or self._handoff.batch_size:
+            self._deferred.append((type, data, meta, originator_client_id))
             return None
-        event = self._publish_now(type, data, meta, originator_client_id, reserved)
+        if self._handoff.is_scheduled:
+            self._handoff.flush()
+        event = self._publish_now(type, data, meta, originator_client_id)
         if self._deferred or self._closing:
             self._run_deferred()
         return event
 
     def _run_deferred(self) -> None:
         """Run the calls deferred by re-entrancy."""
+        if self._deferred:
+            self._catch_up()
         while True:
             try:
                 call = self._deferred.popleft()
@@ -307,7 +346,7 @@ class Channel:
         data: Any,
         meta: object,
         originator_client_id: str | None,
-        reserved: bool,
+        reserved: bool = False,
     ) -> ChannelEvent | None:
         self._busy = True
         done = False
@@ -330,7 +369,8 @@ class Channel:
             if self._budget is not None:
                 self._budget.charge(self._ring.retained_bytes - retained)
             self._queue_report(event)
-            self._diagnostics.flush()
+            if not self._handoff.batch_size:
+                self._diagnostics.flush()
         except RecursionError:
             return event
         except Exception:  # noqa: BLE001 - out of memory
@@ -417,9 +457,16 @@ class Channel:
     def _offer(self, subscriber: Subscriber, event: ChannelEvent) -> None:
         backlog = subscriber.backlog
         waited = backlog.waiting
-        if not waited and subscriber.writable and len(backlog) < len(self._ring):
-            # The writer only lacks a turn of the loop, and the ring holds these events anyway,
-            # so they are queued like a replay. Encoding now lets `take` limit a batch in bytes.
+        if waited:
+            is_exempt = False
+        elif self._handoff.batch_size:
+            is_exempt = self._can_take_burst(subscriber)
+        else:
+            is_exempt = subscriber.writable and len(backlog) < len(self._ring) + self._handoff.ahead
+        if is_exempt:
+            # The reader only lacks turns of the loop, and the ring or the handoff would hold these
+            # events anyway, so they are queued like a replay. Encoding now lets `take` limit a
+            # batch in bytes.
             event.to_json()
             backlog.force_push(event)
             return
@@ -432,6 +479,16 @@ class Channel:
         threshold = backlog.due_warning()
         if threshold is not None:
             self._warn(subscriber, threshold, event)
+
+    def _can_take_burst(self, subscriber: Subscriber) -> bool:
+        """Return whether a thread's event is exempt from a subscriber's limits."""
+        handoff = self._handoff
+        uncounted = len(subscriber.backlog) - subscriber.backlog.live_count
+        if uncounted >= len(self._ring) + handoff.ahead + handoff.batch_size:
+            return False
+        return (
+            handoff.is_flushing or subscriber.writable or subscriber.keeps_reading(handoff.slices)
+        )
 
     def _warn(self, subscriber: Subscriber, threshold: Threshold, event: ChannelEvent) -> None:
         backlog = subscriber.backlog
@@ -572,6 +629,7 @@ class Channel:
     def close(self, *, keep_history: bool = False) -> None:
         """Close the channel. Subscribers can still read their queued frames. Idempotent.
 
+        The events that `publish_threadsafe` has accepted are published first.
         A re-entrant call sets `closed` immediately and completes when the outer call finishes.
         With `keep_history`, later subscribers still receive their replay.
         """
@@ -580,8 +638,12 @@ class Channel:
         self._closing = True
         if was_open and self._on_close is not None:
             self._on_close()
-        if self._busy:
+        if self._closed or not self._catch_up():
             return
+        if self._final_event is not None:
+            event_type, data = self._final_event
+            self._final_event = None
+            self._publish_reserved(event_type, data)
         self._closed = True
         self._snapshot = ()
         while self._subscribers:
@@ -591,9 +653,15 @@ class Channel:
             subscriber.close()
         self._sharing = 0
 
-    def _call_on_close(self, callback: Callable[[], None]) -> None:
+    def _call_on_close(self, callback: Callable[[], None] | None) -> None:
         """Set the function that the first `close` calls. It must not raise or use the channel."""
         self._on_close = callback
+
+    def _close_with(self, event_type: str, data: Any, *, keep_history: bool) -> None:
+        """Close the channel after a final event, whose type may be reserved."""
+        if not self._closing:
+            self._final_event = event_type, data
+        self.close(keep_history=keep_history)
 
     def _has_late_readers(self) -> bool:
         """Return whether a closed channel has an HTTP stream or a subscriber with unread frames."""

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import os
 import threading
+from asyncio import _get_running_loop
 from collections import deque
+from time import sleep
 from typing import TYPE_CHECKING, Final
+
+from tidegate._internal.clock import monotonic
 
 if TYPE_CHECKING:
     import asyncio
@@ -14,6 +18,13 @@ if TYPE_CHECKING:
 
 _SLICE: Final = 64
 _MAX_PENDING: Final = 1_048_576
+
+# A thread can submit calls faster than the loop runs them, and a flush of a million calls would
+# block the loop for seconds. Beyond this lead, each call therefore pauses its thread.
+_MAX_LEAD: Final = 8192
+_PAUSE_SECONDS: Final = 0.001
+_BLOCKED_SECONDS: Final = 0.1
+"""A loop that has run no call for this long may be waiting for the thread, so pauses stop."""
 
 # One lock for all channels: a fork waits for it, so no child inherits a half-finished publish.
 _LOCK: Final = threading.RLock()
@@ -28,29 +39,63 @@ class Handoff:
 
     One wake-up serves all queued calls. They run in slices, so consumers can read in between.
 
+    Args:
+        run: runs one call.
+        after_batch: called after each slice or flush.
+
     Attributes:
         loop: where the calls run.
         lock: serializes calls while there is no open loop. Reentrant, because a finalizer or a
             diagnostic callback may publish.
+        is_scheduled: the loop will run a slice. Otherwise no call is waiting.
+        slices: how many slices have started. The loop runs one per turn.
+        batch_size: the calls that the running slice or flush has started; 0 if none is running.
+        is_flushing: that batch is a flush.
+        ahead: how many flushed calls would still be waiting for a slice. Consumers have not had
+            their turns for these calls, so they may be this much further behind.
     """
 
-    __slots__ = ("_pending", "_run", "_scheduled", "lock", "loop")
+    __slots__ = (
+        "_after_batch",
+        "_pending",
+        "_ran_at",
+        "_run",
+        "ahead",
+        "batch_size",
+        "is_flushing",
+        "is_scheduled",
+        "lock",
+        "loop",
+        "slices",
+    )
 
-    def __init__(self, run: Callable[[tuple[object, ...]], None]) -> None:
+    def __init__(
+        self,
+        run: Callable[[tuple[object, ...]], None],
+        after_batch: Callable[[], None] = lambda: None,
+    ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.lock = _LOCK
+        self.is_scheduled = False
+        self.batch_size = 0
+        self.is_flushing = False
+        self.ahead = 0
+        self.slices = 0
         self._run = run
+        self._after_batch = after_batch
         self._pending: deque[tuple[object, ...]] = deque()
-        self._scheduled = False
+        self._ran_at = 0.0  # when the last batch ended
 
     def bind(self, loop: asyncio.AbstractEventLoop | None) -> None:
         """Switch to the caller's running loop, unless the current one is still running."""
         with self.lock:
             if self.loop is None or not self.loop.is_running():
                 self.loop = loop
-                self._scheduled = False
+                self.is_scheduled = False
+                self.ahead = 0
                 while self._pending:
                     self._run(self._pending.popleft())
+                    self._after_batch()
 
     def put(self, call: tuple[object, ...]) -> str | None:
         """Submit a call from any thread. Returns ``"queue_full"`` if it was dropped."""
@@ -62,23 +107,61 @@ class Handoff:
             if len(self._pending) >= _MAX_PENDING:
                 return "queue_full"
             self._pending.append(call)
-            if not self._scheduled:
-                self._scheduled = True
+            if not self.is_scheduled:
+                self.is_scheduled = True
                 try:
                     self.loop.call_soon_threadsafe(self._drain)
                 except RuntimeError:  # the loop has just closed
                     self.bind(None)
+        if len(self._pending) + self.ahead > _MAX_LEAD:
+            self._let_loop_catch_up()
         return None
 
+    def _let_loop_catch_up(self) -> None:
+        is_loop_working = self.is_flushing or monotonic() < self._ran_at + _BLOCKED_SECONDS
+        if is_loop_working and _get_running_loop() is None:
+            sleep(_PAUSE_SECONDS)
+
+    def flush(self) -> bool:
+        """Run the calls that are waiting now, but no later ones. Do not call it during a batch.
+
+        Returns false if they must be left to the loop, because it runs in another thread.
+        """
+        count = len(self._pending)
+        if not count or self.loop is None:
+            return True
+        if self.loop.is_running() and _get_running_loop() is not self.loop:
+            return False
+        self.ahead = min(self.ahead + count, _MAX_PENDING)
+        self._run_batch(count, is_flush=True)
+        return True
+
     def _drain(self) -> None:
-        for _ in range(_SLICE):
-            try:
-                call = self._pending.popleft()
-            except IndexError:
-                self._scheduled = False
-                break
-            self._run(call)
-        # Check the queue after clearing the flag: a thread that saw it set did not wake the loop.
-        if self.loop is not None and (self._scheduled or self._pending):
-            self._scheduled = True
-            self.loop.call_soon(self._drain)
+        self.slices += 1
+        unused = max(0, _SLICE - len(self._pending))
+        try:
+            self._run_batch(_SLICE, is_flush=False)
+        finally:
+            self.ahead = max(0, self.ahead - unused)
+            # Clear the flag before the check: a thread that saw it set did not wake the loop.
+            if not self._pending and not self.ahead:
+                self.is_scheduled = False
+            if self.loop is not None and (self.is_scheduled or self._pending):
+                self.is_scheduled = True
+                self.loop.call_soon(self._drain)
+
+    def _run_batch(self, limit: int, *, is_flush: bool) -> None:
+        self.is_flushing = is_flush
+        try:
+            for _ in range(limit):
+                self.batch_size += 1
+                try:
+                    call = self._pending.popleft()
+                except IndexError:
+                    break
+                self._run(call)
+        finally:
+            self._ran_at = monotonic()
+            self.is_flushing = False
+            self.batch_size = 0
+        self._after_batch()

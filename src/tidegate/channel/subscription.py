@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import warnings
 import weakref
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from tidegate.channel.statistics import SubscriptionStatistics
 from tidegate.errors import ConcurrentConsumers
@@ -16,6 +16,10 @@ if TYPE_CHECKING:
     from tidegate.channel.backlog import Backlog
     from tidegate.channel.event import ChannelEvent
     from tidegate.channel.frames import EvictionReason
+
+
+_TURNS_PER_READ: Final = 8
+"""Loop turns that a healthy reader may need per event, as with `asyncio.wait_for` or middleware."""
 
 
 class _Host(Protocol):
@@ -58,6 +62,8 @@ class Subscriber:
     """
 
     __slots__ = (
+        "_checked_delivered",
+        "_read_due",
         "aborted",
         "backlog",
         "budget_exceeded",
@@ -85,11 +91,23 @@ class Subscriber:
         self.evicted = False
         self.aborted = False
         self.budget_exceeded = False
+        # For `keeps_reading`: `delivered` at its last call, and the last turn without a new read.
+        self._checked_delivered = 0
+        self._read_due: int | None = None
 
     @property
     def writable(self) -> bool:
         """Whether the consumer writes to a socket that has room."""
         return self.has_socket and not getattr(self.on_ready, "full", False)
+
+    def keeps_reading(self, turn: int) -> bool:
+        """Return whether the consumer has read recently, or has had no turn of the loop yet."""
+        if self.delivered != self._checked_delivered:
+            self._checked_delivered = self.delivered
+            self._read_due = turn + _TURNS_PER_READ
+        elif self._read_due is None:
+            self._read_due = turn
+        return turn <= self._read_due
 
     def close(self) -> None:
         """End the subscription once its queued frames are read."""

@@ -1,0 +1,154 @@
+"""Nothing overtakes the events that `publish_threadsafe` has accepted."""
+
+import asyncio
+import threading
+
+import pytest
+
+from tidegate import Channel
+from tidegate.channel import handoff
+
+
+def publish_rows(channel, count):
+    for row in range(count):
+        channel.publish_threadsafe("row", row)
+
+
+def block_on_thread(work):
+    thread = threading.Thread(target=work)
+    thread.start()
+    thread.join()
+
+
+async def read_data(subscription):
+    async with asyncio.timeout(60):
+        return [event.data async for event in subscription]
+
+
+async def test_a_burst_beyond_the_ring_precedes_a_publish_and_the_close():
+    channel = Channel(ring_size=10)
+    reader = channel.subscribe()
+    for _ in range(2):
+        block_on_thread(lambda: publish_rows(channel, 1000))
+        channel.publish("note", "after")
+    block_on_thread(lambda: publish_rows(channel, 500))
+    channel.close()
+    assert await read_data(reader) == [*range(1000), "after"] * 2 + [*range(500)]
+
+
+async def test_a_reader_that_needs_several_turns_per_event_survives_a_burst():
+    channel = Channel()
+    async with channel.subscribe() as reader:
+        publish_rows(channel, 1000)
+        rows = [(await asyncio.wait_for(anext(reader), 60)).data for _ in range(1000)]
+    assert rows == list(range(1000))
+
+
+@pytest.mark.parametrize("has_read", [False, True])
+@pytest.mark.parametrize("flushes", [False, True])
+async def test_a_stalled_reader_is_still_evicted(has_read, flushes):
+    channel = Channel(ring_size=100 if flushes else 8000)
+    reader = channel.subscribe()
+    if has_read:
+        channel.publish("note")
+        await anext(reader)
+    for _ in range(15):
+        publish_rows(channel, 100)
+        if flushes:
+            channel.publish("note")
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+    assert reader.evicted
+
+
+async def test_a_close_in_the_publishing_thread_is_left_to_the_loop():
+    threads = set()
+    channel = Channel(clock=lambda: threads.add(threading.get_ident()) or 0)
+    reader = channel.subscribe()
+    block_on_thread(lambda: (publish_rows(channel, 1000), channel.close()))
+    assert await read_data(reader) == list(range(1000))
+    assert threads == {threading.get_ident()}
+
+
+async def test_a_diagnostic_callback_does_not_overtake_a_burst():
+    def finish(*_):
+        assert channel.publish("note", "last") is not None
+        channel.close()
+
+    channel = Channel(on_diagnostic=finish)
+    reader = channel.subscribe()
+    channel.publish_threadsafe("not a type", "first")
+    publish_rows(channel, 500)
+    assert await read_data(reader) == ["first", *range(500), "last"]
+
+
+async def test_reentrant_calls_do_not_overtake_a_burst():
+    def interrupt():
+        if channel.last_event_id == 3:
+            channel.publish("note", "last")
+            channel.close()
+        return 0
+
+    channel = Channel(clock=interrupt)
+    reader = channel.subscribe()
+    publish_rows(channel, 500)
+    assert await read_data(reader) == [*range(500), "last"]
+
+
+def test_a_reentrant_publish_threadsafe_works_without_a_loop():
+    def interrupt():
+        if channel.last_event_id == 0:
+            channel.publish_threadsafe("note", "inner")
+        return 0
+
+    channel = Channel(clock=interrupt)
+    reader = channel.subscribe()
+    channel.publish_threadsafe("note", "outer")
+    channel.close()
+    assert [event.data for event in reader.take()] == ["outer", "inner"]
+
+
+@pytest.mark.parametrize("finish", [Channel.close, lambda channel: channel.publish("note")])
+def test_a_burst_outlasts_its_loop(finish):
+    async def main():
+        channel = Channel()
+        publish_rows(channel, 2000)
+        return channel
+
+    channel = asyncio.run(main())
+    finish(channel)
+    assert channel.last_event_id >= 2000
+
+
+async def test_a_publish_does_not_wait_for_the_events_that_arrive_meanwhile():
+    def publish_another():
+        channel.publish_threadsafe("row")
+        return 0
+
+    channel = Channel(clock=publish_another)
+    publish_rows(channel, 100)
+    assert channel.publish("note").id == 101
+    channel.close()
+    assert channel.last_event_id == 202
+
+
+@pytest.mark.parametrize(
+    ("count", "is_loop_blocked", "is_in_thread", "expected"),
+    [(100, False, True, 0), (110, True, True, 0), (110, False, False, 0), (110, False, True, 10)],
+)
+async def test_only_a_thread_far_ahead_of_a_working_loop_pauses(
+    monkeypatch, count, is_loop_blocked, is_in_thread, expected
+):
+    pauses = []
+    monkeypatch.setattr(handoff, "_MAX_LEAD", 100)
+    monkeypatch.setattr(handoff, "_BLOCKED_SECONDS", 0 if is_loop_blocked else 1000)
+    monkeypatch.setattr(handoff, "sleep", pauses.append)
+    channel = Channel()
+    channel.publish_threadsafe("row")
+    await asyncio.sleep(0)
+    if is_in_thread:
+        block_on_thread(lambda: publish_rows(channel, count))
+    else:
+        publish_rows(channel, count)
+    assert len(pauses) == expected
+    assert channel.publish("note").id == count + 2
