@@ -8,7 +8,7 @@ import logging
 from datetime import UTC, datetime
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Never, Self, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -76,6 +76,10 @@ _State = Literal["new", "starting", "running", "stopping", "stopped"]
 _LOG: Final = logging.getLogger("tidegate.events")
 _UNDO_SECONDS: Final = 1.0
 """The minimum time that `EventBus.stop` allows for rolling back a start."""
+_ONE_EVENT: Final = (
+    "{method}() takes one event, not a type and its data. Pass an instance of a class declared "
+    'with @event, or RawEvent("type", data). Pass options by name, as in tx=session.'
+)
 
 
 class EventBus:
@@ -319,7 +323,7 @@ class EventBus:
     async def publish(
         self,
         event: Any,
-        *,
+        *_extra: Never,
         tx: Any = NO_TX,
         source: str | None = None,
         occurred_at: datetime | None = None,
@@ -363,6 +367,8 @@ class EventBus:
             ValueError: another argument is invalid.
             Exception: the first transport error. Its ``results`` attribute has all results.
         """
+        if _extra:
+            raise TypeError(_ONE_EVENT.format(method="publish"))
         loop = self._loop
         # The usual call, to a running bus from its own loop, would pass both checks and skips them.
         if (
@@ -450,7 +456,9 @@ class EventBus:
             await asyncio.sleep(0)
         return await self._senders.send_all(prepared, tx)
 
-    def publish_sync(self, event: Any, *, tx: Any = NO_TX, **options: Any) -> list[SendResult]:
+    def publish_sync(
+        self, event: Any, *_extra: Never, tx: Any = NO_TX, **options: Any
+    ) -> list[SendResult]:
         """Blocking `publish`, for threads other than that of the bus's event loop.
 
         With ``tx`` it publishes in the calling thread and needs no started bus, which suits
@@ -465,6 +473,8 @@ class EventBus:
                 the message says that nothing was done.
             Exception: see `publish`.
         """
+        if _extra:
+            raise TypeError(_ONE_EVENT.format(method="publish_sync"))
         # SQLAlchemy's hooks cannot await, and run whatever the thread and the state of the bus.
         may_be_hook = any(cls.__module__.startswith("sqlalchemy.") for cls in type(tx).__mro__)
         # A transaction needs no started bus, but after `stop` only a hook skips the check.
