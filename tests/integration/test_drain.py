@@ -184,3 +184,36 @@ def test_hypercorn_workers_exit_without_a_signal():
         for stream in streams:
             stream.close()
         assert url.process.wait(20) == 0
+
+
+ANSWERING = "tests.integration.answering_app:app"
+ANSWERING_SERVERS = {
+    name: [ANSWERING if argument == APP else argument for argument in SERVERS[name]]
+    for name in ["uvicorn", "uvicorn's own protocol", "granian", "hypercorn in one process"]
+}
+
+
+@pytest.mark.parametrize("arguments", parametrize_servers(ANSWERING_SERVERS))
+def test_an_answer_on_an_own_route_finishes_and_is_saved(arguments):
+    with serve(arguments) as url:
+        with open_stream(url.address, "/ask?words=10") as stream:
+            received = read_until(stream, b"retry: ")
+            url.process.terminate()
+            received += read_to_end(stream)
+        assert received.count(b"event: token") == 10
+        assert b'"reason":"completed"' in received
+        assert url.process.wait(20) in {0, -15}
+        wait_until(lambda: "the pool has closed" in url.output)
+        assert "the answer is saved" in url.output.partition("the pool has closed")[0]
+
+
+@pytest.mark.linux
+def test_an_answer_finishes_in_a_recycled_process():
+    with (
+        serve(["uvicorn", ANSWERING, "--port", "{port}", "--limit-max-requests", "2"]) as url,
+        open_stream(url.address, "/ask?words=70") as stream,
+    ):
+        read_until(stream, b"retry: ")
+        httpx.get(f"{url}/healthz", trust_env=False)
+        assert b'"reason":"completed"' in read_to_end(stream)
+        assert url.process.wait(20) == 0

@@ -244,3 +244,15 @@ async def test_an_earlier_runs_end_does_not_truncate_a_later_run():
         first = sessions.start("chat", tokens("a"), close=True)
         await sessions.run("chat", answer_after(first), close=True)
         assert [event.type async for event in subscription] == ["token", "token", "session_closed"]
+
+
+async def test_a_finished_run_has_published_the_events_of_its_threads():
+    async def job():
+        yield "started", None
+        for row in range(1000):
+            channel.publish_threadsafe("row", row)
+
+    async with Sessions() as sessions:
+        channel = sessions.create("import").channel
+        await sessions.run("import", job())
+        assert channel.last_event_id == 1001

@@ -150,7 +150,10 @@ async def test_undeferred_loop_handler_runs_once(received):
         loop.remove_signal_handler(signal.SIGTERM)
 
 
-async def test_a_plain_channel_is_refused_after_the_signal(received):
+async def test_a_plain_channel_is_refused_once_its_time_after_the_signal_is_over(
+    received, monkeypatch
+):
+    monkeypatch.setattr("tidegate.sessions.shutdown._CHANNEL_SECONDS", 0)
     async with Sessions():
         signal.raise_signal(signal.SIGTERM)
         await eventually(lambda: received)

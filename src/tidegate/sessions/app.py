@@ -10,7 +10,7 @@ from tidegate._internal.clock import monotonic
 from tidegate.channel import history_budget
 from tidegate.sessions.registry import SessionDiagnosticCallback, SessionRegistry, SnapshotProvider
 from tidegate.sessions.routes import Authorize, SessionRoutes, StreamArguments
-from tidegate.stream import Drain
+from tidegate.sessions.shutdown import SessionsDrain
 from tidegate.stream.options import StreamOptions
 
 if TYPE_CHECKING:
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from starlette.routing import Route
     from starlette.types import Receive, Scope, Send
 
+    from tidegate.stream import Drain
     from tidegate.stream.responses import RefusalForm
 
 
@@ -55,7 +56,8 @@ class Sessions(SessionRegistry):
             ``refusal``.
         stream_options: returns extra `EventStream` arguments for a request and session id.
         visible: filters ``GET /session`` by request and session id. By default all are listed.
-        drain: closes the streams at shutdown. By default `Sessions` manages its own.
+        drain: closes the streams at shutdown. By default `Sessions` manages its own, which lets a
+            run that is streamed from your own route finish for up to 20 seconds.
         clock: monotonic clock in seconds, for idle time.
         rng: returns a number in [0, 1), for jitter.
         new_id: generates ids for sessions created without one.
@@ -104,7 +106,7 @@ class Sessions(SessionRegistry):
             },
             on_diagnostic=on_diagnostic,
             snapshot=snapshot,
-            drain=Drain(retry_ms=retry_ms, rng=rng) if drain is None else drain,
+            drain=SessionsDrain(retry_ms=retry_ms, rng=rng) if drain is None else drain,
             owns_drain=drain is None,
             clock=clock,
             new_id=new_id,

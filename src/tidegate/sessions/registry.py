@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from tidegate._internal.server_processes import warn_if_several_workers
 from tidegate._internal.tasks import Jobs
 from tidegate.channel import Channel
-from tidegate.channel.names import SESSION_CLOSED
 from tidegate.channel.options import checked_integer
 from tidegate.errors import InvalidSessionId, SessionLimitExceeded, SessionNotFound
 from tidegate.sessions.run import Run, RunTasks
-from tidegate.sessions.session import Loaded, Session, Snapshot, is_session_id, load
+from tidegate.sessions.session import Loaded, Session, Snapshot, is_session_id
+from tidegate.sessions.shutdown import SessionsDrain
 from tidegate.stream.deliveries import Deliveries
 from tidegate.stream.drain import add_fallback_drain, assign_drain
 
@@ -98,6 +98,7 @@ class SessionRegistry:
         async with AsyncExitStack() as stack:
             stack.callback(self._close)
             await stack.enter_async_context(self._runs)
+            stack.callback(self._expect_drops)
             add_fallback_drain(self.drain)
             if self._owns_drain:
                 await stack.enter_async_context(self.drain)
@@ -120,10 +121,13 @@ class SessionRegistry:
         finally:
             self._stack = None
 
+    def _expect_drops(self) -> None:
+        for session in self._sessions.values():
+            session.expect_drops()
+
     def _close(self) -> None:
         for session in self._sessions.values():
-            _publish_closed(session, "shutdown")
-            session.channel.close()
+            session.end("shutdown")
             self._counts.ended(session)
         self._sessions.clear()
         self._closed_ids.clear()
@@ -155,9 +159,13 @@ class SessionRegistry:
             channel = Channel(
                 session_id, on_diagnostic=report, start_after=start_after, **self._channel_options
             )
-            channel._call_on_close(partial(self._note_closed, session_id))  # noqa: SLF001
+            on_close = partial(self._note_closed, session_id)
+            session = Session(
+                session_id, channel, self._clock(), self._counts.deliveries, on_close=on_close
+            )
             assign_drain(channel, self.drain)
-            session = Session(session_id, channel, self._clock(), self._counts.deliveries)
+            if isinstance(self.drain, SessionsDrain):
+                self.drain.add_session(session)
             self._sessions[session_id] = session
         session.touch(self._clock())
         return session
@@ -168,8 +176,7 @@ class SessionRegistry:
     def _choose_session_to_drop(self) -> str:
         """Return the id of the unused session that has been closed longest."""
         for session_id in self._closed_ids:
-            session = self._sessions[session_id]
-            if not session.runs and not session.channel._has_late_readers():  # noqa: SLF001
+            if self._sessions[session_id].can_make_room():
                 return session_id
         raise SessionLimitExceeded(self.max_sessions)
 
@@ -194,10 +201,13 @@ class SessionRegistry:
             SessionNotFound: the session does not exist.
         """
         session = self.get(session_id)
-        del self._sessions[session_id]
-        _publish_closed(session, reason)
-        session.channel.close()
-        self._closed_ids.pop(session_id, None)
+        session.expect_drops()
+        self._remove(session, reason)
+
+    def _remove(self, session: Session, reason: str) -> None:
+        del self._sessions[session.id]
+        session.end(reason)
+        self._closed_ids.pop(session.id, None)
         self._counts.ended(session)
         for run in session.runs:
             run.cancel()
@@ -213,22 +223,14 @@ class SessionRegistry:
             SnapshotConflict: the provider's snapshot is ahead of the session's channel.
             Exception: what the provider raised.
         """
-        snapshot = session.snapshot
+        snapshot = None
         if self._provider is not None:
             computed = self._provider(session.id)
             if inspect.isawaitable(computed):
                 computed = await computed
             if computed is not None:
                 snapshot = Snapshot(*computed)
-                session._warn_if_before_start(snapshot.last_event_id)  # noqa: SLF001
-        # No await from here on, so that the ring cannot change.
-        channel = session.channel
-        return load(
-            snapshot,
-            first=channel.first_event_id,
-            head=channel.last_event_id,
-            start_after=channel.start_after,
-        )
+        return session.load_snapshot(snapshot)
 
     def evictions(self) -> dict[str, int]:
         """Return the number of slow-client evictions by reason."""
@@ -249,13 +251,14 @@ class SessionRegistry:
         the generator is always closed.
 
         With `close`, the run's end publishes ``session_closed`` and closes the session's streams.
+        If several such runs overlap, that happens when the last of them ends.
         The history stays readable until the session expires, makes room at ``max_sessions``, or is
         replaced by another run. That run has a new epoch, and continues the event ids.
 
         Raises:
             InvalidSessionId: the id is malformed.
             SessionLimitExceeded: ``max_sessions`` has been reached, and none can make room.
-            RuntimeError: called outside the context manager.
+            RuntimeError: called outside the context manager, or without an event loop.
             TypeError: `source` is not an async iterator.
         """
         self._runs.check_open()
@@ -265,24 +268,13 @@ class SessionRegistry:
         if session_id in self._closed_ids:
             # A cursor may lack the epoch. If the ids started again at 1, a cursor of the closed
             # session would skip the start of this run.
-            start_after = self.get(session_id).channel.last_event_id
-            self.delete(session_id)
+            replaced = self.get(session_id)
+            self._remove(replaced, "deleted")
+            start_after = replaced.channel.last_event_id
         session = self._get_or_create(session_id, start_after=start_after)
         run = self._runs.start(session_id, session.channel, source)
-        session.runs.add(run)
-        if close:
-            session._closing_run = run  # noqa: SLF001
-
-        def ended(_: object) -> None:
-            session.runs.discard(run)
-            if session._closing_run is run:  # noqa: SLF001
-                session._closing_run = None  # noqa: SLF001
-                reason = "completed" if run.error is None else "failed"
-                _publish_closed(session, "cancelled" if run.task.cancelled() else reason)
-                session.channel.close(keep_history=True)
-            self.touch(session)
-
-        run.task.add_done_callback(ended)
+        session.add_run(run, close=close)
+        run.task.add_done_callback(lambda _: self.touch(session))
         return run
 
     async def run(
@@ -363,9 +355,3 @@ class SessionCounts:
             "slow_warnings": self._warnings,
             "evictions": {(reason,): times for reason, times in list(self.evictions.items())},
         }
-
-
-def _publish_closed(session: Session, reason: str) -> None:
-    # @qwen-code/sdk ignores this event unless it has a sessionId.
-    data = {"sessionId": session.id, "reason": reason}
-    session.channel._publish_reserved(SESSION_CLOSED, data)  # noqa: SLF001

@@ -323,6 +323,8 @@ async def publish_all(
     """
     last_event_id = channel.last_event_id
     for number, item in enumerate(items, 1):
+        if channel.closed:  # the caller reports that, so the session need not warn
+            return None
         event = channel.publish(
             item.type, item.data, meta=item.meta, originator_client_id=originator_client_id
         )

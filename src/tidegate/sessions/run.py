@@ -128,9 +128,17 @@ class RunTasks:
                 _log.warning("%d runs did not stop when they were cancelled", len(late))
 
     def check_open(self) -> None:
-        """Raise `RuntimeError` unless the context manager is active."""
+        """Raise `RuntimeError` unless the context manager is active and an event loop runs."""
         if not self._open:
             raise RuntimeError("runs can only be started inside 'async with sessions'")
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            raise RuntimeError(
+                "sessions.start found no running event loop, as in a plain 'def' route or a "
+                "thread. Declare the route with 'async def', or publish from the thread with "
+                "session.channel.publish_threadsafe."
+            ) from None
 
     def start(self, session_id: str, channel: Channel, source: AsyncIterator[Any]) -> Run:
         """Start a run."""

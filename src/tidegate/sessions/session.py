@@ -1,4 +1,6 @@
-"""`Session`: a named channel, its snapshot, and how long it has been idle."""
+"""`Session`: a named channel, its runs and snapshot, and how long it has been idle."""
+
+# ruff: noqa: SLF001 - a session owns its channel, and uses its internal members
 
 from __future__ import annotations
 
@@ -7,9 +9,12 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from tidegate.channel.names import SESSION_CLOSED
 from tidegate.errors import SnapshotConflict
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from tidegate.channel import Channel, ChannelEvent
     from tidegate.sessions.run import Run
     from tidegate.stream.deliveries import Deliveries
@@ -41,15 +46,25 @@ class Session:
     """
 
     def __init__(
-        self, session_id: str, channel: Channel, now: float, deliveries: Deliveries | None = None
+        self,
+        session_id: str,
+        channel: Channel,
+        now: float,
+        deliveries: Deliveries | None = None,
+        *,
+        on_close: Callable[[], None] | None = None,
     ) -> None:
         self.id = session_id
         self.channel = channel
         self.deliveries = deliveries
         self.snapshot: Snapshot | None = None
         self.runs: set[Run] = set()
-        # The latest run with `close`. An earlier run that ends meanwhile must not truncate it.
-        self._closing_run: Run | None = None
+        channel._call_on_close(on_close)
+        # The active runs with `close`. The last to end closes the session, so none is truncated.
+        self._closing_runs: set[Run] = set()
+        # The run with `close` that started last, even if it has ended. It gives the reason.
+        self._deciding_run: Run | None = None
+        self._warns_of_drops = True  # until a deletion or a shutdown, whose drops are expected
         self._active_at = now
         self._seen_head = channel.last_event_id
         self._was_occupied = False
@@ -58,6 +73,60 @@ class Session:
     def publish(self, type: str, data: Any = None, **options: Any) -> ChannelEvent | None:  # noqa: A002
         """Publish into the session's channel; see `tidegate.Channel.publish`."""
         return self.channel.publish(type, data, **options)
+
+    def add_run(self, run: Run, *, close: bool) -> None:
+        """Track a run until it ends. See `Sessions.start` for `close`."""
+        self.runs.add(run)
+        if close:
+            self._closing_runs.add(run)
+            self._deciding_run = run
+        run.task.add_done_callback(lambda _: self._remove_run(run))
+
+    def _remove_run(self, run: Run) -> None:
+        self.runs.discard(run)
+        self._closing_runs.discard(run)
+        # Whoever awaits the run may read `last_event_id`, which must include its threads' events.
+        self.channel._catch_up()
+        deciding_run = self._deciding_run
+        if deciding_run is None or self._closing_runs:
+            return
+        self._deciding_run = None
+        if not self.channel.closed:
+            self.channel._on_drop = self._warn_of_drop
+        self.end(_describe_outcome(deciding_run), keep_history=True)
+
+    def end(self, reason: str, *, keep_history: bool = False) -> None:
+        """Close the channel with ``session_closed``, after every event that it has accepted."""
+        # @qwen-code/sdk ignores this event unless it has a sessionId.
+        data = {"sessionId": self.id, "reason": reason}
+        self.channel._close_with(SESSION_CLOSED, data, keep_history=keep_history)
+
+    def expect_drops(self) -> None:
+        """Stop warning about events that are published after the session has closed."""
+        self._warns_of_drops = False
+
+    def _warn_of_drop(self) -> None:
+        if self._warns_of_drops:
+            _log.warning(
+                "session %s dropped an event, because a run with close=True has closed it. Call "
+                "start first and then publish to sessions.get(name), or leave out close=True.",
+                self.id,
+            )
+
+    def can_make_room(self) -> bool:
+        """Return whether this closed session has neither a run nor a reader."""
+        return not self.runs and not self.channel._has_late_readers()
+
+    def load_snapshot(self, computed: Snapshot | None) -> Loaded:
+        """Apply `load` to a provider's snapshot, or else to the stored snapshot."""
+        if computed is not None:
+            self._warn_if_before_start(computed.last_event_id)
+        return load(
+            computed or self.snapshot,
+            first=self.channel.first_event_id,
+            head=self.channel.last_event_id,
+            start_after=self.channel.start_after,
+        )
 
     def put_snapshot(self, state: Any, last_event_id: int) -> None:
         """Store the full state up to `last_event_id`, for clients that missed events.
@@ -110,6 +179,12 @@ class Session:
 
     def __repr__(self) -> str:
         return f"<Session {self.id} at {self.channel.last_event_id}>"
+
+
+def _describe_outcome(run: Run) -> str:
+    if run.task.cancelled():
+        return "cancelled"
+    return "completed" if run.error is None else "failed"
 
 
 @dataclass(frozen=True, slots=True)

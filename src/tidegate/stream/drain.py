@@ -30,7 +30,7 @@ _log = logging.getLogger("tidegate.stream")
 _CLOSE_SECONDS: Final = 1.0
 _SETTLE_SECONDS: Final = 0.5
 _LISTENER_CHECK_SECONDS: Final = 0.5
-_LOCAL_LINGER_SECONDS: Final = 5.0
+LOCAL_LINGER_SECONDS: Final = 5.0
 _SLICE: Final = 0.002
 _PAUSE: Final = 0.01
 """Streams due within this many seconds of each other are closed together."""
@@ -113,6 +113,7 @@ class Drain:
         # Each open stream, with its listener if the server would wait for the stream.
         self._streams: dict[DrainableStream, Listener | None] = {}
         self._listeners: dict[_Watch, Listener] = {}  # each has a timer that checks it
+        self._channels: WeakSet[Channel] = WeakSet()  # the in-process sources of its streams
         self._count = 0
         self._draining = False
         self._in_progress: asyncio.Future[None] | None = None
@@ -172,6 +173,7 @@ class Drain:
             self._in_progress = None
 
     async def _end_all(self) -> None:
+        self._flush_channels()
         loop = asyncio.get_running_loop()
         began = loop.time()
         streams = list(self._streams)
@@ -193,7 +195,7 @@ class Drain:
                 fraction = (number + self._rng()) / len(streams)
                 self._close(stream, self._closing_frame(fraction, self._count, self._seconds))
         if not await self._all_ended(self._close_seconds):
-            self.disconnect()
+            self._disconnect_streams()
             if not await self._all_ended(_SETTLE_SECONDS):
                 _log.warning("streams still open after the drain timeout: %d", len(self._streams))
 
@@ -203,6 +205,9 @@ class Drain:
 
     def disconnect(self) -> None:
         """Abort every open stream without a closing frame."""
+        self._disconnect_streams()
+
+    def _disconnect_streams(self) -> None:
         for stream in list(self._streams):
             _get_method(stream, "disconnect", "cut")()
 
@@ -213,6 +218,25 @@ class Drain:
         if not self._streams and self._chain is not None:
             self._chain.guard()
         self._streams[stream] = None
+
+    def _note_channel(
+        self,
+        stream: DrainableStream,  # noqa: ARG002
+        channel: Channel,
+        *,
+        is_implicit: bool,  # noqa: ARG002
+    ) -> None:
+        """Note a registered stream's channel, and whether `find_channel_drain` chose this drain."""
+        self._channels.add(channel)
+
+    def _lets_finish(self, channel: Channel) -> bool:  # noqa: ARG002
+        """Return whether a channel's implicitly drained streams may continue during this drain."""
+        return False
+
+    def _flush_channels(self) -> None:
+        """Publish what threads have handed over, so that no closing frame overtakes it."""
+        for channel in list(self._channels):
+            channel._catch_up()  # noqa: SLF001
 
     def close_with_listener(
         self, stream: DrainableStream, scope: Mapping[str, Any], *, is_local: bool
@@ -229,7 +253,7 @@ class Drain:
             return
         linger = self._linger_seconds
         if linger is None:
-            linger = _LOCAL_LINGER_SECONDS if is_local else 0.0
+            linger = LOCAL_LINGER_SECONDS if is_local else 0.0
         watch = _Watch(asyncio.get_running_loop(), port, linger)
         if watch not in self._listeners:
             self._listeners[watch] = Listener(port)
@@ -249,6 +273,7 @@ class Drain:
         streams = [stream for stream, source in self._streams.items() if source is listener]
         if self._draining or not streams:
             return
+        self._flush_channels()
         _log.info("the server has stopped listening; closing streams: %d", len(streams))
         # The process is replaced only after its last stream, so only the reconnects are spread.
         for number, stream in enumerate(streams):

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from tidegate.channel.frames import StreamErrorKind
     from tidegate.stream.admission import AdmissionSlot
     from tidegate.stream.detach import DetachedSocket, DetachExtension
+    from tidegate.stream.drain import DrainableStream
     from tidegate.stream.opening import Opened, Opener, StreamSource, WireSource
 
 
@@ -129,6 +130,8 @@ class EventStream(Response):
     # False if the body has another format. The stream then adds no byte to its feed's, and avoids
     # the engine, which splits closing bytes at blank lines and ends every body normally.
     _writes_sse = True
+    # Set by `_find_drain` if neither an argument nor the lifespan state names a channel's drain.
+    _has_implicit_drain = False
 
     def __init__(
         self,
@@ -190,7 +193,7 @@ class EventStream(Response):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the response."""
         drain = self._find_drain(scope)
-        if drain is not None and drain.draining:
+        if self._is_refused_by(drain):
             await self._refuse(scope, "draining", _DRAINING)(scope, receive, send)
         elif (refusal := self._acquire_slot(scope)) is not None:
             await refusal(scope, receive, send)
@@ -203,8 +206,25 @@ class EventStream(Response):
     def _find_drain(self, scope: Scope) -> Drain | None:
         drain = drain_of(scope) if self._drain is None else self._drain
         if drain is None and isinstance(self._opener, ChannelOpener):
+            self._has_implicit_drain = True
             return find_channel_drain(self._opener.channel)
         return drain
+
+    def _is_refused_by(self, drain: Drain | None) -> bool:
+        if drain is None or not drain.draining:
+            return False
+        if self._has_implicit_drain and isinstance(self._opener, ChannelOpener):
+            return not drain._lets_finish(self._opener.channel)  # noqa: SLF001
+        return True
+
+    def _report_opening(self, drain: Drain, stream: DrainableStream) -> None:
+        """Complete a stream's registration with its drain."""
+        if isinstance(self._opener, ChannelOpener):
+            channel = self._opener.channel
+            drain._note_channel(stream, channel, is_implicit=self._has_implicit_drain)  # noqa: SLF001
+        if self._is_refused_by(drain):
+            # The drain started while this stream was opening and has not seen it.
+            drain.end(stream)
 
     def _acquire_slot(self, scope: Scope) -> Response | None:
         """Acquire the admission slot. Return the refusal response on failure."""
@@ -254,7 +274,7 @@ class EventStream(Response):
         feed = opened.feed
         assert feed is not None  # noqa: S101 - only `open_now` joins a group
         # No suspension point from here to the try below.
-        if drain is not None and drain.draining:
+        if self._is_refused_by(drain):
             # The drain started while this stream was opening and has not seen it.
             feed.abort()
             await self._refuse(scope, "draining", _DRAINING)(scope, receive, send)
@@ -321,9 +341,8 @@ class EventStream(Response):
         return opened
 
     def _admit(self, scope: Scope) -> bool:
-        drain = self._find_drain(scope)
         return (
-            (drain is None or not drain.draining)
+            not self._is_refused_by(self._find_drain(scope))
             and scope["method"] == "GET"
             and _fd_budget.take()
             and self._acquire_slot(scope) is None
@@ -399,9 +418,8 @@ class EventStream(Response):
         if transport is not None:
             # Keep the transport extension's reset working after the detach.
             transport["reset"] = connection.disconnect
-        if drain is not None and drain.draining:
-            # The drain started while this stream was opening and has not seen it.
-            drain.end(connection)
+        if drain is not None:
+            self._report_opening(drain, connection)
 
     def _at_end(self, taken: DetachedSocket) -> Callable[[], None] | None:
         """Return a callback that starts the background task, if there is one."""
@@ -442,9 +460,7 @@ class EventStream(Response):
             drain.add(asgi_writer)
             is_local = isinstance(self._opener, ChannelOpener)
             drain.close_with_listener(asgi_writer, scope, is_local=is_local)
-            if drain.draining:
-                # The drain started during the failed detach attempt.
-                drain.end(asgi_writer)
+            self._report_opening(drain, asgi_writer)
         # Write in a new task and listen in the request's. Otherwise each event would resume the
         # whole middleware stack.
         writer = loop.create_task(asgi_writer.run(start, retry if self._writes_sse else b""))

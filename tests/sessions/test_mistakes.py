@@ -1,0 +1,60 @@
+"""A newcomer's mistakes cause a warning or an error that names the fix."""
+
+import asyncio
+
+import httpx
+import pytest
+
+from tidegate.sessions import Sessions
+
+
+async def answer():
+    yield "token", "yes"
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("method", ["publish", "publish_threadsafe"])
+async def test_a_closed_session_warns_once_about_dropped_events(caplog, method, is_replaced):
+    async with Sessions() as sessions:
+        await sessions.run("chat", answer(), close=True)
+        channel = sessions.get("chat").channel
+        if is_replaced:
+            await sessions.run("chat", answer(), close=True)
+        assert caplog.messages == []
+        for _ in range(3):
+            getattr(channel, method)("question", "secret")
+    (message,) = caplog.messages
+    assert "session chat dropped an event" in message
+    assert "secret" not in message
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_deletions_and_shutdowns_drop_silently(caplog, is_deleted, has_finished):
+    async with Sessions(idle_seconds=None) as sessions:
+        run = sessions.start("chat", answer(), close=True)
+        session = sessions.get("chat")
+        if has_finished:
+            await run.wait()
+        if is_deleted:
+            sessions.delete("chat")
+    assert session.publish("question") is None
+    assert caplog.messages == []
+
+
+async def test_a_refused_request_causes_no_warning(caplog):
+    async with Sessions(allow_unauthenticated=True) as sessions:
+        await sessions.run("chat", answer(), close=True)
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(sessions)) as client:
+            response = await client.post("http://test/session/chat/events", json={"type": "note"})
+    assert response.status_code == 404
+    assert "dropped" not in caplog.text
+
+
+async def test_start_in_a_thread_names_the_fix_and_keeps_the_closed_session():
+    async with Sessions() as sessions:
+        await sessions.run("chat", answer(), close=True)
+        closed = sessions.get("chat")
+        with pytest.raises(RuntimeError, match="async def"):
+            await asyncio.to_thread(sessions.start, "chat", answer())
+        assert sessions.list() == [closed]

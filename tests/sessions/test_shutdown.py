@@ -1,0 +1,176 @@
+"""Which streams and runs may finish after a signal."""
+
+import asyncio
+import signal
+
+import pytest
+
+from tests.stream.driver import Exchange
+from tests.support.servers import eventually
+from tidegate import Channel, EventStream
+from tidegate.sessions import Sessions, shutdown
+from tidegate.stream import STATE_KEY, Drain
+
+
+@pytest.fixture
+def terminate(monkeypatch):
+    """Send SIGTERM, and wait until it reaches the server. No time limit passes by itself."""
+    monkeypatch.setattr(shutdown, "_SESSION_SECONDS", 1000)
+    monkeypatch.setattr(shutdown, "_CHANNEL_SECONDS", 1000)
+    received = []
+
+    async def send():
+        received.clear()
+        signal.raise_signal(signal.SIGTERM)
+        await eventually(lambda: received)
+
+    former = signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
+    yield send
+    signal.signal(signal.SIGTERM, former)
+
+
+class Answer:
+    def __init__(self, sessions, close=True):
+        self.may_end = asyncio.Event()
+        self.is_saved = False
+        sessions.start("chat", self.generate(), close=close)
+        self.session = sessions.get("chat")
+
+    async def generate(self):
+        await self.may_end.wait()
+        yield "token", "last word"
+        self.is_saved = True
+
+
+class Client(Exchange):
+    async def connect(self, source, **options):
+        self.task = self.start(EventStream(source, self.request, **options))
+        await self.until(b"retry:")
+        return self
+
+    async def read(self):
+        await asyncio.wait_for(self.task, 20)
+        return self.body
+
+
+@pytest.mark.parametrize("close", [True, False])
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_an_answer_finishes(terminate, caplog, close, is_late):
+    async with Sessions() as sessions:
+        if is_late:  # its request was still in the route
+            await terminate()
+        answer = Answer(sessions, close)
+        client = await Client().connect(answer.session)
+        if not is_late:
+            await terminate()
+        assert sessions.drain.open_streams == 1
+        answer.may_end.set()
+        body = await client.read()
+    assert b"last word" in body
+    assert (b"completed" if close else b"draining") in body
+    assert answer.is_saved
+    assert caplog.messages == []
+
+
+async def test_a_slow_client_reads_a_finished_answer(terminate):
+    async with Sessions() as sessions:
+        answer = Answer(sessions)
+        client = await Client(transport=True).connect(answer.session)
+        await terminate()
+        client.open.clear()
+        answer.may_end.set()
+        await asyncio.sleep(0.2)
+        client.open.set()
+        assert b"completed" in await client.read()
+
+
+async def test_an_answer_is_saved_after_its_client_has_left(terminate):
+    async with Sessions() as sessions:
+        answer = Answer(sessions)
+        client = await Client().connect(answer.session)
+        await terminate()
+        client.disconnect()
+        await client.read()
+        asyncio.get_running_loop().call_later(0.1, answer.may_end.set)
+    assert answer.is_saved
+
+
+async def test_a_session_without_a_run_closes_at_once(terminate, caplog):
+    async with Sessions() as sessions:
+        client = await Client().connect(sessions.create())
+        await terminate()
+        assert client.complete
+        assert b"draining" in await client.read()
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("place", ["sessions", "stream", "state", "mounted"])
+async def test_an_explicit_drain_does_not_wait(terminate, place):
+    async with Drain() as drain, Sessions(drain=drain if place == "sessions" else None) as sessions:
+        answer = Answer(sessions)
+        state = {STATE_KEY: sessions.drain} if place == "state" else {}
+        client = Client(path="/session/chat/events", state=state)
+        if place == "mounted":
+            client.task = client.start(sessions)
+            await client.until(b"retry:")
+        else:
+            await client.connect(answer.session, drain=drain if place == "stream" else None)
+        await terminate()
+        assert b"draining" in await client.read()
+    assert not answer.is_saved
+
+
+async def test_an_exit_without_a_signal_does_not_wait():
+    async with Sessions() as sessions:
+        client = await Client().connect(Answer(sessions).session)
+    assert b"draining" in await client.read()
+
+
+async def test_each_limit_cuts_its_streams_and_is_logged(terminate, monkeypatch, caplog):
+    async with Sessions() as sessions:
+        channel = Channel("prices")
+        of_session = await Client().connect(Answer(sessions).session)
+        of_channel = await Client().connect(channel)
+        await terminate()
+        channel.publish("price", "after the signal")
+        await of_channel.until(b"after the signal")
+        monkeypatch.setattr(shutdown, "_CHANNEL_SECONDS", 0)
+        assert b"draining" in await of_channel.read()
+        assert not of_session.complete
+        monkeypatch.setattr(shutdown, "_SESSION_SECONDS", 0)
+        assert b"draining" in await of_session.read()
+    first, second = caplog.messages
+    assert "cut off 'prices'" in first
+    assert "cut off 'chat'" in second
+
+
+async def test_a_second_signal_stops_at_once(terminate):
+    async with Sessions() as sessions:
+        client = await Client(transport=True).connect(Answer(sessions).session)
+        await terminate()
+        await terminate()
+        await client.read()
+    assert client.resets == 1
+
+
+@pytest.mark.slow
+async def test_a_stalled_client_of_another_session_does_not_end_an_answer(terminate):
+    async with Sessions() as sessions:
+        answer = Answer(sessions)
+        client = await Client().connect(answer.session)
+        stalled = await Client().connect(sessions.create())
+        stalled.open.clear()
+        await terminate()
+        await stalled.read()
+        answer.may_end.set()
+        assert b"completed" in await client.read()
+
+
+async def test_a_drain_follows_the_events_of_threads():
+    channel = Channel()
+    async with Drain() as drain:
+        client = await Client().connect(channel, drain=drain)
+        for row in range(1000):
+            channel.publish_threadsafe("row", row)
+    rows, _ = (await client.read()).split(b"draining")
+    assert rows.count(b"event: row") == 1000
