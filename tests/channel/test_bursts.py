@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from collections import deque
 
 import pytest
 
@@ -152,3 +153,32 @@ async def test_only_a_thread_far_ahead_of_a_working_loop_pauses(
         publish_rows(channel, count)
     assert len(pauses) == expected
     assert channel.publish("note").id == count + 2
+
+
+@pytest.mark.parametrize("closes", [False, True])
+async def test_a_signal_handler_does_not_overtake_the_event_just_dequeued(closes):
+    class Interrupted(deque):
+        def popleft(self):
+            call = super().popleft()
+            if len(self) == 5:
+                channel.publish("note", "last")
+                if closes:
+                    channel.close()
+            return call
+
+    channel = Channel()
+    channel._handoff._pending = Interrupted()
+    reader = channel.subscribe()
+    publish_rows(channel, 10)
+    await asyncio.sleep(0)
+    channel.close()
+    assert await read_data(reader) == [*range(10), "last"]
+
+
+async def test_a_stream_that_leaves_its_group_keeps_a_burst_beyond_the_ring():
+    channel = Channel(ring_size=10)
+    shared = channel.subscribe()
+    shared.allow_bursts()
+    publish_rows(channel, 1000)
+    channel.close()
+    assert await read_data(shared.fork([], *shared.caps)) == list(range(1000))

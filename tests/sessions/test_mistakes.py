@@ -58,3 +58,21 @@ async def test_start_in_a_thread_names_the_fix_and_keeps_the_closed_session():
         with pytest.raises(RuntimeError, match="async def"):
             await asyncio.to_thread(sessions.start, "chat", answer())
         assert sessions.list() == [closed]
+
+
+async def test_a_channel_that_the_application_closed_drops_silently(caplog):
+    async with Sessions() as sessions:
+        run = sessions.start("chat", answer(), close=True)
+        sessions.get("chat").channel.close()
+        await asyncio.wait([run.task])
+        assert sessions.get("chat").publish("question") is None
+    assert caplog.messages == []
+
+
+async def test_a_threads_event_that_coincides_with_the_close_is_reported(caplog):
+    async with Sessions() as sessions:
+        await sessions.run("chat", answer(), close=True)
+        # The thread has already seen the channel open.
+        sessions.get("chat").channel._handoff.put(("row", 1, None, None))
+        await asyncio.sleep(0)
+    assert "session chat dropped an event" in caplog.text

@@ -174,3 +174,31 @@ async def test_a_drain_follows_the_events_of_threads():
             channel.publish_threadsafe("row", row)
     rows, _ = (await client.read()).split(b"draining")
     assert rows.count(b"event: row") == 1000
+
+
+async def test_a_cut_follows_the_events_of_threads(terminate, monkeypatch):
+    monkeypatch.setattr(shutdown, "_CHECK_SECONDS", 0)
+    async with Sessions():
+        channel = Channel()
+        client = await Client().connect(channel)
+        await terminate()
+        for row in range(1000):
+            channel.publish_threadsafe("row", row)
+        monkeypatch.setattr(shutdown, "_CHANNEL_SECONDS", 0)
+        assert (await client.read()).count(b"event: row") == 1000
+
+
+async def test_a_signal_that_would_kill_the_process_waits_for_the_answer(terminate, monkeypatch):
+    send_signal = signal.raise_signal
+    saved_at_kill = []
+    monkeypatch.setattr(signal, "raise_signal", lambda _: saved_at_kill.append(answer.is_saved))
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    async with Sessions() as sessions:
+        answer = Answer(sessions)
+        client = await Client().connect(answer.session)
+        send_signal(signal.SIGTERM)
+        await asyncio.sleep(0.1)
+        answer.may_end.set()
+        await client.read()
+        await eventually(lambda: saved_at_kill)
+    assert saved_at_kill == [True]
