@@ -64,6 +64,7 @@ async def test_a_channel_that_the_application_closed_drops_silently(caplog):
     async with Sessions() as sessions:
         run = sessions.start("chat", answer(), close=True)
         sessions.get("chat").channel.close()
+        run.cancel()
         await asyncio.wait([run.task])
         assert sessions.get("chat").publish("question") is None
     assert caplog.messages == []
