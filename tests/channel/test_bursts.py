@@ -135,9 +135,9 @@ async def test_a_publish_does_not_wait_for_the_events_that_arrive_meanwhile():
 
 @pytest.mark.parametrize(
     ("count", "is_loop_blocked", "is_in_thread", "expected"),
-    [(100, False, True, 0), (110, True, True, 0), (110, False, False, 0), (110, False, True, 10)],
+    [(100, False, True, 0), (200, True, True, 2), (110, False, False, 0), (110, False, True, 10)],
 )
-async def test_only_a_thread_far_ahead_of_a_working_loop_pauses(
+async def test_only_a_thread_far_ahead_of_the_loop_pauses(
     monkeypatch, count, is_loop_blocked, is_in_thread, expected
 ):
     pauses = []
@@ -182,3 +182,17 @@ async def test_a_stream_that_leaves_its_group_keeps_a_burst_beyond_the_ring():
     publish_rows(channel, 1000)
     channel.close()
     assert await read_data(shared.fork([], *shared.caps)) == list(range(1000))
+
+
+async def test_a_subclass_sees_each_event_of_a_thread(caplog):
+    class Redacting(Channel):
+        def publish(self, event_type, data=None, **options):
+            return super().publish(event_type, data.replace("secret", "***"), **options)
+
+    channel = Redacting()
+    reader = channel.subscribe()
+    for data in "a secret", None, "no secret":
+        channel.publish_threadsafe("note", data)
+    channel.close()
+    assert await read_data(reader) == ["a ***", "no ***"]
+    assert "could not be published" in caplog.text

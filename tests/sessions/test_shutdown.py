@@ -72,16 +72,17 @@ async def test_an_answer_finishes(terminate, caplog, close, is_late):
     assert caplog.messages == []
 
 
-async def test_a_slow_client_reads_a_finished_answer(terminate):
+@pytest.mark.parametrize("close", [True, False])
+async def test_a_slow_client_reads_a_finished_answer(terminate, close):
     async with Sessions() as sessions:
-        answer = Answer(sessions)
+        answer = Answer(sessions, close)
         client = await Client(transport=True).connect(answer.session)
         await terminate()
         client.open.clear()
         answer.may_end.set()
         await asyncio.sleep(0.2)
         client.open.set()
-        assert b"completed" in await client.read()
+        assert b"last word" in await client.read()
 
 
 async def test_an_answer_is_saved_after_its_client_has_left(terminate):
@@ -120,10 +121,11 @@ async def test_an_explicit_drain_does_not_wait(terminate, place):
     assert not answer.is_saved
 
 
-async def test_an_exit_without_a_signal_does_not_wait():
+async def test_an_exit_without_a_signal_does_not_wait(caplog):
     async with Sessions() as sessions:
         client = await Client().connect(Answer(sessions).session)
     assert b"draining" in await client.read()
+    assert "cut off 'chat'" in caplog.text
 
 
 async def test_each_limit_cuts_its_streams_and_is_logged(terminate, monkeypatch, caplog):

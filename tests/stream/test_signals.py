@@ -160,3 +160,17 @@ async def test_a_plain_channel_is_refused_once_its_time_after_the_signal_is_over
         exchange = Exchange()
         await asyncio.wait_for(exchange.start(EventStream(Channel(), exchange.request)), 20)
         assert b"draining" in exchange.body
+
+
+async def test_a_worker_does_not_take_a_second_ctrl_c_for_an_echo(received, monkeypatch):
+    monkeypatch.setattr(signals, "parent_process", object)
+    monkeypatch.setattr(signals, "_ECHO_SECONDS", 1000)
+    work = Work()
+    chain = chain_of_loop()
+    chain.add(work)
+    signal.raise_signal(signal.SIGINT)
+    signal.raise_signal(signal.SIGINT)
+    await eventually(lambda: "cut" in work.said)
+    await chain.settled()
+    chain.remove(work)
+    assert received == [signal.SIGINT]

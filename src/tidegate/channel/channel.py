@@ -12,6 +12,7 @@ import time
 import weakref
 from asyncio import _get_running_loop
 from collections import deque
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.channel.backlog import Backlog
@@ -126,6 +127,7 @@ class Channel:
         # which would overtake the rest of that batch.
         self._busy = False
         self._deferred: deque[tuple[Any, ...]] = deque()
+        self._handoff_thread = 0  # the thread that is in `_publish_handed_over`, if any
         self._known_types: set[object] = set()
         self._closing = False
         self._replays_when_closed = False
@@ -236,6 +238,9 @@ class Channel:
             outer call finishes.
         """
         try:
+            if self._handoff_thread and self._handoff_thread == get_ident() and not self._busy:
+                # It is this event's turn, even if `close` has been called meanwhile.
+                return self._publish_now(type, data, meta, originator_client_id)
             loop = self._handoff.loop
             if loop is not None and loop.is_running():
                 return self._publish(type, data, meta, originator_client_id)
@@ -277,11 +282,16 @@ class Channel:
     def _publish_handed_over(self, call: tuple[Any, ...]) -> None:
         if self._closed:  # the thread's call coincided with `close`
             self._report_drop()
-        elif self._busy:
-            self._deferred.append(call)
-        else:
-            with contextlib.suppress(RecursionError):
-                self._publish_now(*call)
+            return
+        event_type, data, meta, originator_client_id = call
+        self._handoff_thread = get_ident()
+        try:
+            # Through the public method, which a subclass may override to redact or save events.
+            self.publish(event_type, data, meta=meta, originator_client_id=originator_client_id)
+        except Exception:  # noqa: BLE001 - from such an override
+            _log_failure("channel %r: an event could not be published", self._name)
+        finally:
+            self._handoff_thread = 0
 
     def _publish_reserved(self, type: str, data: Any = None) -> ChannelEvent | None:  # noqa: A002
         """Publish an event with a reserved type, such as ``session_closed``."""
@@ -667,6 +677,10 @@ class Channel:
         """Return whether a closed channel has an HTTP stream or a subscriber with unread frames."""
         # A copy, because garbage collection can remove a subscriber.
         return any(reader.has_socket or len(reader.backlog) for reader in self._late_readers.copy())
+
+    def _has_unsent_frames(self) -> bool:
+        """Return whether an HTTP stream of an open channel has queued frames."""
+        return any(reader.has_socket and len(reader.backlog) for reader in self._subscribers.copy())
 
     def _detach(self, subscriber: Subscriber) -> bool:
         """Remove a subscriber and return whether it was attached."""

@@ -24,7 +24,8 @@ _MAX_PENDING: Final = 1_048_576
 _MAX_LEAD: Final = 8192
 _PAUSE_SECONDS: Final = 0.001
 _BLOCKED_SECONDS: Final = 0.1
-"""A loop that has run no call for this long may be waiting for the thread, so pauses stop."""
+"""A loop that has run no call for this long may be waiting for the thread. The thread then
+pauses only once per slice."""
 
 # One lock for all channels: a fork waits for it, so no child inherits a half-finished publish.
 _LOCK: Final = threading.RLock()
@@ -119,7 +120,8 @@ class Handoff:
 
     def _let_loop_catch_up(self) -> None:
         is_loop_working = self.is_flushing or monotonic() < self._ran_at + _BLOCKED_SECONDS
-        if is_loop_working and _get_running_loop() is None:
+        is_due = is_loop_working or len(self._pending) % _SLICE == 0
+        if is_due and _get_running_loop() is None:
             sleep(_PAUSE_SECONDS)
 
     def flush(self) -> bool:

@@ -100,9 +100,8 @@ class SessionsDrain(Drain):
         # Both conditions end at the time limit.
         while self._finishing or any(map(self._lets_finish, self._list_answering())):  # noqa: ASYNC110
             await asyncio.sleep(_CHECK_SECONDS)
-        if self._signalled_at is not None:
-            for channel in self._list_answering():
-                self._log_cut(channel)
+        for channel in self._list_answering():
+            self._log_cut(channel)
 
     def _list_answering(self) -> list[Channel]:
         return [channel for channel in self._own_channels if self._runs.get(channel)]
@@ -174,8 +173,7 @@ class SessionsDrain(Drain):
             if not self._has_time(channel, began_at):
                 self._log_cut(channel)
                 due.append(stream)
-            # A closed channel ends its stream itself, once the client has read everything.
-            elif not self._may_be_answering(channel) and not channel.closed:
+            elif not self._may_be_answering(channel) and not _is_delivering(stream, channel):
                 due.append(stream)
         for stream in due:
             self._return_to_drain(stream)
@@ -193,8 +191,15 @@ class SessionsDrain(Drain):
         if channel in self._own_channels:
             self._own_channels.remove(channel)
             _log.warning(
-                "the shutdown cut off %r after %g s, so its answer may be incomplete. If it never "
-                "ends, pass an explicit Drain, which closes its streams at once.",
+                "the shutdown cut off %r, so its answer may be incomplete. It gets %g s after a "
+                "signal. If it never ends, pass an explicit Drain, which does not wait.",
                 channel.name,
                 self._get_limit(channel),
             )
+
+
+def _is_delivering(stream: DrainableStream, channel: Channel) -> bool:
+    """Return whether closing a stream now could cut off an answer that its client still reads."""
+    if channel.closed:
+        return True  # the stream ends by itself
+    return getattr(stream, "full", False) or channel._has_unsent_frames()  # noqa: SLF001
