@@ -639,6 +639,119 @@ assert read_query(load_users, response_model=list[WithFile]) == [{"image": "/cov
 print("checked")
 """
 
+ASSIGNED = """
+from copy import deepcopy
+from types import SimpleNamespace as Row
+from typing import Any
+from pydantic import AfterValidator
+
+def drop_token(config):
+    return {key: config[key] for key in config if key != "token"}
+
+def delete_token(config):
+    del config["token"]
+    return config
+
+def divide(quote):
+    return {"price": quote["price"] / 100}
+
+def divide_in_place(quote):
+    quote["price"] /= 100
+    return quote
+
+def ask_for_request(text, info):
+    return text if info.context is None else info.context["request"].path
+
+def run_statement(value):
+    User.objects.count()
+    return value
+
+def checked_by(validator, annotation=Any):
+    return Annotated[annotation, AfterValidator(validator)]
+
+class Accepted(Schema):  # a route accepts its instances
+    pass
+
+class Rejected(Schema):
+    team: str = Field(validation_alias="team_name")
+
+class Resolving(Schema):
+    resolve_value = staticmethod(lambda row: row.value)
+
+class RejectedResolving(Rejected, Resolving):
+    pass
+
+class Constant(Schema):
+    resolve_value = staticmethod(lambda row: 1250)
+
+class Querying(Schema):
+    resolve_value = staticmethod(lambda row: run_statement(row.value))
+
+class Guessing(Schema):
+    @staticmethod
+    def resolve_value(row, context):
+        try:
+            return context["request"].price
+        except (KeyError, TypeError):
+            return row.value
+
+class Hook(Schema):
+    config: checked_by(drop_token)
+    price: Price
+
+class RejectedHook(Hook, Rejected):
+    pass
+
+def check(base, annotation, stored, expected, *, assigned=None, warns):
+    for option in "annotation", "response_model":
+        schema = pydantic.create_model("Item", __base__=base, value=(annotation, ...))
+
+        def load():
+            items = [schema.from_orm(Row(team_name="a", value=deepcopy(stored))) for _ in "ab"]
+            if assigned is not None:
+                for item in items:
+                    item.value = deepcopy(assigned)
+            return items
+
+        sent, logged = read_with_log(load, **{option: list[schema]})
+        case = option, base, annotation, sent, logged
+        assert sent != "failed" and [item["value"] for item in sent] == [expected] * 2, case
+        assert logged.count("Item.value") == (1 if warns else 0), case
+        assert ("return rows or dicts" in logged) == warns and "private" not in logged, case
+
+config = {"size": 1, "token": "private"}
+public = {"size": 1}
+check(Rejected, Mask, "a", "***", warns=False)
+check(RejectedResolving, checked_by(drop_token), config, public, warns=False)
+check(Rejected, Owner | None, None, {"id": 1}, assigned=secret, warns=False)
+check(Constant, Price, 0, 12.5, warns=False)
+for base in Accepted, Resolving:
+    check(base, Mask, "a", "***", assigned="private", warns=False)
+    check(base, checked_by(drop_token), {}, public, assigned=config, warns=False)
+for base in Rejected, RejectedResolving:
+    check(base, Mask, "a", "private", assigned="private", warns=True)
+    check(base, Price, 1250, 12.5, warns=True)
+    for masked in checked_by(drop_token), checked_by(drop_token, dict), checked_by(delete_token):
+        check(base, masked, config, public, assigned=config, warns=True)
+    check(base, list[checked_by(drop_token)], [], [public], assigned=[config], warns=True)
+    for validator in divide, divide_in_place:
+        check(base, checked_by(validator), {"price": 1250}, {"price": 12.5}, warns=True)
+    hook = Hook(config={}, price=1250).model_copy(update={"config": config})
+    check(base, list[Hook], [], [{"config": public, "price": 12.5}], assigned=[hook], warns=True)
+
+# Looking for a change fails no query, and an attempt that lacked something confirms nothing.
+check(Querying, Price, 1250, 12.5, warns=True)
+check(Guessing, Price, 1250, 12.5, warns=True)
+check(Resolving, checked_by(run_statement), "a", "a", warns=True)
+check(Resolving, checked_by(ask_for_request), "a", "a", warns=True)
+
+hook = RejectedHook(config={}, price=1250, team_name="a").model_copy(update={"config": config})
+for option in "annotation", "response_model":
+    sent = read_query(lambda: [hook], **{option: list[RejectedHook]})
+    assert sent == [{"team": "a", "config": public, "price": 12.5}], sent
+print("checked assignments")
+"""
+
 
 def test_a_query_matches_its_ninja_route(create_project):
     project = create_project("sqlite")
@@ -652,4 +765,4 @@ def test_a_query_matches_its_ninja_route(create_project):
 def test_requests_instances_and_keys_of_ninja_schemas(create_project):
     project = create_project("sqlite")
     project.adopt()
-    assert "checked" in project.execute(SET_UP + DIFFERENCES)
+    assert "checked assignments" in project.execute(SET_UP + DIFFERENCES + ASSIGNED)

@@ -12,7 +12,7 @@ import threading
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 from weakref import WeakKeyDictionary, WeakSet
 
 import sqlalchemy as sa
@@ -56,6 +56,15 @@ def forbid_statements() -> Iterator[list[StatementForbidden]]:
         yield refused
     finally:
         _refused.reset(token)
+
+
+def refuse_statement(*_: object) -> NoReturn:
+    """Raise `StatementForbidden`, and add it to the list of the innermost `forbid_statements`."""
+    error = StatementForbidden()
+    refused = _refused.get()
+    if refused is not None:
+        refused.append(error)
+    raise error
 
 
 @contextmanager
@@ -118,10 +127,8 @@ def _note_session(session: Session, *_: object) -> None:
 
 
 def _check_allowed(*_: object) -> None:
-    refused = _refused.get()
-    if refused is not None:
-        refused.append(StatementForbidden())
-        raise refused[-1]
+    if _refused.get() is not None:
+        refuse_statement()
 
 
 def _note_cursor(_: object, cursor: object, *__: object) -> None:

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from datetime import date, datetime
 from decimal import Decimal
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 import sqlalchemy as sa
@@ -19,7 +19,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 
 from tidegate.queries.errors import ResultError
 from tidegate.queries.serialization.annotation_filter.hooks import cache_by_class, inherits
-from tidegate.queries.sqlalchemy import StatementForbidden, forbid_statements
+from tidegate.queries.sqlalchemy import StatementForbidden, forbid_statements, refuse_statement
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -127,14 +127,9 @@ def forbid_all_statements() -> Iterator[list[StatementForbidden]]:
     """Make the statements of both ORMs raise. The list has the errors, even those caught later."""
     with ExitStack() as stack:
         refused = stack.enter_context(forbid_statements())
-
-        def refuse(*_: object) -> NoReturn:
-            refused.append(StatementForbidden())
-            raise refused[-1]
-
         if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
             for connection in sys.modules["django.db"].connections.all():
-                stack.enter_context(connection.execute_wrapper(refuse))
+                stack.enter_context(connection.execute_wrapper(refuse_statement))
         yield refused
 
 

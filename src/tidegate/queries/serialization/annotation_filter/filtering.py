@@ -301,7 +301,9 @@ def _resolve_instance(value: Any, model: Model, schema: Schema) -> Any:
         except ResultError:
             # The resolvers need the row, so the instance's values are the only ones.
             value = ninja.narrow(value, model.cls)
-    return ninja.choose_instance(value, model.cls, revalidated=schema.validate(value))
+    return ninja.choose_instance(
+        value, model.cls, schema.validate(value), lambda instance, *_: schema.validate(instance)
+    )
 
 
 def _require_schema(shape: Shape) -> Schema:
