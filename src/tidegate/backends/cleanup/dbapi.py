@@ -76,6 +76,13 @@ def has_uncommitted_writes(driver: Any, *, may_have_written: bool = True) -> boo
         return False
 
 
+def refresh_status(driver: Any) -> None:
+    """Update PyMySQL's transaction status, which is stale after a statement that returns rows."""
+    if hasattr(driver, "server_status"):
+        with suppress(Exception):  # the connection is lost, and its writes with it
+            driver.ping(reconnect=False)
+
+
 def _is_in_transaction(driver: Any) -> bool:
     """Return whether a transaction could still commit. If the driver does not say, assume so."""
     if _is_psycopg(driver):

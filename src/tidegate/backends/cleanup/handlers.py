@@ -60,7 +60,8 @@ class HandlerCleanup:
             _LOG.warning(
                 "Handler %s returned with uncommitted writes. Its Flask context and transaction "
                 "stay open for its next call, and no other code can commit them. Call "
-                "db.session.commit() before returning. Logged once.",
+                "db.session.commit() or rollback() before returning, on MySQL also after a read. "
+                "Logged once.",
                 self._name,
             )
         return result

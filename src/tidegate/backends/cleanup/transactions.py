@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
-from tidegate.backends.cleanup.dbapi import has_uncommitted_writes
+from tidegate.backends.cleanup.dbapi import has_uncommitted_writes, refresh_status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,6 +22,7 @@ _READ: Final = re.compile(
     r"[\s(]*(SELECT|WITH|SHOW|SET|PRAGMA|EXPLAIN|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE
 )
 _WRITE_AFTER_WITH: Final = re.compile(r"\)\s*(INSERT|UPDATE|DELETE|REPLACE|MERGE)\b", re.IGNORECASE)
+_RETURNING: Final = re.compile(r"\bRETURNING\b", re.IGNORECASE)
 _FUNCTION_CALL: Final = re.compile(
     r"\s*SELECT\s+[\w.`]+\((?!.*\bFROM\b)", re.IGNORECASE | re.DOTALL
 )
@@ -35,6 +36,7 @@ _thread: Final = _ThreadState()
 _listening: Final[set[str]] = set()  # the modules whose classes have our listeners
 _listening_lock: Final = threading.Lock()
 _may_have_written: Final[WeakSet[Any]] = WeakSet()  # connections, until their next transaction
+_has_returned_rows: Final[WeakSet[Any]] = WeakSet()  # those of them whose write had RETURNING
 # Threads may share a session or a connection. This is the call that began its latest transaction.
 _begun_by: Final[WeakKeyDictionary[Any, Transactions]] = WeakKeyDictionary()
 
@@ -87,6 +89,9 @@ def has_writes(owner: Any) -> bool:
         if owner.invalidated:
             return False
         driver = owner.connection.dbapi_connection
+        # A fresh status also shows a reader's transaction, whose snapshot must not be kept.
+        if owner in _has_returned_rows:
+            refresh_status(driver)
         return has_uncommitted_writes(driver, may_have_written=owner in _may_have_written)
     if not owner.is_active:  # a flush has failed, and rolled back
         return False
@@ -122,6 +127,7 @@ def _note_begin(owner: Any) -> None:
     _thread.transactions.begun[owner] = True
     _thread.transactions.is_empty = False
     _may_have_written.discard(owner)
+    _has_returned_rows.discard(owner)
 
 
 def _note_use(owner: Any, *_: object) -> None:
@@ -149,6 +155,8 @@ def _note_statement(connection: Any, _cursor: object, statement: str, *_: object
     _note_use(connection)
     if _thread.transactions is not None and _may_write(statement, connection.dialect.name):
         _may_have_written.add(connection)
+        if _RETURNING.search(statement):
+            _has_returned_rows.add(connection)
 
 
 def _may_write(statement: str, dialect: str) -> bool:
