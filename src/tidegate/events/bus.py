@@ -178,7 +178,11 @@ class EventBus:
             if resolve := find_channel_resolver(transport):
                 self._channel_resolvers[name] = resolve
         self._pipelines = Pipelines(
-            config, self._transports, self._middlewares, DaemonThreads(), session_factory
+            config,
+            self._transports,
+            self._middlewares,
+            self._create_handler_threads(),
+            session_factory,
         )
         self._attachments = Attachments(
             self._transports, self._router, self._pipelines, self._report
@@ -591,6 +595,9 @@ class EventBus:
             return handler
 
         return decorate
+
+    def _create_handler_threads(self) -> DaemonThreads:
+        return DaemonThreads()
 
     def _create_background(self) -> Background:
         return Background(

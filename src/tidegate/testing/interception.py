@@ -23,7 +23,7 @@ from tidegate.events.consume.pipelines import deliver_to, get_inbox_group
 from tidegate.events.consume.retry import Retry
 from tidegate.events.consume.runner import ThreadRunner
 from tidegate.events.consume.subscriptions import find_transport
-from tidegate.events.consume.threads import DaemonThreads, running_loop
+from tidegate.events.consume.threads import DaemonThreads, RunnerOptions, running_loop
 from tidegate.events.consume.time_limit import TimeLimit, limit_async
 from tidegate.events.dlq import dead_letter, deduplication_id, describe_error
 from tidegate.events.model.patterns import Pattern
@@ -80,7 +80,9 @@ class InterceptedBus:
         self._pipelines = bus._pipelines  # noqa: SLF001
         self._session_factory = session_factory
         self._timeout = timeout
-        self._threads = _TestThreads()
+        self._threads = _TestThreads(
+            RunnerOptions(shares_flask_context=True, warns_of_open_transactions=False)
+        )
         self._restore = ExitStack()  # undoes `_intercept`
         self._waiting: deque[Frame] = deque()
         self._inbox: set[tuple[str, str]] = set()  # the group and id of each handled event
@@ -326,8 +328,6 @@ class InterceptedBus:
 
 class _TestThreads(DaemonThreads):
     """Under Django, runs plain handlers in the test's thread, and so in its transaction."""
-
-    is_for_tests = True
 
     async def run(self, call: Callable[[], Any], on_end: Sequence[Callable[[], None]] = ()) -> Any:
         if not _uses_django():

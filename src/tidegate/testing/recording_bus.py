@@ -7,22 +7,24 @@ import contextlib
 from collections import deque
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from tidegate.backends.cleanup.flask_contexts import find_g
 from tidegate.channel.names import event_type_problem
 from tidegate.config.events import EventsConfig
 from tidegate.errors import HandlerCrashed, InvalidEvent, TidegateError
 from tidegate.events.bus import EventBus
 from tidegate.events.configured import resolve_config
-from tidegate.events.consume.threads import running_loop
+from tidegate.events.consume.threads import DaemonThreads, RunnerOptions, running_loop
 from tidegate.events.middleware import Middleware
 from tidegate.events.model.declaration import RawEvent, declaration_of
 from tidegate.events.transports import Capabilities, MemoryTransport
 from tidegate.gateway.names import checked_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterable, Sequence
     from datetime import datetime
     from types import TracebackType
 
@@ -36,6 +38,7 @@ _EventT = TypeVar("_EventT")
 
 _CAPABILITIES: Final = Capabilities(ordered=True, transactional=True)
 _PUBLISH_TIMEOUT: Final = 10.0
+_FLASK_QUEUE_SIZE: Final = 1_000_000
 
 
 class RecordingBus(EventBus):
@@ -51,6 +54,9 @@ class RecordingBus(EventBus):
     Events published in a transaction are delivered immediately, even if it rolls back. Failed
     events are retried as often as their `Retry` allows, without delay. A handler that takes ``tx``
     or deduplicates writes to the database in ``config``.
+
+    Under a pushed Flask context, plain handlers share that context and its ``db.session``, so they
+    take turns. A call loses its turn at its own timeout, or after half of the bus's ``timeout``.
 
     Args:
         middlewares: see `EventBus`.
@@ -73,6 +79,8 @@ class RecordingBus(EventBus):
         self.published: list[Envelope[Any]] = []
         self.errors: list[BaseException] = []
         self._timeout = timeout
+        # By the id of a Flask context's `g`, while a call has its turn there or waits for it.
+        self._turns: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
         self._memory = _Memory(self.errors.append)
         self._recorder = _Recorder(self.published)
         here = EventsConfig()
@@ -99,6 +107,22 @@ class RecordingBus(EventBus):
         if self._memory.releasing is not None:
             await asyncio.wait([self._memory.releasing], timeout=timeout)
         await super().stop(timeout)
+
+    def _create_handler_threads(self) -> DaemonThreads:
+        return DaemonThreads(RunnerOptions(shares_flask_context=True, take_turn=self._take_turn))
+
+    @contextlib.asynccontextmanager
+    async def _take_turn(self) -> AsyncIterator[None]:
+        with contextlib.ExitStack() as turn:
+            g = find_g()
+            if g is not None:
+                lock = self._turns.setdefault(id(g), asyncio.Lock())
+                await lock.acquire()
+                turn.callback(lock.release)
+                # The call may wait for another handler, which must run before the test times out.
+                timer = asyncio.get_running_loop().call_later(self._timeout / 2, turn.close)
+                turn.callback(timer.cancel)
+            yield
 
     def _prepare(
         self, event: Any, options: Options, tx: Any, deliver_at: datetime | None
@@ -234,6 +258,9 @@ class _Memory(MemoryTransport):
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> TransportSubscription:
         if spec.retry is not None:
             spec = replace(spec, retry=replace(spec.retry, base=0))  # a test does not wait
+        if find_g() is not None:
+            # While a handler publishes in its turn, the other handlers cannot empty their queues.
+            self._queue_size = _FLASK_QUEUE_SIZE
         return await super().subscribe(spec, deliver)
 
     async def publish_tx(self, tx: Any, frames: Sequence[Frame]) -> list[BaseException | None]:

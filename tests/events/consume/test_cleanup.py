@@ -4,7 +4,9 @@ import asyncio
 import io
 import sqlite3
 import threading
+import time
 from contextlib import closing
+from itertools import product
 
 import flask
 import pytest
@@ -16,10 +18,11 @@ from tests.events.outbox.support import with_driver
 from tests.support.servers import eventually
 from tidegate import EventBus
 from tidegate.events import Middleware, RawEvent, Retry
-from tidegate.testing import InterceptedBus
+from tidegate.testing import InterceptedBus, RecordingBus
 
 TWICE = Retry(attempts=2, base=0)
 INSERT = sa.text("INSERT INTO credit (number) VALUES (:number)")
+INSERT_RETURNING = sa.text(f"{INSERT} RETURNING id")
 EACH_DATABASE = pytest.mark.parametrize(
     "url",
     ["sqlite", "postgres", pytest.param("mariadb", marks=pytest.mark.backends)],
@@ -40,6 +43,8 @@ class Credit(Base):
 @pytest.fixture
 def url(request, tmp_path):
     kind = getattr(request, "param", "sqlite")
+    if kind == "memory":
+        return "sqlite://"
     if kind == "postgres":
         return with_driver(request.getfixturevalue("postgres_url"))
     if kind == "mariadb":
@@ -216,9 +221,35 @@ async def test_reads_do_not_keep_a_context(app, db, engine, caplog):
     assert not list_warnings(caplog)
 
 
+@pytest.mark.backends
+@pytest.mark.parametrize("url", ["mariadb"], indirect=True)
+async def test_a_reader_that_calls_a_function_keeps_no_snapshot(app, engine, caplog):
+    def grant(number):
+        connection.execute(INSERT_RETURNING, {"number": number})
+        connection.commit()
+        connection.scalar(sa.select(sa.func.now().label("returning_at")))
+        connection.scalar(sa.select(Credit.id))
+
+    with app.app_context(), engine.connect() as connection:
+        assert not await handle(grant, [1])
+    assert "uncommitted writes" not in caplog.text
+
+
 @pytest.mark.slow
-@EACH_DATABASE
-@pytest.mark.parametrize("kind", ["add", "execute", "hidden"])
+@pytest.mark.parametrize(
+    ("url", "kind"),
+    [
+        *product(["sqlite", "postgres"], ["add", "execute", "returning"]),
+        ("postgres", "hidden"),
+        # Without a BEGIN, sqlite3 commits such a write at once, and PyMySQL does not report it.
+        ("sqlite", "hidden after BEGIN"),
+        *(
+            pytest.param("mariadb", kind, marks=pytest.mark.backends)
+            for kind in ["add", "execute", "returning", "hidden after BEGIN"]
+        ),
+    ],
+    indirect=["url"],
+)
 async def test_uncommitted_writes_wait_for_the_next_call(app, db, engine, kind, caplog):
     failures = {2}
     insert = "INSERT INTO credit (number) VALUES (n)"
@@ -236,12 +267,15 @@ async def test_uncommitted_writes_wait_for_the_next_call(app, db, engine, kind, 
 
     def grant(number):
         fail_once(failures, number)
+        if kind == "hidden after BEGIN" and number % 3 == 1:
+            db.session.execute(sa.text("BEGIN"))
         if kind == "add":
             db.session.add(Credit(number=number))
         elif kind == "execute":
             db.session.execute(INSERT, {"number": number})
+        elif kind == "returning":
+            db.session.execute(INSERT_RETURNING, {"number": number}).all()
         else:
-            db.session.execute(sa.text("BEGIN" if number % 3 == 1 else "SELECT 1"))
             db.session.execute(sa.text(hidden), {"number": number})
         if number % 3 == 0:
             db.session.commit()
@@ -289,6 +323,35 @@ async def test_a_drivers_connection_in_g_keeps_only_successful_writes(app, engin
             flask.g.db["main"].commit()
 
     with app.app_context():
+        await handle(grant, [1, 2])
+    assert read_numbers(engine) == [1, 2]
+
+
+async def test_a_kept_context_keeps_the_values_that_its_handler_replaced(app, db, engine):
+    def grant():
+        flask.g.count += 1
+        db.session.add(Credit(number=flask.g.count))
+        if flask.g.count == 2:
+            db.session.commit()
+
+    with app.app_context():
+        flask.g.count = 0
+        await handle(grant, [None, None])
+    assert read_numbers(engine) == [1, 2]
+
+
+async def test_a_kept_context_keeps_its_connection_in_an_inherited_dict(app, engine):
+    app.teardown_appcontext(lambda _: flask.g.db["main"].close())
+
+    def grant(number):
+        if "main" not in flask.g.db:
+            flask.g.db["main"] = sqlite3.connect(engine.url.database)
+        flask.g.db["main"].execute(INSERT.text, {"number": number})
+        if number == 2:
+            flask.g.db["main"].commit()
+
+    with app.app_context():
+        flask.g.db = {"main": sqlite3.connect(engine.url.database)}
         await handle(grant, [1, 2])
     assert read_numbers(engine) == [1, 2]
 
@@ -374,3 +437,191 @@ async def test_an_intercepted_handler_uses_the_tests_session(app, db, caplog):
             await bus.publish(RawEvent("credit", 1))
         assert [credit.number for credit in db.session.new] == [1]
     assert not list_warnings(caplog)
+
+
+async def test_a_handler_sees_a_pushed_request(app):
+    hosts = []
+    with app.test_request_context(base_url="https://shop.example"):
+        await handle(lambda: hosts.append(flask.request.host), [1, 2])
+    assert hosts == ["shop.example"] * 2
+
+
+# -- rows and values from outside of a call --------------------------------------------------
+
+
+def create_credit(db):
+    credit = Credit(id=1, number=0)
+    db.session.add(credit)
+    db.session.commit()
+    return credit
+
+
+@pytest.fixture
+def increase(db):
+    def increase(number):
+        db.session.get(Credit, 1).number += number
+        db.session.commit()
+
+    return increase
+
+
+async def test_a_query_at_startup_causes_no_warning(app, db, increase, caplog):
+    with app.app_context():
+        create_credit(db)
+        assert db.session.query(Credit).count() == 1
+        await handle(increase, [1])
+    assert not caplog.records
+
+
+async def test_an_inherited_row_is_logged_at_the_start(app, db, increase, caplog):
+    with app.app_context():
+        db.session.add(Credit(number=0))
+        await handle(increase, [])
+    assert ".increase gets its own db.session" in caplog.text
+
+
+async def test_a_row_that_is_loaded_after_the_start_is_logged_once(app, db, increase, caplog):
+    bus = EventBus()
+    bus.subscribe("credit", increase)
+    with app.app_context():
+        async with bus:
+            flask.g.credit = create_credit(db)
+            await bus.publish_batch([RawEvent("credit", 1), RawEvent("credit", 2)])
+    assert caplog.text.count(".increase gets its own db.session") == 1
+
+
+@pytest.mark.parametrize("cached_by", ["startup", "call"])
+async def test_a_row_is_saved_if_only_its_id_is_cached(app, db, engine, cached_by, caplog):
+    cache = {}
+
+    def grant(number):
+        if "id" not in cache:
+            cache["id"] = db.session.query(Credit).one().id
+        db.session.get(Credit, cache["id"]).number += number
+        db.session.commit()
+
+    with app.app_context():
+        credit = create_credit(db)
+        if cached_by == "startup":
+            cache["id"] = credit.id
+        db.session.remove()
+        await handle(grant, [1, 2])
+    assert read_numbers(engine) == [3]
+    assert not caplog.records
+
+
+async def test_calls_share_a_buffer_that_was_put_into_g_at_startup(app, db, engine):
+    def grant(number):
+        flask.g.buffer.append(number)
+        if len(flask.g.buffer) == 2:
+            db.session.add(Credit(number=sum(flask.g.buffer)))
+            db.session.commit()
+            flask.g.buffer.clear()
+
+    with app.app_context():
+        flask.g.buffer = []
+        await handle(grant, [1, 2, 3, 4])
+    assert read_numbers(engine) == [3, 7]
+
+
+# -- an application's tests ------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "url", ["memory", "sqlite", pytest.param("postgres", marks=pytest.mark.slow)], indirect=True
+)
+@pytest.mark.parametrize("fixture", ["commit", "flush", "begin_nested"])
+@pytest.mark.parametrize("kind", ["recording", "intercepted"])
+async def test_a_test_shares_its_rows_with_handlers(app, db, increase, kind, fixture, caplog):
+    bus = RecordingBus() if kind == "recording" else EventBus()
+    bus.subscribe("credit", lambda: db.session.query(Credit).one())
+    bus.subscribe("credit", increase)
+    bus.subscribe("credit", lambda: db.session.query(Credit).count())
+    with app.app_context():
+        credit = Credit(id=1, number=0)
+        db.session.add(credit)
+        getattr(db.session, fixture)()
+        assert credit.number == 0
+        async with bus if kind == "recording" else InterceptedBus(bus):
+            await bus.publish(RawEvent("credit", 1))
+        assert credit.number == 1
+    assert not caplog.records
+
+
+async def test_recorded_calls_take_turns(app):
+    running = []
+
+    def grant(number):
+        running.append(number)
+        time.sleep(0.01)
+        assert running == [number]
+        running.clear()
+
+    with app.app_context():
+        async with RecordingBus(timeout=60) as bus:
+            bus.subscribe("credit", grant, concurrency=4)
+            bus.subscribe("*", grant)
+            await bus.publish_batch([RawEvent("credit", number) for number in range(4)])
+
+
+@pytest.mark.parametrize("has_own_context", [False, True])
+async def test_recorded_calls_overlap_unless_they_share_a_context(app, has_own_context):
+    class OwnContext(Middleware):
+        async def around_handle(self, delivery, handle):
+            with app.app_context():
+                await handle(delivery)
+
+    together = threading.Barrier(2, timeout=20)
+    middlewares = [OwnContext()] if has_own_context else []
+    async with RecordingBus(middlewares=middlewares, timeout=60) as bus:
+        bus.subscribe("credit", lambda _: together.wait(), concurrency=2)
+        await bus.publish_batch([RawEvent("credit", 1), RawEvent("credit", 2)])
+
+
+async def test_a_recorded_call_loses_its_turn_at_its_timeout(app):
+    released = threading.Event()
+    bus = RecordingBus(timeout=600)
+    bus.subscribe("credit", lambda: released.wait(60), timeout=0.01)
+    bus.subscribe("tidegate-dlq.credit", released.set)
+    with app.app_context():
+        async with bus:
+            await bus.publish(RawEvent("credit", 1))
+            await eventually(released.is_set)
+            with pytest.raises(TimeoutError, match="exceeded its timeout"):
+                await bus.settled()
+
+
+@pytest.mark.slow
+async def test_a_recorded_call_can_wait_for_the_event_that_it_publishes(app):
+    released = threading.Event()
+    bus = RecordingBus(timeout=0.1)
+    bus.subscribe("bonus", released.set)
+
+    @bus.on("credit")
+    def grant():
+        bus.publish_sync(RawEvent("bonus", 1))
+        assert released.wait(20)
+
+    with app.app_context():
+        await bus.start()
+        await bus.publish(RawEvent("credit", 1))
+        await eventually(released.is_set)
+        await bus.stop()
+    assert not bus.errors
+
+
+@pytest.mark.slow
+async def test_a_recorded_call_can_publish_more_than_a_usual_queue_holds(app):
+    numbers = []
+    bus = RecordingBus(timeout=60)
+    bus.subscribe("bonus", numbers.append)
+
+    @bus.on("credit")
+    def grant(count):
+        for number in range(count):
+            bus.publish_sync(RawEvent("bonus", number))
+
+    with app.app_context():
+        async with bus:
+            await bus.publish(RawEvent("credit", 1100))
+    assert numbers == list(range(1100))

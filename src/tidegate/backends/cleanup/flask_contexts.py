@@ -92,7 +92,13 @@ class CallContext:
                     owner.rollback()
 
     def _open(self) -> None:
-        app_context = sys.modules["flask"].current_app.app_context()
+        flask = sys.modules["flask"]
+        inherited: Any = getattr(flask.globals, "app_ctx", None)  # since Flask 2.2
+        if getattr(inherited, "has_request", False):
+            # Since Flask 3.2, the request is part of this context, so a new context would hide it.
+            app_context = inherited.copy()
+        else:
+            app_context = flask.current_app.app_context()
         self._variables = copy_context()
         self._variables.run(app_context.push)
         self._copied = {}
@@ -115,23 +121,27 @@ class CallContext:
 class CallContexts:
     """The contexts of one handler. There are never more than it has had concurrent calls.
 
-    Create it under the context that the handler inherits.
+    Create it under the context of ``inherited_g``. If that is ``None``, calls get no contexts.
     """
 
-    def __init__(self, handler: object, name: str) -> None:
+    def __init__(self, handler: object, name: str, inherited_g: Any) -> None:
         self._handler = handler
         self._name = name
         self._key: object = id(handler)  # a callable object may not be hashable
         if isinstance(handler, MethodType):  # each lookup of a method creates an object
             self._key = handler
-        self._inherited_g = _find_g()
+        self._inherited_g = inherited_g
         self._closed: list[CallContext] = []
+        self._has_warned_of_rows = False
+        if inherited_g is not None:
+            self._warn_of_inherited_rows()
 
     def take(self) -> CallContext | None:
         """Return the context that was kept longest, a closed one, or ``None`` if none is needed."""
         # A middleware may have pushed a context for this event, and commit in it after the call.
-        if self._inherited_g is None or _find_g() is not self._inherited_g:
+        if self._inherited_g is None or find_g() is not self._inherited_g:
             return None
+        self._warn_of_inherited_rows()  # they may have been loaded since the bus started
         if kept := _get_kept(self._inherited_g).get(self._key):
             return kept.popleft()
         if self._closed:
@@ -147,12 +157,33 @@ class CallContexts:
         kept.setdefault(self._key, deque()).append(context)
         sys.modules["flask"].appcontext_tearing_down.connect(_close_kept)
 
+    def _warn_of_inherited_rows(self) -> None:
+        if self._has_warned_of_rows or not _session_holds_rows():
+            return
+        self._has_warned_of_rows = True
+        _LOG.warning(
+            "Handler %s gets its own db.session for each call, so its commits do not save changes "
+            "to the rows that the pushed Flask context holds. Load rows in the handler, and call "
+            "db.session.remove() after queries at startup. Logged once.",
+            self._name,
+        )
 
-def _find_g() -> Any:
+
+def find_g() -> Any:
+    """Return the ``g`` of the current application context, or ``None``."""
     flask: Any = sys.modules.get("flask")
     if not hasattr(flask, "g") or not flask.has_app_context():
         return None
     return flask.g._get_current_object()  # noqa: SLF001 - documented by Werkzeug
+
+
+def _session_holds_rows() -> bool:
+    """Return whether the application still refers to rows of this context's ``db.session``."""
+    try:
+        session = sys.modules["flask"].current_app.extensions["sqlalchemy"].session
+        return bool(session.registry.has() and (session.identity_map or session.new))
+    except Exception:  # noqa: BLE001 - no Flask-SQLAlchemy, or the application's own session
+        return False
 
 
 def _get_kept(g: Any) -> dict[object, deque[CallContext]]:
@@ -161,6 +192,6 @@ def _get_kept(g: Any) -> dict[object, deque[CallContext]]:
 
 
 def _close_kept(_app: object, exc: BaseException | None = None, **_: object) -> None:
-    for kept in list(_get_kept(_find_g()).values()):
+    for kept in list(_get_kept(find_g()).values()):
         while kept:
             kept.popleft().close(exc)

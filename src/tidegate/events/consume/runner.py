@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 from tidegate._internal.clock import monotonic
-from tidegate.backends.cleanup.flask_contexts import CallContext, CallContexts
+from tidegate.backends.cleanup.flask_contexts import CallContext, CallContexts, find_g
 from tidegate.backends.cleanup.handlers import HandlerCleanup
 from tidegate.events.consume.threads import DaemonThreads
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from contextlib import AbstractAsyncContextManager
 
     from tidegate.events.consume.time_limit import TimeLimit
 
@@ -34,14 +35,35 @@ class ThreadRunner:
     ) -> None:
         self._name = name
         self._threads = threads
-        self._cleanup = HandlerCleanup(name, warn=not threads.is_for_tests)
-        self._contexts = CallContexts(handler, name)
+        options = threads.runner_options
+        self._take_turn = options.take_turn
+        inherited_g = find_g()
+        warn = options.warns_of_open_transactions
+        if options.shares_flask_context and inherited_g is not None:
+            inherited_g = None
+            warn = False  # in production, the teardown of a call's context ends its transaction
+        self._contexts = CallContexts(handler, name, inherited_g)
+        self._cleanup = HandlerCleanup(name, warn=warn)
         self._max_threads = max(_MIN_THREADS, _THREADS_PER_CALL * concurrency)
         self._free_threads = asyncio.Semaphore(self._max_threads)
         self._warn_at = 0.0
 
     def run(self, call: Callable[[], Any], limit: TimeLimit | None) -> Awaitable[Any]:
         """Run ``call``. With a ``limit``, it must reach the handler through `call_handler`."""
+        if self._take_turn is None:
+            return self._start(call, limit)
+        return self._run_in_turn(call, limit, self._take_turn())
+
+    async def _run_in_turn(
+        self,
+        call: Callable[[], Any],
+        limit: TimeLimit | None,
+        turn: AbstractAsyncContextManager[None],
+    ) -> Any:
+        async with turn:
+            return await self._start(call, limit)
+
+    def _start(self, call: Callable[[], Any], limit: TimeLimit | None) -> Awaitable[Any]:
         if limit is None:
             return self._run(call, [])
         return self._run_with_limit(call, limit)
@@ -59,7 +81,7 @@ class ThreadRunner:
 
     def _run(self, call: Callable[[], Any], on_end: list[Callable[[], None]]) -> Awaitable[Any]:
         threads = self._threads
-        context = None if threads.is_for_tests else self._contexts.take()
+        context = self._contexts.take()
         if context is not None:
             # A teardown may also close the thread's `scoped_session`. If contexts shared threads,
             # that session could have the writes for which another context was kept.

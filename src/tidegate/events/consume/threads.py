@@ -8,11 +8,15 @@ import inspect
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import wait
+from dataclasses import dataclass
 from itertools import count
 from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tidegate.backends.cleanup.django_connections import close_connections
+
+if TYPE_CHECKING:
+    from contextlib import AbstractAsyncContextManager
 
 _IDLE_SECONDS: Final = 10.0
 """A thread exits after this many idle seconds."""
@@ -65,16 +69,25 @@ def call_in_loop(
         future.cancel()
 
 
+@dataclass(frozen=True)
+class RunnerOptions:
+    """How `ThreadRunner` calls a bus's plain handlers. The buses for tests change the defaults."""
+
+    shares_flask_context: bool = False
+    """Whether calls use the Flask context that they inherit, and leave its session open."""
+    warns_of_open_transactions: bool = True
+    take_turn: Callable[[], AbstractAsyncContextManager[None]] | None = None
+    """Entered before each call, and left when the call has ended or timed out."""
+
+
 class DaemonThreads:
     """A pool with one daemon thread per concurrent call. Callers bound the concurrency.
 
     Threads from `concurrent.futures` would delay process exit.
     """
 
-    is_for_tests = False
-    """Whether handlers use a test's own Flask context and sessions, which must stay open."""
-
-    def __init__(self) -> None:
+    def __init__(self, runner_options: RunnerOptions | None = None) -> None:
+        self.runner_options = runner_options or RunnerOptions()
         self._lock = threading.Lock()
         self._idle: list[SimpleQueue[_Job]] = []
 
