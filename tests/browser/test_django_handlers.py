@@ -18,8 +18,17 @@ pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(300)]
 RECIPE = fences(ROOT / "docs/guides/events-django.md")
 (COMMANDS,) = [fence.text.splitlines() for fence in RECIPE if fence.language == "sh"]
 # Mails become files in a folder, so a file in its place makes the handler fail.
+MAIL_BACKEND = """
+from django.conf import settings
+from django.core.mail.backends.filebased import EmailBackend
+
+def connect(**options):
+    if settings.EMAIL_FILE_PATH.is_file():
+        raise ConnectionRefusedError
+    return EmailBackend(**options)
+"""
 SETTINGS = """
-EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
+EMAIL_BACKEND = "shop.mail.connect"
 EMAIL_FILE_PATH = BASE_DIR / "mails"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 DATABASES["default"] |= {"ATOMIC_REQUESTS": True, "TEST": {"NAME": "test.db"}}
@@ -51,6 +60,7 @@ def project(printed_project, tmp_path):
     folder = shutil.copytree(printed_project, tmp_path / "project")
     with (folder / "mysite/settings.py").open("a") as settings:
         settings.write(SETTINGS)
+    (folder / "shop/mail.py").write_text(MAIL_BACKEND)
     return folder
 
 

@@ -1,13 +1,16 @@
 """The manual's Django and Flask workers, with a small pool, pauses, failures and a restart."""
 
 import os
+import re
 import shlex
 import sys
+import threading
 from contextlib import chdir
 from pathlib import Path
 
 import psycopg
 import pytest
+from sqlalchemy.exc import DisconnectionError
 
 from tests.support.databases import postgres_server
 from tests.support.manual import ROOT, fences, run
@@ -15,6 +18,7 @@ from tests.support.redis_servers import free_port
 from tests.support.servers import serve_command, wait_until
 from tidegate import EventBus
 from tidegate.events import RawEvent
+from tidegate.testing import RecordingBus
 
 pytestmark = [pytest.mark.linux, pytest.mark.timeout(600)]
 
@@ -168,3 +172,35 @@ def test_each_row_is_written_once_and_nothing_grows(framework, idle_seconds, tmp
     for name in samples[0]:
         counts = [sample[name] for sample in samples]
         assert min(counts[-2:]) <= max(counts[:3]) + 3, (name, counts)
+
+
+@pytest.mark.parametrize(
+    ("framework", "error"), [("django", ConnectionResetError), ("flask", DisconnectionError)]
+)
+async def test_a_lost_connection_is_retried_but_a_timeout_is_not(framework, error):
+    recipe = fences(ROOT / f"docs/guides/events-{framework}.md")
+    (source,) = [fence.text for fence in recipe if "retry=RETRY" in fence.text]
+    lines = re.findall(r"^(?:from (?!shop)|RETRY = ).*", source, re.MULTILINE)
+    names = {}
+    exec("\n".join(lines), names)
+    released = threading.Event()
+    calls = []
+    bus = RecordingBus(timeout=60)
+
+    @bus.on("slow", retry=names["RETRY"], timeout=0.01)
+    def hang():
+        calls.append("slow")
+        released.wait(60)
+
+    @bus.on("lost", retry=names["RETRY"])
+    def fail_once():
+        calls.append("lost")
+        if calls.count("lost") == 1:
+            raise error
+
+    with pytest.raises(TimeoutError, match="exceeded its timeout"):
+        async with bus:
+            await bus.publish_batch([RawEvent("slow", 1), RawEvent("lost", 1)])
+    released.set()
+    wait_until(lambda: "slow" in calls)
+    assert sorted(calls) == ["lost", "lost", "slow"]
