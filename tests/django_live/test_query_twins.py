@@ -742,7 +742,8 @@ for base in Rejected, RejectedResolving:
 # Looking for a change fails no query, and an attempt that lacked something confirms nothing.
 check(Querying, Price, 1250, 12.5, warns=True)
 check(Guessing, Price, 1250, 12.5, warns=True)
-check(Resolving, checked_by(run_statement), "a", "a", warns=True)
+check(Resolving, checked_by(run_statement), public, public, warns=True)
+check(RejectedResolving, checked_by(lambda tags: tags.append("a") or tags), [], ["a"], warns=True)
 check(Resolving, checked_by(ask_for_request), "a", "a", warns=True)
 
 hook = RejectedHook(config={}, price=1250, team_name="a").model_copy(update={"config": config})
