@@ -190,6 +190,15 @@ def retry_after(rng: Callable[[], float] = random.random) -> dict[str, str]:
     return {"retry-after": str(round(jittered(*_RETRY_SECONDS, rng)))}
 
 
+def shorten_retry(refusal: Response) -> Response:
+    """Tell a refused publisher to retry in a second, and return the same response.
+
+    The usual delay spreads out a crowd of browsers, but would outlast a publisher's deadline.
+    """
+    refusal.headers["retry-after"] = "1"
+    return refusal
+
+
 def is_event_source(scope: Scope) -> bool:
     """Return whether the request accepts ``text/event-stream``, as an EventSource does."""
     return accepts_event_stream([value for key, value in scope["headers"] if key == b"accept"])

@@ -638,11 +638,42 @@ def test_routes_report_an_unavailable_broker():
         ]:
             answer = client.request(method, path, json=body)
             refused(answer, 503, "broker_unavailable")
-            assert 10 <= int(answer.headers["retry-after"]) <= 30
+            delays = [1] if path == "/v1/publish" else range(10, 31)
+            assert int(answer.headers["retry-after"]) in delays
         answer = client.get("/v1/stream?channel=a", headers={"Accept": "text/event-stream"})
         assert answer.status_code == 200
         (error,) = Decoder().feed(answer.content)
         assert json.loads(error.data)["data"]["errorKind"] == "broker_unavailable"
+
+
+def test_a_publish_is_retried_soon_if_the_broker_raises():
+    class Raising(HeldBroker):
+        async def publish(self, batch):
+            raise unavailable()
+
+    with serve_app(Gateway(Raising())) as url:
+        event = {"channel": "a", "type": "m"}
+        answer = httpx.post(f"{url}/v1/publish", json=event, trust_env=False, timeout=30)
+    refused(answer, 503, "broker_unavailable")
+    assert answer.headers["retry-after"] == "1"
+
+
+@pytest.mark.parametrize(("path", "delays"), [("/v1/publish", [1]), ("/v1/stream", range(10, 31))])
+async def test_only_a_publish_is_retried_soon_after_a_drain(path, delays):
+    async def drain_during_upload():
+        yield b"{"
+        gateway.drain.disconnect()
+        await asyncio.Event().wait()
+
+    gateway = Gateway()
+    async with gateway, httpx.AsyncClient(transport=httpx.ASGITransport(gateway)) as client:
+        answer = await client.post(
+            f"http://test{path}",
+            content=drain_during_upload(),
+            headers={"Content-Type": "application/json"},
+        )
+    refused(answer, 503, "draining")
+    assert int(answer.headers["retry-after"]) in delays
 
 
 @pytest.mark.parametrize("accept", ["*/*", "text/event-stream"])

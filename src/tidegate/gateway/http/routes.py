@@ -50,8 +50,20 @@ from tidegate.gateway.wire.frames import build_frames
 from tidegate.gateway.wire.gaps import precedes_gap
 from tidegate.stream.event_stream import raw_cursor_of
 from tidegate.stream.opening import OpeningDenied
-from tidegate.stream.requests import BadInput, BodyError, body_error_response, read_body
-from tidegate.stream.responses import by_method, error_response, json_response, retry_after
+from tidegate.stream.requests import (
+    BadInput,
+    BodyError,
+    BodyInterrupted,
+    body_error_response,
+    read_body,
+)
+from tidegate.stream.responses import (
+    by_method,
+    error_response,
+    json_response,
+    retry_after,
+    shorten_retry,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -242,6 +254,15 @@ class GatewayRoutes:
     # -- publishing ------------------------------------------------------------------------
 
     async def _publish(self, request: Request) -> Response:
+        try:
+            results = await self._store_events(request)
+        except BrokerUnavailable as error:
+            return shorten_retry(self._broker_unavailable(str(error)))
+        except BodyInterrupted as error:
+            return shorten_retry(body_error_response(error))
+        return self.build_publish_response(results)
+
+    async def _store_events(self, request: Request) -> Sequence[PublishResult | PublishError]:
         # Authenticate before reading the body, when possible.
         grant = self._access.grant_now(request.scope, None)
         gateway = self._gateway
@@ -252,13 +273,11 @@ class GatewayRoutes:
             grant = await self._policy.grant(request, names)
         requests = self._encode(items)
         if EVERYTHING in grant.publish:
-            results = await gateway.publish_encoded(requests)
-        elif any(map(reauthorizes, requests)):  # a chat's members must not end each other's streams
+            return await gateway.publish_encoded(requests)
+        if any(map(reauthorizes, requests)):  # a chat's members must not end each other's streams
             problem = f"{REAUTHORIZE} in meta needs permission to publish to {EVERYTHING}"
             raise AccessDenied(403, "access_denied", problem)
-        else:
-            results = await self._publish_granted(grant, requests)
-        return self.build_publish_response(results)
+        return await self._publish_granted(grant, requests)
 
     def prepare_publish(self, scope: Scope, body: bytes) -> PublishRequest | None:
         """Return a publish request's only event, if it is valid and permitted without a wait.
@@ -287,7 +306,7 @@ class GatewayRoutes:
         """Return each event's result, or a 503 if the broker was unavailable for all of them."""
         first = results[0] if results else None
         if isinstance(first, PublishError) and all(map(_is_unavailable, results)):
-            return self._broker_unavailable(first.error)
+            return shorten_retry(self._broker_unavailable(first.error))
         return json_response(PublishAnswer([*map(outcome, results)]))
 
     def _encode(self, items: Sequence[PublishBody]) -> list[PublishRequest]:
