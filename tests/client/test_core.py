@@ -251,13 +251,24 @@ def test_refusal_does_not_change_the_retry_delay(refuse):
     assert core.delay == 1.5
 
 
-def test_refusal_does_not_allow_another_token_refresh(refuse):
+def test_refusal_allows_another_token_refresh(refuse):
     core = make(token="old", refreshable=True)
     core.answered(401, {})
     core.got_token("new")
     refuse(core)
     core.waited()
+    assert core.answered(401, {}) is Verdict.REFRESH
+    core.got_token("newer")
     assert core.answered(401, {}) is Verdict.REFUSED
+
+
+def test_connection_error_allows_another_token_refresh():
+    core = make(token="old", refreshable=True)
+    core.answered(401, {})
+    core.got_token("new")
+    core.failed("no connection")
+    core.waited()
+    assert core.answered(401, {}) is Verdict.REFRESH
 
 
 def test_stream_refusal_reports_cause_and_caps_delay():

@@ -13,6 +13,7 @@ from tidegate.client.reconnect import (
     Reconnect,
     Verdict,
     backoff,
+    choose_publish_delay,
     classify_response,
     retry_after,
 )
@@ -148,3 +149,20 @@ def test_restart_resets_cursor_and_attempts():
     assert (state.cursor.number, state.attempt) == (5, 0)
     state.restarted(None)
     assert state.cursor is None
+
+
+@pytest.mark.parametrize(
+    ("after", "fraction", "delays"),
+    [
+        (1, 0.5, [1.5, 2, 3, 5, 9, 8]),
+        (1, 0.75, [1.75, 2.5, 4, 7, 13]),
+        (0, 0.5, [0.5, 1, 2, 4, 8, 13]),
+        (20, 0.5, [20.5]),
+    ],
+)
+def test_publish_delays_grow_and_use_the_deadline(after, fraction, delays):
+    seconds_left = 30
+    for attempt, delay in enumerate(delays):
+        assert choose_publish_delay(attempt, after, seconds_left, lambda: fraction) == delay
+        seconds_left -= delay
+    assert choose_publish_delay(len(delays), after, seconds_left, lambda: fraction) >= seconds_left

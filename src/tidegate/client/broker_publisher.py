@@ -9,7 +9,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from tidegate.client.items import Published
-from tidegate.client.reconnect import backoff
+from tidegate.client.reconnect import choose_publish_delay
 from tidegate.client.state import StreamState, report
 from tidegate.errors import ClientError, ItemRefused
 
@@ -155,7 +155,7 @@ class BrokerPublisher:
                     ]
             except TimeoutError:
                 raise ClientError(f"the broker did not respond within {deadline} s") from None
-            wait = backoff(attempt, self._random)
+            wait = choose_publish_delay(attempt, 0.0, end - clock(), self._random)
             # Leave a partial failure to the caller: a retry would reorder the events.
             if not self._retries or not all(map(_is_unavailable, results)) or clock() + wait >= end:
                 return results

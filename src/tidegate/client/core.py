@@ -430,6 +430,7 @@ class StreamCore:
         self._unavailable(f"status {self._status}", after)
 
     def _unavailable(self, problem: str, after: float | None) -> None:
+        self._refreshed = False  # the new token can expire during the outage
         self._failures += 1
         if self._max_attempts is not None and self._failures >= self._max_attempts:
             self._problem = problem

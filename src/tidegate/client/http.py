@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from tidegate._internal.serialization import dump_json
-from tidegate.client.reconnect import Verdict, backoff, classify_response, retry_after
+from tidegate.client.reconnect import Verdict, choose_publish_delay, classify_response, retry_after
 from tidegate.client.refusal import escape_text, refusal
 from tidegate.client.state import StreamState, report
 from tidegate.client.target import bearer, merge_headers, redact_url
@@ -381,7 +381,7 @@ class Poster:
             wait = (
                 math.inf
                 if after is None or not self._retries
-                else after + backoff(attempt, self._random)
+                else choose_publish_delay(attempt, after, end - clock(), self._random)
             )
             if clock() + wait >= end:
                 raise failure from cause

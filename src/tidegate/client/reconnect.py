@@ -22,6 +22,8 @@ MAX_RETRY: Final = 3600.0
 
 _BASE: Final = 1.0
 _CAP: Final = 30.0
+_LAST_ATTEMPT: Final = 1.0
+"""The seconds to keep for a publish's last attempt, and the shortest pause before it."""
 
 
 class Verdict(enum.Enum):
@@ -39,7 +41,7 @@ def classify_response(status: int, content_type: str, *, can_refresh: bool) -> V
     """Classify a response, after redirects.
 
     `can_refresh` means that a new token is obtainable and has not been tried since the stream was
-    last open.
+    last open or unavailable.
     """
     if status == 200:
         essence = content_type.partition(";")[0].strip().lower()
@@ -82,6 +84,21 @@ def retry_seconds(retry_ms: int) -> float:
 def backoff(attempt: int, random: Callable[[], float]) -> float:
     """Return a random delay of up to 2^attempt seconds, capped at 30. Attempts count from 0."""
     return random() * min(_CAP, math.ldexp(_BASE, min(attempt, 16)))
+
+
+def choose_publish_delay(
+    attempt: int, after: float, seconds_left: float, random: Callable[[], float]
+) -> float:
+    """Return `after` plus the backoff. The caller gives up if that reaches `seconds_left`.
+
+    A long backoff would end a publish with much of its time unused, so it is shortened once.
+    """
+    delay = after + backoff(attempt, random)
+    longest = seconds_left - _LAST_ATTEMPT
+    if delay <= longest:
+        return delay
+    shortened = longest - random()
+    return shortened if shortened >= max(after, _LAST_ATTEMPT) else delay
 
 
 class Reconnect:

@@ -92,8 +92,8 @@ def connect(
             cursor.
         tags: receive only channel events that have all of these tags.
         token: sent as ``Authorization: Bearer``, never in the URL.
-        get_token: called when there is no token, and once after a 401; may be async. Its exceptions
-            propagate, and the next iteration calls it again.
+        get_token: called when there is no token, and after a 401; may be async. Two 401s in a row
+            end the stream. Its exceptions propagate, and the next iteration calls it again.
         last_event_id: resume after this ``stream.cursor``. Sessions also accept an event number,
             where 0 requests all retained events.
         epoch: the epoch of a numeric `last_event_id`, used to detect a server restart.
