@@ -6,7 +6,7 @@ let limit = 20;
 
 const follower = follow("/live", {
   async load({ signal }) {
-    const response = await fetch(`/api/todos?limit=${limit}`, { signal });
+    const response = await fetch(`/api/todos?limit=${limit}`, { signal, redirect: "error" });
     if (!response.ok) throw new Error(`HTTP ${response.status}`);
     return response.json(); // { todos, more }
   },
