@@ -1,6 +1,8 @@
 """The manual's listings for a job's progress and a session's state, and replaced runs."""
 
+import asyncio
 import json
+import runpy
 import sys
 from contextlib import asynccontextmanager
 
@@ -86,6 +88,28 @@ async def test_the_progress_recipe_starts_resumes_and_ends(page, tmp_path):
             update(url, 8)
             assert b'"step":6' not in received + read_until(stream, b'"step":8')
             url.terminate()
+
+
+@pytest.mark.backends
+async def test_the_progress_recipe_reads_an_update_whose_publish_was_lost(tmp_path):
+    lay_out(ROOT / "docs/guides/raw-streams.md", tmp_path)
+    listing = tmp_path / "progress.py"
+    listing.write_text(listing.read_text().replace("timeout(15)", "timeout(0.02)"))
+    recipe = runpy.run_path(str(listing))
+    steps = []
+
+    async def read_steps():
+        async for frame in recipe["report"](7, None):
+            assert frame["id"]
+            steps.append(json.loads(frame["data"])["step"])
+
+    async with recipe["gateway"], asyncio.timeout(30), asyncio.TaskGroup() as tasks:
+        await recipe["update"](7, recipe["Job"](step=1))
+        tasks.create_task(read_steps())
+        await eventually(lambda: steps)
+        await asyncio.sleep(0.1)  # an unchanged state must not be sent again
+        recipe["jobs"][7] = recipe["Job"](step=2, done=True)
+    assert steps == [1, 2]
 
 
 def serve_second_run(sessions):
