@@ -22,9 +22,9 @@ const INTERNAL_PROPERTIES = `
   listSigned live loader loadMs marker maxEventLength mayFollow minInterval nested newest news
   noteDeadEnd noteSuccess old olds onAudiences onComment onControl onData onError onEvent onRestart
   onStatus openAll original outcome owned packed page pair pairInOrder pairs pairUnique parent
-  pinned planNext postpone previous proxyRetries rank readState release reloaded renew renumbered
-  reopen repeated requestLoad rest restores retain retargeted reviver reworded rows save score
-  sender serverMs setAudience setChannels shared showStatus signature signatures slot source
+  pauseEndsAt pinned planNext postpone previous proxyRetries rank readState release reloaded renew
+  renumbered reopen repeated requestLoad rest restores retain retargeted reviver reworded rows save
+  score sender serverMs setAudience setChannels shared showStatus signature signatures slot source
   staleBlocks stallTimeoutMs stamp start swapped swappedAt sync tag taken tree trees versions visit
   waitForRenewal wasEditor withheld workingTarget`;
 const COMPRESSION = {

@@ -76,6 +76,23 @@ test("a URL that moves during a dead end is followed after ten minutes", async (
   assert.deepEqual([site.logins, follower.status], [1, "open"]);
 });
 
+test("a failed load that has waited is repeated after the pause", async (t) => {
+  const { server, wait, site, redirects, follower } = start(t);
+  await wait(100);
+  site.failsLoads = true;
+  server.publish();
+  redirects[LIVE] = PROVIDER;
+  server.end();
+  await wait(30_000);
+  redirects[LIVE] = TARGET;
+  site.failsLoads = false;
+  site.loads = 0;
+  await wait(560_000);
+  assert.equal(site.loads, 0);
+  await wait(60_000);
+  assert.deepEqual([site.loads > 0, site.logins, follower.status], [true, 1, "open"]);
+});
+
 test("a target that needs no login causes one early attempt", async (t) => {
   const { server, wait, site, redirects } = start(t, { [LIVE]: TARGET });
   await wait(100);

@@ -240,3 +240,70 @@ test("sync() does not end the server's Retry-After", async (t) => {
   await wait(5000);
   assert.equal(follower.status, "open");
 });
+
+/** The next streams have only a public channel. */
+function deny(server, denied) {
+  server.channels = ["public"];
+  server.denied = denied;
+  server.end();
+}
+
+for (const [name, open] of Object.entries({ follow, connect })) {
+  for (const [login, getToken] of Object.entries({ cookie: undefined, token: () => "token" })) {
+    test(`${name} renews a ${login} whenever it expires beside a public channel`, async (t) => {
+      const renewToken = t.mock.fn(() => {
+        server.channels = ["a", "public"];
+        server.denied = {};
+      });
+      const options = { renewToken, getToken };
+      const { server, wait, page, follower, readRequest } = await start(t, options, open);
+      for (const count of [1, 2]) {
+        deny(server, { a: "access_denied" });
+        await wait(6000);
+        assert.deepEqual([follower.status, renewToken.mock.callCount()], ["open", count]);
+        assert.equal(readRequest()[1].headers.get("Last-Event-ID"), "c0");
+      }
+      assert.deepEqual(page.errors, []);
+    });
+  }
+}
+
+for (const [name, denied, renewals] of [
+  ["is lost for good", { a: "access_denied" }, 1],
+  ["was never allowed", { b: "access_denied" }, 0],
+  ["is full", { a: "subscriber_limit" }, 0],
+]) {
+  test(`a channel that ${name} is reported, and causes no loop`, async (t) => {
+    const renewToken = t.mock.fn();
+    const options = { renewToken, getToken: undefined };
+    const { server, wait, page, follower } = await start(t, options, connect);
+    for (let reconnects = 0; reconnects < 3; reconnects++) {
+      deny(server, denied);
+      await wait(10_000);
+    }
+    assert.deepEqual([follower.status, renewToken.mock.callCount()], ["open", renewals]);
+    assert.deepEqual([page.errors.length, server.requests.length], [3, 4 + renewals]);
+  });
+}
+
+test("data that was loaded without the cookie is replaced after the renewal", async (t) => {
+  let shown;
+  let finishRenewal;
+  let login = "ada";
+  const { server, wait, follower } = await start(t, {
+    getToken: undefined,
+    renewToken: () => new Promise((resolve) => (finishRenewal = resolve)),
+    load: () => (shown = login),
+  });
+  login = "anonymous";
+  deny(server, { a: "access_denied" });
+  await wait(5000);
+  follower.refresh();
+  await wait(2000);
+  login = "ada";
+  server.channels = ["a"];
+  server.denied = {};
+  finishRenewal();
+  await wait(2000);
+  assert.equal(shown, "ada");
+});

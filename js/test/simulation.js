@@ -36,6 +36,7 @@ export function simulate(t) {
     body.enqueue(Buffer.from(`id: c${position}\ndata: ${JSON.stringify({ v: 1, ...frame })}\n\n`));
   const server = {
     channels: ["a"],
+    denied: {},
     recovered: true,
     headers: {},
     status: 0,
@@ -70,7 +71,7 @@ export function simulate(t) {
     const start = { position: "", recovered: resumes && server.recovered };
     const channels = Object.fromEntries(server.channels.map((name) => [name, start]));
     for (const entry of Object.entries(server.audiences)) server.announce(...entry);
-    write({ type: "stream_open", data: { channels, denied: {}, poll: server.polls } });
+    write({ type: "stream_open", data: { channels, denied: server.denied, poll: server.polls } });
     missed.splice(0).forEach(write);
     for (const channel of resumes ? server.channels : []) {
       write({ type: "replay_complete", data: { channel } });

@@ -1,23 +1,52 @@
 """A redirected tab stays away from the login page, and recovers when the redirect ends."""
 
+import asyncio
 import sys
-from contextlib import ExitStack, chdir
+from contextlib import ExitStack, chdir, suppress
 from pathlib import Path
 
 import httpx
 import pytest
+from playwright.async_api import TimeoutError as BrowserTimeout
 from playwright.async_api import expect
 
 from tests.support.redis_servers import free_port
-from tests.support.servers import serve_command
+from tests.support.servers import eventually, serve_command
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(300)]
 
+RECHECKS = 20
 KEEP_SHOWING_TAB = "setInterval(() => document.dispatchEvent(new Event('visibilitychange')), 1500)"
 FOLLOW = """async (url) => {
   const { follow } = await import("/live/client.js");
   window.follower = follow(url, { load() {} });
 }"""
+# Collects the timers of over five minutes. `endPause` moves the clock on, and runs such a timer.
+# On a stopped page, short timers fire at once, so the rechecks end soon.
+CONTROL_TIMERS = """{
+  const [setTimer, clearTimer, readClock] = [setTimeout, clearTimeout, Date.now];
+  let skippedMs = 0;
+  window.pauses = new Map();
+  Date.now = () => readClock() + skippedMs;
+  window.setTimeout = (run, ms, ...rest) => {
+    const isShortened = ms < 2000 && document.querySelector("html[data-tidegate-stopped]");
+    const timer = setTimer(run, isShortened ? 0 : ms, ...rest);
+    if (ms > 300_000) pauses.set(timer, { run, ms });
+    return timer;
+  };
+  window.clearTimeout = (timer) => {
+    pauses.delete(timer);
+    clearTimer(timer);
+  };
+  window.endPause = () => {
+    const [[timer, { run, ms }]] = pauses;
+    clearTimeout(timer);
+    skippedMs += ms;
+    run();
+  };
+}"""
+HIDE_TAB = "Object.defineProperty(document, 'hidden', { value: true, configurable: true }) && 0"
+SHOW_TAB = "delete document.hidden; document.dispatchEvent(new Event('visibilitychange'))"
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +97,28 @@ class Tab:
         for _ in range(3):
             await self.page.wait_for_event("request", lambda sent: httpx.URL(sent.url).path == path)
         await self.page.evaluate("(timer) => clearInterval(timer)", timer)
+
+    async def wait_for_silence(self):
+        """Return once the page has sent no request for a second."""
+        async with asyncio.timeout(60):
+            with suppress(BrowserTimeout):
+                while True:
+                    await self.page.wait_for_event("request", timeout=1000)
+
+    async def start_maintenance(self):
+        """Open a page whose timers `end_pause` controls, and let its rechecks run out."""
+        await self.page.add_init_script(CONTROL_TIMERS)
+        await self.open("/")
+        await self.check_updates()
+        urls = []
+        self.page.on("request", lambda request: urls.append(request.url))
+        await self.change(maintenance=True)
+        await eventually(lambda: urls.count(f"{self.server}/") > RECHECKS, 60)
+        await self.wait_for_silence()
+
+    async def end_pause(self):
+        await self.page.wait_for_function("pauses.size")
+        await self.page.evaluate("endPause()")
 
     async def log_in_beside(self, retried_path):
         other = await self.page.context.new_page()
@@ -130,3 +181,58 @@ async def test_an_address_that_always_redirects_recovers_from_maintenance(tab):
     await tab.wait_for_retries("/alias")
     await tab.change(maintenance=False)
     await tab.check_updates()
+
+
+@pytest.mark.parametrize("framework", [pytest.param("django", marks=pytest.mark.matrix), "flask"])
+async def test_a_page_that_moves_during_a_long_maintenance_recovers(tab):
+    await tab.start_maintenance()
+    await tab.end_pause()
+    await tab.page.wait_for_function("[...pauses.values()].some(({ ms }) => ms > 900_000)")
+    await tab.change(maintenance=False, moved="/")
+    await tab.end_pause()
+    await tab.check_updates()
+
+
+@pytest.mark.parametrize("framework", ["flask"])
+async def test_a_route_that_moves_during_maintenance_recovers(tab):
+    await tab.start_maintenance()
+    await tab.change(maintenance=False, moved="/live/")
+    await tab.page.evaluate(SHOW_TAB)
+    await expect(tab.page.locator("main")).to_have_text("Welcome 4", timeout=60_000)
+    await tab.wait_for_silence()
+    await tab.end_pause()
+    await tab.check_updates()
+
+
+@pytest.mark.parametrize("framework", ["flask"])
+async def test_a_hidden_page_checks_after_its_pause_only_when_shown(tab):
+    await tab.start_maintenance()
+    await tab.page.evaluate(HIDE_TAB)
+    await tab.change(maintenance=False, moved="/")
+    await tab.end_pause()
+    await tab.wait_for_silence()
+    assert await tab.page.inner_text("main") == "Welcome 2"
+    await tab.page.evaluate(SHOW_TAB)
+    await tab.check_updates()
+
+
+@pytest.mark.parametrize("framework", ["flask"])
+async def test_a_page_that_is_gone_after_its_pause_stops_checking(tab):
+    await tab.start_maintenance()
+    await tab.page.route(f"{tab.server}/", lambda route: route.fulfill(status=404))
+    await tab.end_pause()
+    await tab.wait_for_silence()
+
+
+@pytest.mark.parametrize("framework", ["flask"])
+async def test_a_public_page_does_not_retry_a_route_that_has_never_worked(tab):
+    await tab.change(public=["/"])
+    await tab.page.clock.install()
+    await tab.page.goto(tab.server)
+    await tab.page.wait_for_selector("html[data-tidegate-stopped]")
+    await tab.wait_for_silence()
+    paths = []
+    tab.page.on("request", lambda request: paths.append(httpx.URL(request.url).path))
+    await tab.page.clock.fast_forward("30:00")
+    await tab.wait_for_silence()
+    assert "/login" not in paths

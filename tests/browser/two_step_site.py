@@ -7,13 +7,14 @@ import json
 import secrets
 import sys
 from typing import NamedTuple
+from urllib.parse import urlencode
 
 PAGE = """<!doctype html><body>
 <script>if (location.hash) history.replaceState(null, "", location.hash.slice(1))</script>
 <main>{% live %}<p>Welcome {{ number }}</p>{% endlive %}</main></body>"""
 
 # ``provider`` is the origin of the second step, ``public`` lists the paths that need no login,
-# ``maintenance`` closes the site, and the page shows ``number``.
+# ``maintenance`` closes the site, the path ``moved`` redirects, and the page shows ``number``.
 options = {}
 
 
@@ -42,6 +43,8 @@ def intercept(path, query, session):
         return Redirect("/")
     if "user" not in session and path not in options.get("public", ()):
         return Redirect("/login")
+    if path == options.get("moved") and "moved" not in query:
+        return Redirect(f"{path}?{urlencode({'moved': 1, **dict(query.items())})}")
     return Redirect("/") if path == "/alias" else None
 
 

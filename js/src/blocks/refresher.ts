@@ -4,6 +4,7 @@ import { createLoader, type Loader } from "../client/loader.js";
 import { type Block, findBlocks, isLive } from "../merge/blocks.js";
 import { isCovered } from "./baseline.js";
 import type { FetchOptions } from "./fetching.js";
+import { getGuard } from "./guards.js";
 import { Rechecks } from "./rechecks.js";
 import { SAME_RELEASE, type Verdict } from "./releases.js";
 import type { Fetched } from "./responses.js";
@@ -17,6 +18,8 @@ import { warnOnce } from "./warnings.js";
 const MAX_DISCARDS = 2;
 /** How soon a response is offered again to a page that has postponed it. */
 const POSTPONE_MS = 1000;
+/** A longer timer would fire at once. */
+const MAX_TIMER_MS = 2 ** 31 - 1;
 const STOPPED = "data-tidegate-stopped";
 const STATUS = "data-tidegate-status";
 
@@ -66,6 +69,10 @@ export class Refresher {
   #isPaused = false;
   /** Starts the next refresh by the clock, or offers a postponed one again. */
   #timer: Timer;
+  /** Calls `#checkAccess` when a redirect may be followed again. */
+  #redirectTimer: Timer;
+  /** When `#checkAccess` last refreshed. A pause that had ended by then needs no further check. */
+  #accessCheckedAt = 0;
 
   /** With `visit`, the first refresh is skipped if the channels have been quiet since its start. */
   constructor(live: LivePage, visit?: Visit) {
@@ -83,12 +90,7 @@ export class Refresher {
       confirmVisit: (confirmed) => this.#confirmVisit(confirmed),
     });
     // The user may have logged in or out in another tab.
-    document.addEventListener("visibilitychange", () => {
-      if (document.hidden || !(this.#rechecks.isChecking || this.#isLive())) return;
-      this.#signatures.deniedRoutes.clear();
-      this.#subscriptions.forgetClosed();
-      this.#requestLoad();
-    });
+    document.addEventListener("visibilitychange", () => this.#checkAccess());
     this.sync(visit);
   }
 
@@ -118,6 +120,15 @@ export class Refresher {
   refresh(): void {
     this.#requestLoad();
     this.#loader.refresh();
+  }
+
+  /** Requests the page and its denied routes again, unless the tab is hidden. */
+  #checkAccess(): void {
+    if (document.hidden || !(this.#rechecks.isChecking || this.#isLive())) return;
+    this.#accessCheckedAt = Date.now();
+    this.#signatures.deniedRoutes.clear();
+    this.#subscriptions.forgetClosed();
+    this.#requestLoad();
   }
 
   #isLive(): boolean {
@@ -229,9 +240,25 @@ export class Refresher {
     const needsRecheck = isOtherRelease || this.#isCached || (!channels && (doubtful || emptied));
     const delay = Math.min(clockMs, this.#rechecks.planNext(needsRecheck));
     if (delay < Infinity) this.#timer = setTimeout(() => this.#requestLoad(), delay);
+    this.#planRedirectCheck();
 
     if (!channels || channels !== this.#subscriptions.followed) this.#subscriptions.reopen();
     else if (emptied) this.#requestLoad();
+  }
+
+  /** The pause after a redirect outlasts the rechecks, and the page or a route may have moved. */
+  #planRedirectCheck(): void {
+    clearTimeout(this.#redirectTimer);
+    // A route that has never worked probably needs a login that this visitor lacks.
+    const guards = [...this.#signatures.deniedRoutes]
+      .map(getGuard)
+      .filter((guard) => guard.workingTarget !== undefined);
+    if (this.#rechecks.isChecking) guards.push(getGuard(getRefreshUrl()));
+    const delays = guards
+      .filter((guard) => guard.hasDeadEnd && guard.pauseEndsAt > this.#accessCheckedAt)
+      .map((guard) => guard.pauseEndsAt - Date.now());
+    const delay = Math.min(...delays);
+    if (delay < MAX_TIMER_MS) this.#redirectTimer = setTimeout(() => this.#checkAccess(), delay);
   }
 
   #markStopped(isStopped: boolean): void {

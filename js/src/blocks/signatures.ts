@@ -13,7 +13,7 @@ export function mapSignatures(blocks: Block[]): Map<string, string> {
 }
 
 export class Signatures {
-  /** Routes that have denied access. They are retried after a swap or outage, or when the tab is shown. */
+  /** Routes that have denied access. A swap, an outage or `Refresher.#checkAccess` retries them. */
   readonly deniedRoutes = new Set<string>();
   /** From the stream's headers; zero if absent. */
   lifetimeMs = 0;

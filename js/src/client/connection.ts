@@ -319,9 +319,18 @@ export class Connection {
           }
           if (FULL_CLIENT && frame.id === undefined && this.#options.sync?.consume(frame)) continue;
           const { type, data } = frame;
-          if (FULL_CLIENT && type === "stream_open" && this.#cached) {
-            const denied = Object.values(data.denied ?? {}).includes("access_denied");
-            if (denied && this.#discardToken()) return;
+          if (FULL_CLIENT && type === "stream_open") {
+            const denied = Object.keys(data.denied ?? {}).filter(
+              (name) => data.denied[name] === "access_denied",
+            );
+            if (denied.length && this.#cached && this.#discardToken()) return;
+            // Without its cookie, a stream that has a public channel opens, but loses the others.
+            const hasLostChannel = this.#names.split(",").some((name) => denied.includes(name));
+            if (hasLostChannel && this.#startRenewal()) {
+              this.#identity = undefined;
+              this.#retryOnceMs = 0;
+              return;
+            }
           }
           if (type === "stream_error") {
             if (data.errorKind === "token_expired" && this.#discardToken()) return;
@@ -427,16 +436,21 @@ export class Connection {
     ) {
       return this.#request(signal);
     }
-    const mayRenew = FULL_CLIENT && this.#options.renewToken && !this.#renewal;
-    if (mayRenew && isRefusal({ status, code: body?.code })) {
-      this.#renewal = callRenewToken(this.#options, this.#closing.signal);
-      this.#discardToken();
+    if (FULL_CLIENT && isRefusal({ status, code: body?.code }) && this.#startRenewal()) {
       return this.#request(signal);
     }
     const unauthorized = status === 401 || (status === 403 && !token);
     if (unauthorized) retry = this.#awaitRenewal();
     const message = body?.error ?? `${this.#url.pathname} returned HTTP ${status}.`;
     throw new TidegateError(body?.code ?? "http_error", message, !retry, status);
+  }
+
+  /** Calls `renewToken` once per series of refusals, and returns whether it did. */
+  #startRenewal(): boolean {
+    if (!FULL_CLIENT || !this.#options.renewToken || this.#renewal) return false;
+    this.#renewal = callRenewToken(this.#options, this.#closing.signal);
+    this.#discardToken();
+    return true;
   }
 
   /** Returns whether the next request can get a new token. */

@@ -28,13 +28,22 @@ export class RedirectGuard {
   /** The dead ends since then, and the time of the latest. */
   #deadEnds = 0;
   #deadEndAt = 0;
+  /** Whether a dead end suggests a logout. With a working target, `mayFollow` finds that out. */
+  #seemsLoggedOut = false;
 
   get hasDeadEnd(): boolean {
     return this.#deadEnds > 0;
   }
 
+  /** When the pause after the latest dead end is over. */
+  get pauseEndsAt(): number {
+    const firstPauseMs = this.#seemsLoggedOut ? FIRST_LOGOUT_PAUSE_MS : FIRST_PAUSE_MS;
+    return this.#deadEndAt + firstPauseMs * 2 ** (this.#deadEnds - 1);
+  }
+
   noteSuccess(target: string): void {
     this.workingTarget = target;
+    this.#seemsLoggedOut = target === "";
     this.#deadEnds = 0;
   }
 
@@ -46,11 +55,10 @@ export class RedirectGuard {
   /** Returns whether to follow the URL's redirect in spite of a dead end. */
   async mayFollow(init: RequestInit): Promise<boolean> {
     const target = this.workingTarget;
-    const seemsLoggedOut = target ? await isRedirected(target, init) : target === "";
+    if (target) this.#seemsLoggedOut = await isRedirected(target, init);
     // After a further dead end, a working target proves nothing: it may need no login.
-    if (target && !seemsLoggedOut && this.#deadEnds === 1) return true;
-    const firstPauseMs = seemsLoggedOut ? FIRST_LOGOUT_PAUSE_MS : FIRST_PAUSE_MS;
-    return Date.now() - this.#deadEndAt >= firstPauseMs * 2 ** (this.#deadEnds - 1);
+    if (target && !this.#seemsLoggedOut && this.#deadEnds === 1) return true;
+    return Date.now() >= this.pauseEndsAt;
   }
 }
 

@@ -9,6 +9,8 @@ export declare class RedirectGuard {
     /** Where a redirect led when the URL last worked. Empty without one, and unset until it works. */
     workingTarget: string | undefined;
     get hasDeadEnd(): boolean;
+    /** When the pause after the latest dead end is over. */
+    get pauseEndsAt(): number;
     noteSuccess(target: string): void;
     noteDeadEnd(): void;
     /** Returns whether to follow the URL's redirect in spite of a dead end. */
