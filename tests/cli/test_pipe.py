@@ -24,6 +24,14 @@ from tidegate.server import ServerSettings, create_app
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
 
 
+@pytest.fixture(autouse=True)
+def default_hangup():
+    """The tests themselves may run under nohup."""
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    yield
+    signal.signal(signal.SIGHUP, before)
+
+
 def out(text, **more):
     return ("output", {"stream": "stdout", "line": text, **more})
 
@@ -231,6 +239,14 @@ async def test_signal_is_forwarded_to_process_group(served, session_id, number):
         os.kill(os.getpid(), number)
         assert await ended(running) == 5
     assert served.pairs(session_id) == CAUGHT
+
+
+def test_the_pipe_and_its_command_survive_a_hangup_under_nohup(served, session_id):
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup does
+    command = shell("kill -HUP $PPID $$; echo alive")
+    with process("pipe", f"session/{session_id}", "--", *command, url=served.url) as pipe:
+        assert end_of(pipe) == (0, "")
+    assert served.pairs(session_id) == [out("alive"), ("exit", {"code": 0})]
 
 
 @pytest.mark.slow

@@ -106,7 +106,8 @@ def pipe(
     The command runs in its own process group and cannot read from the terminal. SIGINT, SIGTERM,
     SIGHUP and SIGQUIT are forwarded to the group. After it exits, output from its descendants is
     read for up to 5 seconds, or until 2 seconds of silence or one of those signals. If a signal
-    stopped the command, an unavailable server is retried for 3 seconds instead of --patience.
+    stopped the command, an unavailable server is retried for 3 seconds instead of --patience. Under
+    nohup, both processes ignore SIGHUP.
 
     The exit status is the command's, 128 + N after signal N, 127 if it is not found, or 126 if it
     cannot be executed. Status 0 becomes 1 if lines could not be published or echoed, except for a
@@ -245,7 +246,10 @@ class _Run:
     @contextlib.contextmanager
     def _forwarded_signals(self) -> Iterator[None]:
         loop = asyncio.get_running_loop()
-        numbers = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
+        numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT]
+        # nohup ignores SIGHUP. The command inherits that only if no handler replaces it.
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+            numbers.append(signal.SIGHUP)
         for number in numbers:
             loop.add_signal_handler(number, self._signalled, number)
         try:
