@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from pathlib import Path
 
-    from tidegate.events.outbox import OutboxAdmin
+    from tidegate.events.outbox import OutboxAdmin, OutboxStatus
     from tidegate.events.outbox.handlers.admin import HandlerInfo
 
 
@@ -33,6 +33,7 @@ outbox = typer.Typer(help="Inspect and repair the outbox.", no_args_is_help=True
 
 _T = TypeVar("_T")
 _MAX_ID = 2**63 - 1
+_SAMPLED_ROWS = 1000
 _Ids = Annotated[
     list[int] | None, typer.Argument(min=1, max=_MAX_ID, help="Row ids from `outbox list`.")
 ]
@@ -43,10 +44,10 @@ _Type = Annotated[str | None, typer.Option("--type", metavar="TYPE", help="Only 
 @outbox.command()
 def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOption = False) -> None:
     """Show the backlog, its age, the running relays and the durable handlers."""
-    found = _run(config, url, lambda admin: admin.status(), only_reads=True)
     if as_json:
-        print_json(found)
+        print_json(_run(config, url, lambda admin: admin.status(), only_reads=True))
         return
+    found, needs_worker = _run(config, url, _read_status, only_reads=True)
     names = ("pending", "failed", "blocked", "delayed", "dead", "queued", "unclaimed")
     print_table(("STATUS", "ROWS"), [(name, getattr(found, name)) for name in names])
     age = f"The oldest waiting row is {found.oldest_seconds:.1f} s old."
@@ -68,6 +69,11 @@ def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOpti
                 (h.id, h.name, h.group, h.pattern, _describe_state(h), h.jobs)
                 for h in found.handlers
             ],
+        )
+    if needs_worker:
+        write_line(
+            "\nEvents are waiting for durable handlers, which a relay alone does not run.\n"
+            "Start your application's bus, or `tidegate worker MODULE:BUS`."
         )
 
 
@@ -217,6 +223,18 @@ def forget(
 
 
 outbox.command()(flush)
+
+
+async def _read_status(admin: OutboxAdmin) -> tuple[OutboxStatus, bool]:
+    """Return the status, and whether events wait for a handler that is not running."""
+    found = await admin.status()
+    if any(handler.jobs and _describe_state(handler) == "stopped" for handler in found.handlers):
+        return found, True
+    if any(handler.running for handler in found.handlers):
+        return found, False
+    # Only a process with handlers turns rows into jobs. Until then, the rows' targets tell.
+    rows = await admin.records(limit=_SAMPLED_ROWS)
+    return found, any("memory" in row.targets and row.status != "dead" for row in rows)
 
 
 def _describe_state(handler: HandlerInfo) -> str:

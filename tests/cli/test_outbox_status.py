@@ -1,0 +1,100 @@
+"""``tidegate outbox status`` advises a worker only if events wait for handlers."""
+
+import asyncio
+
+import pytest
+import sqlalchemy as sa
+
+from tests.events.outbox.support import make_bus
+from tests.support.servers import eventually
+from tidegate import EventBus
+from tidegate.cli.app import run
+from tidegate.events import RawEvent
+from tidegate.events.sql import upgrade
+
+
+@pytest.fixture
+async def url(tmp_path):
+    url = f"sqlite:///{tmp_path}/app.db"
+    await upgrade(url)
+    return url
+
+
+def build_bus(url):
+    events = {
+        "database": {"url": url},
+        "transports": {"outbox": {"enabled": True}},
+        "routing": [{"pattern": "*", "transports": ["outbox", "memory"]}],
+    }
+    return EventBus.from_config({"events": events})
+
+
+def begin(url):
+    return sa.create_engine(url, poolclass=sa.NullPool).begin()
+
+
+async def advises_worker(url, capfd):
+    assert await asyncio.to_thread(run, ["outbox", "status", "--url", url]) == 0
+    return "tidegate worker" in capfd.readouterr().out
+
+
+async def test_a_handler_that_never_started_needs_a_worker(url, capfd):
+    assert not await advises_worker(url, capfd)
+    with begin(url) as tx:
+        build_bus(url).publish_sync(RawEvent("order.paid", {}), tx=tx)
+    assert await advises_worker(url, capfd)
+
+
+async def test_rows_for_another_target_need_no_worker(url, capfd):
+    with begin(url) as tx:
+        make_bus(url).publish_sync(RawEvent("order.paid", {}), tx=tx)
+    assert not await advises_worker(url, capfd)
+
+
+async def test_a_stopped_handler_needs_a_worker_beside_a_running_handler(url, capfd):
+    handled = []
+
+    async def send_receipt(event):
+        handled.append(event)
+
+    async def ship(event):
+        handled.append(event)
+
+    stopped = build_bus(url)
+    stopped.subscribe("order.paid", send_receipt, group="receipts")
+    running = build_bus(url)
+    running.subscribe("order.paid", ship, group="shipping")
+    async with running:
+        async with stopped:
+            await running.publish(RawEvent("order.paid", {}))
+            await eventually(lambda: len(handled) == 2)
+            assert not await advises_worker(url, capfd)
+        assert not await advises_worker(url, capfd)
+        await running.publish(RawEvent("order.paid", {}))
+        await eventually(lambda: len(handled) == 3)
+        assert await advises_worker(url, capfd)
+
+
+async def test_a_dead_row_needs_no_worker(url, capfd):
+    with begin(url) as tx:
+        build_bus(url).publish_sync(RawEvent("order.paid", {}), tx=tx)
+        tx.exec_driver_sql("UPDATE tidegate_outbox SET status = 'dead'")
+    assert not await advises_worker(url, capfd)
+
+
+async def test_a_row_for_a_running_handler_needs_no_worker(url, capfd):
+    def add_delayed_row():
+        with begin(url) as tx:
+            build_bus(url).publish_sync(RawEvent("order.paid", {}), tx=tx)
+            tx.exec_driver_sql(
+                "UPDATE tidegate_outbox SET status = 'delayed', due_at = '2999-01-01 00:00:00'"
+            )
+
+    handled = []
+    bus = build_bus(url)
+    bus.subscribe("order.paid", handled.append, group="receipts")
+    async with bus:
+        await bus.publish(RawEvent("order.paid", {}))
+        await eventually(lambda: handled)
+        await asyncio.to_thread(add_delayed_row)
+        assert not await advises_worker(url, capfd)
