@@ -114,6 +114,41 @@ async def test_trimming_waits_for_the_slowest_group(redis, caplog):
         await until(lambda: 100 <= redis.server.command("XLEN", STREAM) <= 200)
 
 
+def fill_stream(redis, entries):
+    script = "for n = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'frame', n) end"
+    redis.server.command("EVAL", script, 1, STREAM, entries)
+
+
+async def test_a_stream_at_the_default_limit_rarely_queries_its_groups(redis, caplog):
+    fill_stream(redis, 100_000)
+    redis.server.command("XGROUP", "CREATE", STREAM, "g", "$")
+    async with make_bus(redis) as bus:
+        for number in range(250):
+            await bus.publish(item(number))
+    statistics = redis.server.command("INFO", "commandstats").decode()
+    assert "cmdstat_xpending:calls=2," in statistics
+    assert 100_000 <= redis.server.command("XLEN", STREAM) <= 100_100
+    assert "exceeds max_len_approx" not in caplog.text
+
+
+async def test_a_small_limit_holds_for_large_events(redis):
+    async with make_bus(redis, max_len_approx=10) as bus:
+        for _ in range(15):
+            await bus.publish(item("x" * 10_000))
+            assert redis.server.command("XLEN", STREAM) <= 10
+
+
+async def test_a_slow_group_is_reported_soon_after_a_large_limit(redis, caplog):
+    fill_stream(redis, 20_099)
+    redis.server.command("XGROUP", "CREATE", STREAM, "g", 0)
+    async with make_bus(redis, max_len_approx=20_000) as bus:
+        await bus.publish(item(1))
+        assert "exceeds max_len_approx" not in caplog.text
+        await bus.publish(item(2))
+        assert "until the group 'g' catches up" in caplog.text
+    assert redis.server.command("XLEN", STREAM) == 20_101
+
+
 async def test_only_orphan_groups_are_swept(redis):
     settings = {"idle_group_retention": 0.2, "idle_group_sweep_interval": 0.1}
     with pytest.raises(InvalidConfig, match="three times block_timeout"):

@@ -2,6 +2,8 @@
 
 local ALL = 1000000000
 local MAX_TRIM = 100000
+-- Redis trims whole nodes, of up to this many entries.
+local NODE_SIZE = 100
 -- Owns the entries that a stopped consumer had read but not handled.
 local RELEASED = 'released'
 
@@ -83,12 +85,14 @@ end
 -- Returns the group that prevents trimming, or '' if entries were dropped with no group to read them.
 local function trim(stream, max_len)
   local excess = redis.call('XLEN', stream) - max_len
-  if max_len == 0 or excess <= 0 then return false end
+  -- A stream stays at its limit once it is there. Without slack, every publish would query every group.
+  -- More slack than a node would delay the report of a slow group.
+  local slack = math.min(max_len / 100, NODE_SIZE)
+  if max_len == 0 or excess <= slack then return false end
   local limit = math.min(excess, MAX_TRIM)
   local floor, slowest = first_needed(stream)
   if not floor then
     return redis.call('XTRIM', stream, 'MAXLEN', '~', max_len, 'LIMIT', limit) > 0 and ''
   end
-  -- Redis removes whole nodes of up to 100 entries.
-  return limit - redis.call('XTRIM', stream, 'MINID', '~', floor, 'LIMIT', limit) > 100 and slowest
+  return limit - redis.call('XTRIM', stream, 'MINID', '~', floor, 'LIMIT', limit) > NODE_SIZE and slowest
 end
