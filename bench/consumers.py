@@ -1,7 +1,7 @@
 """Redis Streams consumers and the relay to Redis, beside FastStream and bare scripts.
 
 Each case runs in a new process and drains a prefilled backlog. Handlers only count, except in
-the inbox benchmark, where each inserts a row.
+the inbox benchmark, where each inserts a row. One benchmark measures publishing instead.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from tidegate.events.sql import upgrade
 
 STREAM = "tidegate:events:order.placed"
 BATCH = 500
+DEFAULT_MAX_LEN = 100_000
 FILL = """
 for n = ARGV[1], ARGV[2] do
   local key = tostring(n % 1000)
@@ -80,7 +81,7 @@ class Case:
             "database": {"url": self.database_url},
             "inbox": {"mode": inbox},
             "transports": {
-                "redis_stream": {"enabled": True, "max_len_approx": 0},
+                "redis_stream": {"enabled": True},
                 "outbox": {
                     "enabled": outbox,
                     "sink": "redis_stream",
@@ -193,6 +194,22 @@ class Case:
             assert await pool.fetchval("SELECT count(*) FROM orders") == self.total
         await engine.dispose()
 
+    async def read_redis_cpu(self) -> float:
+        info = await self.redis.info("cpu")
+        return float(info["used_cpu_user"] + info["used_cpu_sys"])
+
+    async def publish(self, length: int, groups: int) -> None:
+        """Publish single events after `length` handled entries. The CPU time is Redis's."""
+        await self.redis.eval(FILL, 1, STREAM, 1, length, FRAME)
+        for number in range(groups):
+            await self.redis.xgroup_create(STREAM, f"g{number}", "$")
+        async with self.bus() as bus:
+            before = await self.read_redis_cpu()
+            for _ in range(self.total):
+                await bus.publish(RawEvent("order.placed", {"text": "x" * 189}))
+                self.count()
+            self.cpu = 1e6 * (await self.read_redis_cpu() - before) / self.total
+
     async def bare_relay(self) -> None:
         await self.fill_outbox()
         connection = await asyncpg.connect(self.database_url)
@@ -258,6 +275,17 @@ def _run_inbox(bare: str, options: Options) -> Report:
         return compare(options, {"Tidegate": "Tidegate", f"bare {bare}": bare}, scenarios, targets)
 
 
+def _run_publish(options: Options) -> Report:
+    def publish(groups: int, length: int) -> Figures:
+        rate, cpu, _ = _measure_alone(postgres, "publish", options.size(5000, 300), length, groups)
+        return {f"groups: {groups}, events/s": rate, f"groups: {groups}, µs of Redis": cpu}
+
+    sides = {"at the limit": DEFAULT_MAX_LEN, "below it": DEFAULT_MAX_LEN // 2}
+    scenarios = [partial(publish, groups) for groups in (1, 20)]
+    with postgres_server() as postgres:
+        return compare(options, sides, scenarios, {"groups: 20, µs of Redis": 1.3})
+
+
 _RATES = [
     ("faststream", 5000),
     ("bare_consumer", 50_000),
@@ -272,6 +300,7 @@ _BACKLOGS = [("tidegate", 10_000), ("tidegate", 1_000_000)]
 RATE = Benchmark("consumers_rate", "Redis Streams consumers", partial(_run, _RATES))
 RELAY = Benchmark("consumers_relay", "the outbox to Redis Streams", partial(_run, _RELAYS))
 MEMORY = Benchmark("consumers_memory", "a consumer's memory by backlog", partial(_run, _BACKLOGS))
+PUBLISH = Benchmark("consumers_publish", "publishing to a stream at its length limit", _run_publish)
 ASYNCPG = Benchmark(
     "inbox_asyncpg", "the transactional inbox beside bare asyncpg", partial(_run_inbox, "asyncpg")
 )
