@@ -179,6 +179,12 @@ class LeaseInbox(Middleware):
     ) -> dict[str, Claim]:
         store = self._store
         owner = (self.group, self.lock)
+        # Several ids share the cost of a transaction. A lone id needs no transaction.
+        is_alone = len(completed) + len(claimed) == 1 and not released and not reclaimed
+        if is_alone and self._database.dialect == "postgresql":
+            (event_id,) = completed or claimed
+            if await store.write_one(*owner, event_id, completed=bool(completed)):
+                return dict.fromkeys(claimed, "acquired")
         async with self._database.begin() as connection:
             if released:
                 await connection.run_sync(store.release, *owner, released)

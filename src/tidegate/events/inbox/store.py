@@ -1,7 +1,8 @@
-"""The SQL statements of the inbox. They run in the caller's transaction."""
+"""The SQL statements of the inbox. All but `write_one` run in the caller's transaction."""
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from typing import TYPE_CHECKING, Any, Final, Literal
 from uuid import uuid4
@@ -10,6 +11,8 @@ from zlib import crc32
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
+from tidegate.backends.postgres.session import Session
+from tidegate.backends.sql.database import TIMEOUT
 from tidegate.events.sql.tables import Tables
 
 if TYPE_CHECKING:
@@ -24,6 +27,17 @@ _MAX_LENGTH: Final = 128
 _CLEANUP_CHUNK: Final = 1000
 _RENEWALS_PER_LEASE: Final = 4
 ABANDONED_AFTER: Final = 20.0
+
+# This statement is prepared. An UPDATE could keep the plan for an empty table, but an upsert always
+# uses the primary key. With several ids, it could deadlock with a renewal.
+_WRITE_ONE: Final = """
+INSERT INTO {table} AS inbox (event_id, group_name, status, lock_id, expires_at)
+VALUES ($1, $2, $3, $4, statement_timestamp() + make_interval(secs => $5))
+ON CONFLICT (event_id, group_name) DO UPDATE
+SET status = excluded.status, expires_at = excluded.expires_at
+WHERE inbox.lock_id = excluded.lock_id AND inbox.status = 'processing'
+RETURNING 1
+"""
 
 
 def storable(name: str) -> str:
@@ -125,6 +139,28 @@ class InboxStore:
             return set()
         rows = connection.execute(self._read, parameters)
         return set(ids) - {event_id for event_id, _, owner in rows if owner == lock}
+
+    async def write_one(self, group: str, lock: str, event_id: str, *, completed: bool) -> bool:
+        """On PostgreSQL, commit a claim or a completion in one statement.
+
+        Return false, with nothing changed, if the event has another owner or is already completed.
+        """
+        table = self.database.engine.dialect.identifier_preparer.format_table(self.table)
+        status = "completed" if completed else "processing"
+        expires_in = 0.0 if completed else self.lease
+        row = (event_id, group, status, lock, expires_in)
+        try:
+            async with asyncio.timeout(TIMEOUT):
+                session = await Session.borrow(self.database)
+                try:
+                    written = await session.fetch(_WRITE_ONE.format(table=table), row, reuse=True)
+                except BaseException as error:
+                    await session.discard(error)
+                    raise
+                await session.release()
+        except Exception as error:
+            raise self.database.translate(error) from error
+        return bool(written)
 
     def complete_locked(
         self, connection: sa.Connection, group: str, lock: str, event_id: str
