@@ -122,6 +122,44 @@ async def test_a_tx_rolls_back_while_its_call_hangs(url, kind, caplog):
     assert "returned with" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("database_url", "endless"),
+    [
+        pytest.param("postgresql", "SELECT pg_sleep(100)", id="postgresql"),
+        pytest.param(
+            "mariadb",  # its SLEEP would notice the closed socket
+            "SELECT BENCHMARK(1000000000, SHA2('x', 512))",
+            id="mariadb",
+            marks=pytest.mark.backends,
+        ),
+    ],
+    indirect=["database_url"],
+)
+@pytest.mark.parametrize("through", ["session", "driver"])
+async def test_a_tx_rolls_back_while_its_statement_hangs(url, endless, through):
+    """A busy server does not notice a closed socket, and would keep the retry's locks."""
+    await sql(url, "CREATE TABLE effect (n INTEGER)")
+    bus = durable.make_bus(url)
+    hanging = threading.Event()
+
+    @bus.on("item", group="g", timeout=0.5, retry=Retry(attempts=20, cap=0.01))
+    def write(number, tx):
+        if hanging.is_set():
+            tx.execute(INSERT, {"n": number})
+            return
+        tx.execute(INSERT, {"n": FAILED})
+        hanging.set()
+        if through == "session":
+            tx.execute(sa.text(endless))
+        else:  # SQLAlchemy does not see this statement fail, so its pool ends no session
+            with tx.connection().connection.cursor() as cursor:
+                cursor.execute(endless)
+
+    async with bus:
+        await bus.publish(item(1))
+        assert await until(lambda: sql(url, "SELECT n FROM effect")) == [(1,)]
+
+
 @pytest.mark.backends
 async def test_mysql_allows_ten_idle_minutes_or_the_timeout(mariadb):
     bus = durable.make_bus(await create_tables(mariadb.create_database()))
