@@ -1,12 +1,14 @@
 """Every warning that a user of `Live` or the Django app can see is on the troubleshooting page.
 
 The page quotes a fragment of each message in a table's first column, with "…" for a value.
-A message that already says all that a row could say is listed in `SELF_EXPLANATORY` instead.
+A message that already says all that a row could say is listed in `SELF_EXPLANATORY` instead,
+and the report of an unexpected exception in `TRACEBACKS`.
 """
 
 import ast
 import re
 from functools import cache
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -60,141 +62,167 @@ BUILT_ELSEWHERE = {
         "loses its events when the process exits",
     ],
     "gateway/publish/side_effects.py": [
-        "and another refresh had caused it",
         "A poll or the opening of a stream at",
         "reconnects for ever",
     ],
 }
 
-# Fragments of messages that already say all that a row could say.
-SELF_EXPLANATORY = (
-    # Browser
-    "Found no block",
-    "New hx- attributes do nothing",
-    # Starting and serving
-    "no longer uses",
-    "no longer has Session._flushing",
-    "no longer marks the transactions of TestCase",
-    "does not provide the scope key",
-    "failed the socket detach self-check",
-    "Another process receives this database's events",
-    "Another gateway receives this outbox's events",
-    "To serve streams from several processes",
-    "is local to one process",
-    "Live updates need a real thread",
-    "This process did not run for",
-    "django-cors-headers does not allow",
-    "channels, and the limit is",
-    "Ignored the URL options",
-    "Ignored the options in PGOPTIONS or PGSERVICE",
-    "History stays in memory",
-    "This process pushes to its limit of",
-    "Streams are not limited",
-    "Live updates need a thread",
-    "Streams are refused, because this process is near its limit",
-    "the journal of an unfinished transaction",
-    "use only the engine's URL",
-    "are not relayed. If it has none",
-    "Kept Tidegate's tables",
-    "are from an earlier release. Run",
-    # Watched models
-    "can give different values the same name",
-    "Raw SQL wrote the watched table",
-    "without an event on every affected channel",
-    "read tables that nothing watches",
-    "the page follows none of their channels",
-    "makes the database write",
-    "through the database's ON DELETE action",
-    "carries only its primary key",
-    "A session that is not connected to",
-    # Pages and sessions
-    "changed only numbers or times in the session keys",
-    "and another refresh had caused it",
-    "A poll or the opening of a stream at",
-    "reconnects for ever",
-    "without a request, so the block is plain HTML",
-    "queued a message for its user",
-    "scripts changed the session keys",
-    # Live queries
-    "sends aliases as keys, unlike its Ninja route",
-    "returns a dict where its annotation names a collection",
-    "sends the default of",
-    # Runs
-    "a source has yielded a chunk of type",
-    "the event loop was blocked for",
-    "its answers will look complete",
-    "where a failed answer can look",
-    "the source of a run has not closed within",
-    "cannot inspect this Flask's contexts",
-    # Handlers
-    "while the relay could not renew its lease",
-    "cannot decode event …, and retries it in this process",
-    "has not returned for",
-    "exceeded their timeout are still running",
-    "returned with a SQLAlchemy transaction open",
-    "returned with uncommitted writes",
-    "overrides publish, so the relay cannot repair it",
-    "is never used",
-    "so the sink is ignored",
-    "loses its events when the process exits",
-    "is now a dead row: handler",
-    "seems to replace it",
-    "reaches only one of them",
-    # Outbox and database
-    "Events have waited in the outbox of",
-    "A test notification did not arrive on listen_url",
-    "lost its lease and registers again",
-    "Tidegate cannot run its Python child process",
-    "This process forked while Tidegate was using",
-    "is new or was emptied",
-    "has lost events that it had accepted",
-    "older than the outbox's journal",
-    "has lost events that the outbox no longer has",
-    "the broker lost acknowledged events",
-    "too many channels to watch them all",
-    # Broker and streams
-    "migrating the history file",
-    "has maxmemory-policy",
-    "idempotency keys fill half of max_history_bytes",
-    "in-memory history reached max_history_bytes",
-    "authorize failed",
-    "authorize must return a Grant or None",
-    "this Gateway has no authorization",
-    "was already closed by other code",
-    # These name what failed, and add the error or its traceback.
-    "The watched models could not be checked",
-    "Could not check whether the tables of",
-    "Could not find the models of",
-    "the generator of … failed",
-    "cannot close the source of a run",
-    "the error sink failed on",
-    "is waiting:",
-    "could not be subscribed",
-    "cannot fetch keys from access.jwks_url",
-    "the request to access.webhook failed",
-    "cannot fetch the snapshot",
-    "fetching the snapshot timed out",
-    "cannot deliver the snapshot",
-    "failed, retrying",
-    "Cannot catch up after sleeping",
-    "Waiting up to",
-    "Outbox rows are waiting for",
-    "A stream failed",
-    "a stream failed",
-    "stream … failed",
-    "a stream's background task failed",
-    "an end callback of stream",
-    "node …: the … failed",
-    "cannot read the event streams",
-    "housekeeping failed",
-    "completing a job failed",
-    "cleanup failed",
-    "jobs failed",
-    "delivering an event failed",
-    "has not ended within",
-    "A dispatcher's worker failed",
-    "the metrics recorder failed",
-)
+CLIENT = "js/src"  # stands for a module below
+
+# By module, a fragment of each message that gives its cause, and the fix if any is needed.
+SELF_EXPLANATORY = {
+    CLIENT: ["Found no block", "New hx- attributes do nothing"],
+    "_internal/forking.py": ["This process forked while Tidegate was using"],
+    "_internal/private_names.py": ["no longer uses"],
+    "_internal/server_processes.py": ["is local to one process"],
+    "backends/cleanup/handlers.py": [
+        "returned with a SQLAlchemy transaction open",
+        "returned with uncommitted writes",
+    ],
+    "backends/postgres/listener.py": ["A test notification did not arrive on listen_url"],
+    "backends/redis/client.py": ["Ignored the URL options"],
+    "backends/sql/database.py": ["Ignored the URL options"],
+    "backends/sql/drivers.py": ["Ignored the options in PGOPTIONS or PGSERVICE"],
+    "backends/sql/sqlite_watcher.py": ["Tidegate cannot run its Python child process"],
+    "capture/django/recording.py": ["no longer marks the transactions of TestCase"],
+    "capture/misses.py": ["without an event on every affected channel"],
+    "capture/models.py": ["carries only its primary key"],
+    "capture/raw_sql.py": ["Raw SQL wrote the watched table"],
+    "capture/sqlalchemy/warnings.py": [
+        "can give different values the same name",
+        "makes the database write",
+    ],
+    "capture/unwatched.py": [
+        "read tables that nothing watches",
+        "the page follows none of their channels",
+    ],
+    "channel/budget.py": ["in-memory history reached max_history_bytes"],
+    "django/cors.py": ["django-cors-headers does not allow"],
+    "django/schema.py": ["Kept Tidegate's tables"],
+    "django/service.py": [
+        "To serve streams from several processes",
+        "are not relayed. If it has none",
+        "through the database's ON DELETE action",
+    ],
+    "events/bus.py": [
+        "is never used",
+        "so the sink is ignored",
+        "loses its events when the process exits",
+    ],
+    "events/consume/handler_health.py": ["has not returned for"],
+    "events/consume/runner.py": ["exceeded their timeout are still running"],
+    "events/consume/subscriptions.py": ["reaches only one of them"],
+    "events/outbox/backlog_check.py": ["Events have waited in the outbox of"],
+    "events/outbox/handlers/registry.py": ["seems to replace it"],
+    "events/outbox/handlers/worker.py": [
+        "while the relay could not renew its lease",
+        "is now a dead row: handler",
+        "cannot decode event …, and retries it in this process",
+    ],
+    "events/outbox/relay/checkpoint_sender.py": [
+        "has lost events that it had accepted",
+        "older than the outbox's journal",
+        "has lost events that the outbox no longer has",
+        "was emptied. Its clients resync",
+        "was emptied. Its events are not sent again",
+    ],
+    "events/outbox/relay/lease.py": ["lost its lease and registers again"],
+    "events/outbox/relay/legacy.py": ["are from an earlier release. Run"],
+    "events/outbox/relay/relay.py": [
+        "Another gateway receives this outbox's events",
+        "overrides publish, so the relay cannot repair it",
+    ],
+    "events/outbox/sessions.py": ["no longer has Session._flushing"],
+    "gateway/access/access.py": [
+        "this Gateway has no authorization",
+        "authorize must return a Grant or None",
+    ],
+    "gateway/brokers/memory.py": ["idempotency keys fill half of max_history_bytes"],
+    "gateway/brokers/redis/broker.py": ["has maxmemory-policy"],
+    "gateway/brokers/sqlite/schema.py": ["migrating the history file"],
+    "gateway/node/losses.py": [
+        "too many channels to watch them all",
+        "the broker lost acknowledged events",
+    ],
+    "gateway/publish/side_effects.py": [
+        "and another refresh had caused it",
+        "A poll or the opening of a stream at",
+        "reconnects for ever",
+    ],
+    "integrations/common.py": ["a source has yielded a chunk of type"],
+    "live/brokers/history_file.py": ["History stays in memory"],
+    "live/engines.py": ["use only the engine's URL"],
+    "live/outbox.py": ["A session that is not connected to"],
+    "live/pages/refresh_warnings.py": [
+        "without a request, so the block is plain HTML",
+        "queued a message for its user",
+    ],
+    "live/pages/session_changes.py": [
+        "scripts changed the session keys",
+        "changed only numbers or times in the session keys",
+    ],
+    "live/runtime.py": ["This process did not run for"],
+    "live/streams/grants.py": ["channels, and the limit is"],
+    "live/wsgi/push/answers.py": ["its answers will look complete"],
+    "live/wsgi/push/capacity.py": [
+        "Streams are not limited",
+        "This process pushes to its limit of",
+    ],
+    "live/wsgi/request_context.py": ["cannot inspect this Flask's contexts"],
+    "queries/serialization/annotation_filter/filtering.py": [
+        "returns a dict where its annotation names a collection",
+        "sends the default of",
+    ],
+    "queries/serialization/validation.py": ["sends aliases as keys, unlike its Ninja route"],
+    "runs/body.py": ["where a failed answer can look"],
+    "runs/runs.py": ["the event loop was blocked for"],
+    "runs/sources.py": ["the source of a run has not closed within"],
+    "stream/_uvicorn/self_check.py": ["failed the socket detach self-check"],
+    "stream/dependencies.py": ["does not provide the scope key"],
+    "stream/descriptors.py": ["Streams are refused, because this process is near its limit"],
+    "stream/engine/connection.py": ["was already closed by other code"],
+}
+
+# By module, the whole messages that only introduce the traceback of an unexpected exception.
+TRACEBACKS = {
+    "capture/reads.py": ["Could not find the models of …."],
+    "capture/unwatched.py": ["Could not check whether the tables of … are watched."],
+    "events/consume/dispatch.py": ["A dispatcher's worker failed."],
+    "events/consume/reporting.py": ["the error sink failed on … …"],
+    "events/consume/subscriptions.py": ["… could not be subscribed"],
+    "events/middleware/metrics.py": [
+        "the metrics recorder failed; further failures are not logged"
+    ],
+    "gateway/brokers/sqlite/thread.py": [
+        "completing a job failed",
+        "…: cleanup failed",
+        "…: … jobs failed",
+        "delivering an event failed",
+    ],
+    "gateway/http/admin_routes.py": ["cannot read the event streams"],
+    "gateway/node/node.py": ["node …: the … failed", "node …: housekeeping failed"],
+    "gateway/node/reader.py": ["channel …: cannot deliver the snapshot"],
+    "live/wsgi/push/opening.py": ["A stream failed"],
+    "runs/producer.py": ["the generator of … failed"],
+    "runs/sources.py": ["cannot close the source of a run"],
+    "stream/asgi_writer.py": ["stream … failed"],
+    "stream/engine/connection.py": ["an end callback of stream … failed"],
+    "stream/engine/engine.py": ["a stream failed", "a stream's background task failed"],
+    "stream/pipe.py": ["A stream failed"],
+}
+
+# The page's fragments that stand for several messages, with their number. Any other fragment
+# stands for one message, so that a new message cannot pass by containing the same words.
+SHARED_FRAGMENTS = {
+    "Live updates are not running": 2,
+    "can give the same name": 2,
+    "sends unfiltered values": 2,
+    "on_end of": 3,
+    "is unreadable and was marked dead": 2,
+    "so its history starts again": 4,
+    "; reconnecting": 2,
+    "cannot fetch the snapshot": 2,
+}
 
 LOG_METHODS = {"warning", "error", "exception", "critical", "log"}
 PLACEHOLDER = re.compile(r"%[.\d]*[sdrafg]")
@@ -210,8 +238,11 @@ def list_fragments():
     return [fragment for cell in cells for fragment in re.findall(r"`([^`]+)`", cell)]
 
 
-def is_documented(message):
-    return any(fragment in message for fragment in (*list_fragments(), *SELF_EXPLANATORY))
+def is_documented(message, module):
+    if message in TRACEBACKS.get(module, ()):
+        return True
+    fragments = [*list_fragments(), *SELF_EXPLANATORY.get(module, ())]
+    return any(fragment in message for fragment in fragments)
 
 
 @cache
@@ -296,33 +327,71 @@ def read_client():
     return "\n".join(path.read_text(encoding="utf-8") for path in paths)
 
 
-def test_each_logged_warning_is_on_the_page():
-    missing = []
-    for module, tree in parse_modules().items():
-        if module.startswith(OUT_OF_SCOPE):
-            continue
-        for message in find_warnings(tree, LOG_HELPERS.get(module)):
-            if module in BUILT_ELSEWHERE and not has_words(message):
-                missing += [text for text in BUILT_ELSEWHERE[module] if not is_documented(text)]
-            elif not is_documented(message):
-                missing.append(f"{module}: {message}")
-    assert missing == [], f"Add these messages to {PAGE.name} with a fix, or to SELF_EXPLANATORY."
-
-
-def test_each_console_message_is_on_the_page():
+def list_console_messages():
     client = read_client()
     messages = [text for _, text in CONSOLE_CALL.findall(client)]
     messages.remove("Tidegate: ${message}")  # the call inside warnOnce
     codes = re.findall(r'(?:TidegateError\(|wrapError\(\w+, )"(\w+_failed)"', client)
     assert messages
     assert codes
-    assert [text for text in messages + codes if not is_documented(text)] == []
+    return messages + codes
 
 
-def test_quoted_and_exempt_messages_exist():
+@cache
+def collect_warnings():
+    """Return each message of the log and the console as a pair of its module and its text."""
+    warnings = {(CLIENT, message) for message in list_console_messages()}
+    for module, tree in parse_modules().items():
+        if module.startswith(OUT_OF_SCOPE):
+            continue
+        for message in find_warnings(tree, LOG_HELPERS.get(module)):
+            if has_words(message) or module not in BUILT_ELSEWHERE:
+                warnings.add((module, message))
+        warnings.update((module, text) for text in BUILT_ELSEWHERE.get(module, ()))
+    return frozenset(warnings)
+
+
+def find_problems(warnings):
+    problems = [
+        f"Add this message of {module} to {PAGE.name}, or to SELF_EXPLANATORY: {message}"
+        for module, message in sorted(warnings)
+        if not is_documented(message, module)
+    ]
+    for fragment in list_fragments():
+        matches = [message for _, message in warnings if fragment in message]
+        # The page also quotes errors, which are only a value in a warning.
+        if matches and len(matches) != SHARED_FRAGMENTS.get(fragment, 1):
+            problems.append(f"If the row {fragment!r} fits {matches}, update SHARED_FRAGMENTS.")
+    for module, fragments in SELF_EXPLANATORY.items():
+        messages = [message for source, message in warnings if source == module]
+        for fragment in fragments:
+            matches = [message for message in messages if fragment in message]
+            if len(matches) != 1:
+                problems.append(f"{fragment!r} must exempt one message of {module}, not {matches}.")
+    return problems
+
+
+def logs_traceback(call):
+    if ast.unparse(call.func).endswith(".exception"):
+        return True
+    return any(keyword.arg == "exc_info" for keyword in call.keywords)
+
+
+def test_each_warning_is_on_the_page():
+    assert find_problems(collect_warnings()) == []
+
+
+def test_messages_that_are_exempt_for_their_traceback_log_one():
+    for module, messages in TRACEBACKS.items():
+        calls = [node for node in ast.walk(parse_modules()[module]) if isinstance(node, ast.Call)]
+        with_traceback = {read_message(call, {}) for call in calls if logs_traceback(call)}
+        assert set(messages) <= with_traceback, module
+
+
+def test_quoted_messages_exist():
     texts = [read_text(node) for tree in parse_modules().values() for node in ast.walk(tree)]
     source = "\n".join([*filter(None, texts), read_client()])
-    fragments = [*list_fragments(), *SELF_EXPLANATORY]
+    fragments = chain(list_fragments(), *BUILT_ELSEWHERE.values())
     assert [fragment for fragment in fragments if fragment not in source] == []
 
 
@@ -350,4 +419,22 @@ def test_the_listed_modules_exist():
 def test_a_new_warning_is_noticed(source):
     (message,) = find_warnings(ast.parse(source), helper="_warn")
     assert "The moon … is full" in message
-    assert not is_documented(message)
+    assert not is_documented(message, "events/bus.py")
+
+
+@pytest.mark.parametrize(
+    ("module", "message"),
+    [
+        ("events/bus.py", "Invoice cleanup failed, and rows were lost"),
+        ("gateway/brokers/sqlite/thread.py", "…: cleanup failed, and rows were lost"),
+        ("live/service.py", "a stream failed"),
+        ("live/service.py", "The invoice is never used"),
+        ("events/bus.py", "The invoice is never used"),
+        ("events/bus.py", "The invoice cannot be read"),
+        ("events/bus.py", "An invoice was lost; reconnecting"),
+        (CLIENT, "The invoice is never used"),
+    ],
+)
+def test_a_new_warning_with_the_words_of_another_is_noticed(module, message):
+    problems = find_problems(collect_warnings() | {(module, message)})
+    assert any(message in problem for problem in problems)
