@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import logging
-import math
 import os
 import sys
 import time
 from typing import TYPE_CHECKING, Final
 
-from tidegate._internal.clock import monotonic
+from tidegate._internal.throttle import Throttle
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -126,12 +125,11 @@ class RefusalWarning:
     """Tells the operator that streams are refused for lack of descriptors."""
 
     def __init__(self) -> None:
-        self._warn_at = -math.inf
+        self._warnings = Throttle(_WARNING_SECONDS)
 
     def log(self) -> None:
         """Log the warning, at most once a minute."""
-        if monotonic() >= self._warn_at:
-            self._warn_at = monotonic() + _WARNING_SECONDS
+        if self._warnings.allow():
             _log.warning(
                 "Streams are refused, because this process is near its limit of %s open files. "
                 "Each stream needs one. Raise the limit with ulimit -n or systemd's LimitNOFILE.",

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.health import Problems, RecentError
+from tidegate._internal.throttle import Throttle
 from tidegate.errors import DatabaseUnavailable, InboxInProgress, TidegateError
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ class HandlerHealth:
         self._limit = timeout + _STUCK_SECONDS
         self._own = RecentError()
         self._inbox = RecentError()
-        self._warn_at = 0.0
+        self._warnings = Throttle(_WARNING_INTERVAL)
 
     def start_call(self, call: object, envelope: Envelope) -> None:
         """Watch a call, which any hashable object identifies, until `end_call`."""
@@ -51,8 +52,7 @@ class HandlerHealth:
         """Record why the subscription is waiting, and log it at most twice a minute."""
         if not isinstance(error, InboxInProgress):  # another process is handling the event
             (self._inbox if isinstance(error, InboxUnavailable) else self._own).record(error)
-        if monotonic() >= self._warn_at:
-            self._warn_at = monotonic() + _WARNING_INTERVAL
+        if self._warnings.allow():
             trace = None if isinstance(error, TidegateError) else error
             _LOG.warning("Handler %s is waiting: %s", self._name, error, exc_info=trace)
 

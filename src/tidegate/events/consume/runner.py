@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
-from tidegate._internal.clock import monotonic
+from tidegate._internal.throttle import Throttle
 from tidegate.backends.cleanup.flask_contexts import CallContext, CallContexts, find_g
 from tidegate.backends.cleanup.handlers import HandlerCleanup
 from tidegate.events.consume.threads import DaemonThreads
@@ -46,7 +46,7 @@ class ThreadRunner:
         self._cleanup = HandlerCleanup(name, warn=warn)
         self._max_threads = max(_MIN_THREADS, _THREADS_PER_CALL * concurrency)
         self._free_threads = asyncio.Semaphore(self._max_threads)
-        self._warn_at = 0.0
+        self._warnings = Throttle(_WARNING_INTERVAL)
 
     def run(self, call: Callable[[], Any], limit: TimeLimit | None) -> Awaitable[Any]:
         """Run ``call``. With a ``limit``, it must reach the handler through `call_handler`."""
@@ -69,8 +69,7 @@ class ThreadRunner:
         return self._run_with_limit(call, limit)
 
     async def _run_with_limit(self, call: Callable[[], Any], limit: TimeLimit) -> Any:
-        if self._free_threads.locked() and monotonic() >= self._warn_at:
-            self._warn_at = monotonic() + _WARNING_INTERVAL
+        if self._free_threads.locked() and self._warnings.allow():
             _LOG.warning(
                 "Handler %s is waiting for one of its %d threads, because calls that exceeded "
                 "their timeout are still running. Give its network calls their own timeouts.",

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from tidegate._internal.clock import monotonic
 from tidegate._internal.health import Health, Problems
 from tidegate._internal.tasks import on_the_second, wait_for_event
+from tidegate._internal.throttle import Throttle
 from tidegate.backends.postgres.listener import NotifySubscription
 from tidegate.errors import DatabaseUnavailable
 from tidegate.events.consume.dispatch import finish
@@ -82,7 +83,7 @@ class HandlerQueue:
         self._isolation = asyncio.Semaphore()  # shared by all workers; see `Worker`
         self._wakeup = asyncio.Event()
         self._maintain_at = 0.0  # when `_maintain` is due again
-        self._warn_at = 0.0  # no warning about unclaimed events before this time
+        self._warnings = Throttle(_WARNING_INTERVAL)  # about unclaimed events
 
     def add(self, target: str, spec: SubscriptionSpec, deliver: Deliver) -> Worker:
         """Add a subscription."""
@@ -140,8 +141,7 @@ class HandlerQueue:
         self._wake_owners(batch.added)
         # Subscribing to dead letters is optional, so an unclaimed letter needs no warning.
         types = {name for name in batch.unclaimed if not name.startswith(DLQ_PREFIX)}
-        if types and monotonic() >= self._warn_at:
-            self._warn_at = monotonic() + _WARNING_INTERVAL
+        if types and self._warnings.allow():
             _LOG.warning(
                 "No handler is registered for %s on %s. The events are kept for unclaimed_ttl; "
                 "see `tidegate outbox list --status unclaimed`. A bus with relay=False runs no "

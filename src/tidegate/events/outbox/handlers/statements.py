@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
 
-from tidegate.backends.sql.database import TIMEOUT
+from tidegate.events.outbox.database import LONG_IDLE_LIMIT
 from tidegate.events.outbox.writer import EVENT_COLUMNS
 
 if TYPE_CHECKING:
@@ -75,8 +75,8 @@ class Statements:
     def _build_lock(self) -> sa.Executable:
         lock = sa.select(self._handler.c.id).where(self._is_lock).with_for_update()
         if self._is_postgres:  # a frozen process must not keep it
-            limit = "idle_in_transaction_session_timeout", f"{TIMEOUT:.0f}s", True
-            return lock.add_columns(sa.func.set_config(*limit))
+            for name, value in LONG_IDLE_LIMIT.items():
+                lock = lock.add_columns(sa.func.set_config(name, value, True))
         return lock
 
     def _build_advance(self) -> sa.Update:

@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.health import describe_problem
+from tidegate._internal.throttle import Throttle
 from tidegate.backends.redis.client import RedisUrl
 from tidegate.backends.redis.limits import SAFE_BYTES
 from tidegate.checkpoints import Append, Checkpoint
@@ -80,7 +81,7 @@ class RedisStreamTransport(GroupTransport[RedisStreamSubscription]):
         self._config = config
         self._watcher = StreamWatcher(self._store)
         self._maintenance: asyncio.Task[None] | None = None
-        self._warn_at = 0.0
+        self._warnings = Throttle(_WARNING_INTERVAL)
 
     @classmethod
     def from_config(cls, config: EventsConfig) -> Self:
@@ -261,8 +262,7 @@ class RedisStreamTransport(GroupTransport[RedisStreamSubscription]):
         # ``group`` names the group that prevents the trim. It is empty if entries were trimmed with
         # no group to read them, and ``None`` if there is nothing to report.
         (self._over_limit.add if group else self._over_limit.discard)(stream)
-        if group is not None and monotonic() >= self._warn_at:
-            self._warn_at = monotonic() + _WARNING_INTERVAL
+        if group is not None and self._warnings.allow():
             effect = (
                 f"It cannot be trimmed until the group {group.decode(errors='replace')!a} "
                 "catches up. Run its workers, or remove it with XGROUP DESTROY."
