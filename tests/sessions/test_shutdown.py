@@ -204,3 +204,16 @@ async def test_a_signal_that_would_kill_the_process_waits_for_the_answer(termina
         await client.read()
         await eventually(lambda: saved_at_kill)
     assert saved_at_kill == [True]
+
+
+@pytest.mark.parametrize(("path", "is_soon"), [("/session/chat/events", True), ("/session", False)])
+async def test_only_an_interrupted_publish_is_told_to_retry_soon(path, is_soon):
+    async with Sessions(allow_unauthenticated=True) as sessions:
+        sessions.create("chat")
+        exchange = Exchange(path=path, method="POST")
+        await exchange.receive()  # so that the body never arrives
+        task = exchange.start(sessions)
+        await eventually(lambda: sessions.drain.open_streams)
+    await task
+    assert exchange.status == 503
+    assert (exchange.headers["retry-after"] == "1") == is_soon

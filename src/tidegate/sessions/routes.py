@@ -33,6 +33,7 @@ from tidegate.stream.requests import (
     GRANT,
     BadInput,
     BodyError,
+    BodyInterrupted,
     body_error_response,
     is_raw_format,
     read_body,
@@ -44,6 +45,7 @@ from tidegate.stream.responses import (
     json_errors,
     json_response,
     retry_after,
+    shorten_retry,
 )
 
 if TYPE_CHECKING:
@@ -248,7 +250,10 @@ class SessionRoutes:
     async def _publish(self, request: Request) -> Response:
         client_id = parse_client_id(request.headers.get("tidegate-client-id"))
         session = self._session(request)
-        items = parse_publish(await self._body(request))
+        try:
+            items = parse_publish(await self._body(request))
+        except BodyInterrupted as error:
+            return shorten_retry(body_error_response(error))
         self._sessions.touch(session)
         last_event_id = await publish_all(session.channel, items, client_id)
         if last_event_id is None:
