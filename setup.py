@@ -5,8 +5,8 @@ import sysconfig
 
 from setuptools import Extension, setup
 
-# The stable ABI of CPython 3.11: one wheel for a platform serves all that came after it, but for
-# those without the interpreter's lock, which have no stable ABI yet and do with Python.
+# With the stable ABI of CPython 3.11, one wheel per platform serves all later versions.
+# Free-threaded builds have no stable ABI yet, so they use the Python fallback.
 COMPILED = sys.platform == "linux" and not sysconfig.get_config_var("Py_GIL_DISABLED")
 
 setup(

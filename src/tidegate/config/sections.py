@@ -67,7 +67,7 @@ class ServerConfig(Section, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     event_ring_size: Annotated[int, integer(0)] = 8000
     """Events that each session keeps for replay. A warning caps it at 1,000,000."""
     max_sessions: Annotated[int, integer(1)] = 1000
-    """The maximum number of concurrent sessions."""
+    """The maximum number of sessions. At the limit, unused closed sessions make room."""
     idle_seconds: Annotated[float, duration()] = 1800.0
     """An unused session closes after this time."""
     drain_seconds: Annotated[float | None, duration(zero=True)] = None
