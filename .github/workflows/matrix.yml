@@ -11,13 +11,17 @@ permissions:
 
 jobs:
   matrix:
-    name: make test-matrix
+    name: make ${{ matrix.target }}
     runs-on: ubuntu-24.04
     # scripts/bootstrap.sh installs the servers and browsers from Debian. Ubuntu's are snaps.
     container:
       image: python:3.11-bookworm
       options: --init --shm-size=2g
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test-matrix, test-minimum, cover]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -29,4 +33,4 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: make test-matrix
+      - run: make ${{ matrix.target }}

@@ -8,12 +8,15 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+
   matrix:
     uses: ./.github/workflows/matrix.yml
 
   packages:
     name: Source distribution and npm package
-    needs: matrix
+    needs: [test, matrix]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
@@ -38,7 +41,7 @@ jobs:
 
   wheels:
     name: Wheels on ${{ matrix.runner }}
-    needs: matrix
+    needs: [test, matrix]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     strategy:
@@ -61,7 +64,7 @@ jobs:
 
   pure-wheel:
     name: Wheel without the C extension
-    needs: matrix
+    needs: [test, matrix]
     runs-on: macos-15 # setup.py compiles it only on Linux
     timeout-minutes: 15
     steps:
