@@ -21,6 +21,7 @@ def replay(channel):
 
 def test_a_busy_channel_does_not_erase_a_quiet_one(caplog):
     budget = MemoryBudget(100_000)
+    assert budget.max_bytes == 100_000
     quiet, busy = Channel(budget=budget), Channel(budget=budget)
     publish(quiet, 3)
     publish(busy, 200)

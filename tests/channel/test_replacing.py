@@ -46,3 +46,28 @@ def test_the_owner_learns_of_the_close_and_the_last_reader():
     assert channel._has_late_readers()
     fork.abort()
     assert not channel._has_late_readers()
+
+
+async def test_the_owner_closes_with_one_final_event_and_learns_of_one_drop():
+    channel = Channel()
+    reader = channel.subscribe()
+    drops = []
+    channel._on_drop = lambda: drops.append(channel.closed)
+    channel.publish_threadsafe("row", 1)
+    for reason in "completed", "deleted":
+        channel._close_with("session_closed", reason, keep_history=False)
+    for row in 2, 3:  # from a thread that has already seen the channel open
+        channel._handoff.put(("row", row, None, None))
+    channel._catch_up()
+    assert [event.data async for event in reader] == [1, "completed"]
+    assert drops == [True]
+
+
+async def test_only_the_frames_of_http_streams_count_as_unsent():
+    channel = Channel()
+    async with channel.subscribe(), channel.subscribe() as stream:
+        stream.allow_bursts()
+        channel.publish("row")
+        assert channel._has_unsent_frames()
+        stream.take()
+        assert not channel._has_unsent_frames()
