@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import TYPE_CHECKING
 
 from bench.baseline import measure_streams
 from bench.centrifugo.clients import Resume, measure_resume
-from bench.centrifugo.outbox import measure_other_keys, measure_outbox
+from bench.centrifugo.outbox import (
+    measure_after_silence,
+    measure_notified,
+    measure_other_keys,
+    measure_outbox,
+    measure_polled,
+)
 from bench.centrifugo.servers import build_jwt_settings, on_client_core, prepare, serve
 from bench.harness import Benchmark, Figures, Options, Report, compare, read_cpu_seconds
 from bench.publish import publish
 from tests.support.databases import postgres_server
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 _SIDES = {"Tidegate": "tidegate", "Centrifugo": "centrifugo"}
 _BROKERS = ("redis", "memory")
@@ -98,6 +108,12 @@ def _run_outbox(setup: str, options: Options) -> Report:
         return compare(options, _SIDES | {"Tidegate": setup}, [scenario], targets)
 
 
+def _run_delays(cases: list[Callable[..., Figures]], options: Options) -> Report:
+    with on_client_core(), postgres_server(durable=True) as postgres:
+        scenarios = [partial(measure, postgres, options) for measure in cases]
+        return compare(options, _SIDES | {"Tidegate": "tidegate with defaults"}, scenarios, {})
+
+
 def _run_hot_key(options: Options) -> Report:
     sides = {"beside a busy key": options.size(6000, 200), "alone": 0}
     with on_client_core(), postgres_server(durable=True) as postgres:
@@ -112,12 +128,22 @@ FANOUT = Benchmark("centrifugo_fanout", "CPU per delivery and memory per stream"
 RESUME = Benchmark("centrifugo_resume", "CPU to resume a client, also with a JWT", _run_resume)
 OUTBOX = Benchmark(
     "centrifugo_outbox_tuned",
-    "commit to client on Redis, batch_size 1000 and no kept rows",
+    "outbox to clients on Redis, batch_size 1000 and no kept rows",
     partial(_run_outbox, "tidegate"),
 )
 DEFAULTS = Benchmark(
     "centrifugo_outbox_defaults",
-    "commit to client on Redis, Tidegate's default settings",
+    "outbox to clients on Redis, Tidegate's default settings",
     partial(_run_outbox, "tidegate with defaults"),
+)
+DELAY = Benchmark(
+    "centrifugo_delay",
+    "commit to client, with a NOTIFY for each server and with none",
+    partial(_run_delays, [measure_notified, measure_polled]),
+)
+SILENCE = Benchmark(
+    "centrifugo_silence",
+    "commit to client after 11 s of silence, without a NOTIFY",
+    partial(_run_delays, [measure_after_silence]),
 )
 HOT_KEY = Benchmark("outbox_hot_key", "other channels beside one busy key, on Redis", _run_hot_key)

@@ -1,7 +1,8 @@
 """From a PostgreSQL transaction (fsync on) through Redis to SSE clients with a channel each.
 
 Both servers use history and an idempotency key per event. The application has a plain psycopg
-connection, on which Tidegate sends no NOTIFY, so its relay polls.
+connection, and sends a NOTIFY either to both servers or to neither. Centrifugo's is part of the
+INSERT, as a trigger's would be. Tidegate's follows the commit, as its manual recommends.
 """
 
 from __future__ import annotations
@@ -46,10 +47,10 @@ CREATE TABLE outbox (id bigserial PRIMARY KEY, partition int, method text, paylo
 CREATE INDEX ON outbox (partition, id)
 """
 _SESSIONS = "SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid()"
-_INSERT = """
-INSERT INTO outbox (partition, method, payload) VALUES (%s, 'publish', %s)
-RETURNING pg_notify('outbox', partition::text)
-"""
+_INSERT = "INSERT INTO outbox (partition, method, payload) VALUES (%s, 'publish', %s)"
+_INSERT_AND_NOTIFY = f"{_INSERT} RETURNING pg_notify('outbox', partition::text)"
+_CENTRIFUGO_POLL = 0.3  # its default
+_SILENCE = 11  # Tidegate polls quickly for 10 s after a row, and then once a second
 
 
 @event("load.tick", key="channel", channel="load:{channel}")
@@ -62,9 +63,16 @@ class Application:
     """Writes to the outbox of Tidegate, or of Centrifugo if there is no `bus`."""
 
     def __init__(
-        self, tx: psycopg.Connection[Any], bus: EventBus | None, clients: Clients, channels: int
+        self,
+        tx: psycopg.Connection[Any],
+        bus: EventBus | None,
+        clients: Clients,
+        channels: int,
+        *,
+        notify: bool,
     ) -> None:
         self.tx, self.bus, self.clients = tx, bus, clients
+        self.notify = notify
         self.streams = [Stream(f"load:{n}") for n in range(channels)]
         self.pids: dict[int, str] = {}  # the names of the processes to measure
         self.cpu: dict[str, float] = {}  # each program's seconds in the last drain
@@ -83,7 +91,15 @@ class Application:
         else:
             data = {"channel": number, "text": text}
             payload = {"channel": channel, "data": data, "idempotency_key": uuid.uuid4().hex}
-            self.tx.execute(_INSERT, (number % _PARTITIONS, json.dumps(payload)))
+            insert = _INSERT_AND_NOTIFY if self.notify else _INSERT
+            self.tx.execute(insert, (number % _PARTITIONS, json.dumps(payload)))
+
+    def commit_events(self) -> None:
+        self.tx.commit()
+        if self.bus and self.notify:
+            self.tx.autocommit = True
+            self.tx.execute("NOTIFY tidegate_outbox")
+            self.tx.autocommit = False
 
     def transact(self, number: int | None) -> tuple[float, float]:
         """Insert a row and publish. Return the transaction's ms, and the ms from its COMMIT."""
@@ -93,7 +109,10 @@ class Application:
         if number is not None:
             self.publish(number)
         committing = time.monotonic()
-        self.tx.commit()
+        if number is None:
+            self.tx.commit()
+        else:
+            self.commit_events()
         committed = time.monotonic()
         if number is not None:
             self.clients.wait([self.streams[number]], self.has_all)
@@ -109,7 +128,7 @@ class Application:
         self.write_backlog([*[0] * behind, *numbers])
         pids = self.pids | {pid: "PostgreSQL" for (pid,) in self.tx.execute(_SESSIONS)}
         before = _read_cpu(pids)
-        self.tx.commit()
+        self.commit_events()
         released, own = time.monotonic(), time.process_time()
         self.clients.wait(self.streams, self.has_all)
         self.cpu = defaultdict(float, clients=time.process_time() - own)
@@ -127,7 +146,9 @@ def _read_cpu(pids: Iterable[int]) -> dict[int, float]:
 
 
 @contextmanager
-def _start(postgres: DatabaseServer, setup: str, channels: int) -> Iterator[Application]:
+def _start(
+    postgres: DatabaseServer, setup: str, channels: int, *, notify: bool
+) -> Iterator[Application]:
     url, name, bus = postgres.create_database(), setup.split(maxsplit=1)[0], None
     settings: Any
     with psycopg.connect(url, options="-c statement_timeout=60s") as tx:
@@ -144,12 +165,12 @@ def _start(postgres: DatabaseServer, setup: str, channels: int) -> Iterator[Appl
                 "outbox_table_name": "outbox",
                 "num_partitions": _PARTITIONS,
                 "partition_select_limit": 1000,
-                "partition_notification_channel": "outbox",
+                "partition_notification_channel": "outbox" if notify else "",
             }
             kind = {"name": "outbox", "enabled": True, "type": "postgresql"}
             settings = {"consumers": [kind | {"postgresql": consumer}]}
         with serve(name, "redis", settings, history=20_000) as server, Clients(server) as clients:
-            application = Application(tx, bus, clients, channels)
+            application = Application(tx, bus, clients, channels, notify=notify)
             application.pids = {server.pid: "server", server.redis_pid: "Redis"}
             application.drain(range(channels))  # warms up every channel
             yield application
@@ -159,10 +180,9 @@ def _start(postgres: DatabaseServer, setup: str, channels: int) -> Iterator[Appl
 def measure_outbox(postgres: DatabaseServer, options: Options, setup: str) -> Figures:
     """Measure ``tidegate``, ``tidegate with defaults`` or ``centrifugo``."""
     channels, backlog = options.size(1000, 20), options.size(6000, 100)
-    with _start(postgres, setup, channels) as app:
+    with _start(postgres, setup, channels, notify=True) as app:
         pairs = [(app.transact(None), app.transact(n)) for n in range(options.size(200, 10))]
         bare, loaded = (statistics.median(pair[side][0] for pair in pairs) for side in (0, 1))
-        cuts = statistics.quantiles([pair[1][1] for pair in pairs], n=100, method="inclusive")
         rate = app.drain([n % channels for n in range(backlog)])
         busy = {name: 100 * seconds * rate / backlog for name, seconds in app.cpu.items()}
         return {
@@ -170,18 +190,52 @@ def measure_outbox(postgres: DatabaseServer, options: Options, setup: str) -> Fi
             **{f"1,000 channels, {name}, % of a core": share for name, share in busy.items()},
             "one channel, events/s": app.drain([0] * backlog),
             "ms added to the transaction": loaded - bare,
-            "commit to client, p50 ms": cuts[49],
-            "commit to client, p99 ms": cuts[98],
         }
+
+
+def _time_events(
+    postgres: DatabaseServer, setup: str, pauses: Sequence[float], *, notify: bool
+) -> list[float]:
+    """Publish an event after each pause. Return the ms from each COMMIT to its client."""
+    delays = []
+    with _start(postgres, setup, len(pauses), notify=notify) as app:
+        for number, pause in enumerate(pauses):
+            app.clients.settle(pause)
+            _, delay = app.transact(number)
+            delays.append(delay)
+    return delays
+
+
+def _spread_pauses(count: int, poll_interval: float) -> list[float]:
+    """A pause starts just after a poll, so equal pauses would all end at one point of its cycle."""
+    return [poll_interval * (number + 0.5) / count for number in range(count)]
+
+
+def measure_notified(postgres: DatabaseServer, options: Options, setup: str) -> Figures:
+    delays = _time_events(postgres, setup, [0.01] * options.size(200, 10), notify=True)
+    cuts = statistics.quantiles(delays, n=100, method="inclusive")
+    return {"NOTIFY each, p50 ms": cuts[49], "NOTIFY each, p99 ms": cuts[98]}
+
+
+def measure_polled(postgres: DatabaseServer, options: Options, setup: str) -> Figures:
+    pauses = _spread_pauses(options.size(30, 5), _CENTRIFUGO_POLL)
+    delays = _time_events(postgres, setup, pauses, notify=False)
+    return {"no NOTIFY, p50 ms": statistics.median(delays)}
+
+
+def measure_after_silence(postgres: DatabaseServer, options: Options, setup: str) -> Figures:
+    pauses = [_SILENCE + pause for pause in _spread_pauses(options.size(6, 1), 1)]
+    delays = _time_events(postgres, setup, pauses, notify=False)
+    return {"no NOTIFY, after a silence, p50 ms": statistics.median(delays)}
 
 
 def measure_other_keys(postgres: DatabaseServer, options: Options, setup: str, hot: int) -> Figures:
     """Measure the other channels while channel 0 has a backlog of `hot` events."""
     channels = options.size(1000, 20)
-    with _start(postgres, setup, channels) as app:
+    with _start(postgres, setup, channels, notify=False) as app:
         rate = app.drain([*range(1, channels)] * 2, behind=hot)
         app.write_backlog([0] * hot)
-        app.tx.commit()
+        app.commit_events()
         delays: list[float] = []
         for number in range(1, channels // 10):
             delays.append(app.transact(number)[1])
