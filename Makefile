@@ -143,6 +143,7 @@ bench: venv-bench ## run benchmarks and write bench/results/ (ARGS=--list, ARGS=
 	$(if $(filter --all centrifugo%,$(ARGS)),@scripts/bootstrap.sh centrifugo)
 	$(if $(filter --all proxies dashboard,$(ARGS)),@scripts/bootstrap.sh proxies browser)
 	$(if $(filter --all job%,$(ARGS)),@scripts/bootstrap.sh job-queues)
+	$(if $(filter --all bus%,$(ARGS)),@scripts/bootstrap.sh bus-peers)
 	$(PY) -m bench.run $(ARGS)
 
 .PHONY: bench-streams

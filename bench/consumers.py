@@ -1,4 +1,4 @@
-"""Redis Streams consumers and the relay to Redis, beside FastStream and bare scripts.
+"""Redis Streams consumers and the relay to Redis, beside bare scripts.
 
 Each case runs in a new process and drains a prefilled backlog. Handlers only count, except in
 the inbox benchmark, where each inserts a row. One benchmark measures publishing instead.
@@ -117,20 +117,6 @@ class Case:
                 msgspec.json.decode(fields[b"frame"])
                 self.count()
             await self.redis.xack(STREAM, "g", *(entry[0] for entry in entries))
-
-    async def faststream(self) -> None:
-        from faststream.redis import RedisBroker, StreamSub  # noqa: PLC0415 - only in its process
-
-        await self.fill_stream()
-        broker = RedisBroker(self.redis_url, logger=None)  # type: ignore[arg-type]
-
-        @broker.subscriber(stream=StreamSub(STREAM, group="g", consumer="c", max_records=BATCH))
-        async def handler(_: dict[str, Any]) -> None:
-            self.count()
-
-        await broker.start()
-        await self.done.wait()
-        await broker.stop()
 
     async def tidegate(self, inbox: str = "off", consumers: int = 1) -> None:
         async def handler(_: dict[str, Any], tx: Any = None) -> None:  # noqa: ARG001
@@ -287,7 +273,6 @@ def _run_publish(options: Options) -> Report:
 
 
 _RATES = [
-    ("faststream", 5000),
     ("bare_consumer", 50_000),
     ("tidegate", 50_000),
     ("tidegate_two_competing", 30_000),

@@ -11,6 +11,7 @@
 #   test        also what `make test` and `make test-core` need
 #   dev         all other tools too; the default if none of these is named
 #   job-queues  the peers of the benchmark job_queues, which dev does not include
+#   bus-peers   likewise, those of bus_peers
 #
 # The manual's tools have an environment of their own, so that a missing dependency shows.
 #
@@ -311,7 +312,8 @@ installed() { # GROUP
 fresh() {
     for group in $PYTHON_GROUPS; do
         installed "$group" && continue
-        [ "$group" != job-queues ] && installed dev || return 1 # dev includes the other groups
+        case "$group" in job-queues | bus-peers) return 1 ;; esac
+        installed dev || return 1 # dev includes the other groups
     done
     compiled
 }
@@ -479,7 +481,7 @@ UWSGI=
 PYTHON_GROUPS=
 for need in "$@"; do
     case "$need" in
-        runtime | demo-cluster | test | dev | job-queues) PYTHON_GROUPS="$PYTHON_GROUPS $need" ;;
+        runtime | demo-cluster | test | dev | job-queues | bus-peers) PYTHON_GROUPS="$PYTHON_GROUPS $need" ;;
         docs) DOCS=1 ;;
         compiler)
             # Other platforms do not build the extension.
