@@ -659,6 +659,18 @@ def divide_in_place(quote):
     quote["price"] /= 100
     return quote
 
+def hash_token(config):
+    config["token"] = "#" + config["token"][:3]
+    return config
+
+def pop_token(config):
+    assert config.pop("token", None)
+    return config
+
+def hide_size(config):
+    assert config["size"] < 10
+    return {"size": 0}
+
 def ask_for_request(text, info):
     return text if info.context is None else info.context["request"].path
 
@@ -734,10 +746,28 @@ for base in Rejected, RejectedResolving:
     for masked in checked_by(drop_token), checked_by(drop_token, dict), checked_by(delete_token):
         check(base, masked, config, public, assigned=config, warns=True)
     check(base, list[checked_by(drop_token)], [], [public], assigned=[config], warns=True)
-    for validator in divide, divide_in_place:
-        check(base, checked_by(validator), {"price": 1250}, {"price": 12.5}, warns=True)
+    for divided in checked_by(divide), checked_by(divide_in_place, dict):
+        check(base, divided, {"price": 1250}, {"price": 12.5}, warns=True)
+    rounded = checked_by(lambda quote: {"price": quote["price"] // 100})
+    check(base, rounded, {"price": 1250}, {"price": 12}, warns=True)
+    for validator in hide_size, lambda config: {"size": 0}:
+        check(base, checked_by(validator), public, {"size": 0}, assigned=public, warns=True)
     hook = Hook(config={}, price=1250).model_copy(update={"config": config})
     check(base, list[Hook], [], [{"config": public, "price": 12.5}], assigned=[hook], warns=True)
+
+# A change in place stays, even if a third validation would repeat it or fail.
+hashed = {"size": 1, "token": "#pri"}
+check(Rejected, checked_by(hash_token), config, hashed, assigned=config, warns=True)
+check(Rejected, list[checked_by(hash_token)], [], [hashed], assigned=[config], warns=True)
+check(Rejected, checked_by(pop_token), config, public, assigned=config, warns=True)
+check(RejectedResolving, checked_by(divide_in_place), {"price": 1250}, {"price": 12.5}, warns=True)
+
+class Node(Schema):
+    parent: Any = Field(None, exclude=True)
+
+node = Node()
+node.parent = node
+assert read_query(lambda: [node], response_model=list[Node]) == [{}]
 
 # Looking for a change fails no query, and an attempt that lacked something confirms nothing.
 check(Querying, Price, 1250, 12.5, warns=True)

@@ -302,7 +302,7 @@ def _resolve_instance(value: Any, model: Model, schema: Schema) -> Any:
             # The resolvers need the row, so the instance's values are the only ones.
             value = ninja.narrow(value, model.cls)
     return ninja.choose_instance(
-        value, model.cls, schema.validate(value), lambda instance, *_: schema.validate(instance)
+        value, model.cls, lambda instance, *_: schema.validate(instance), ninja.Context([])
     )
 
 
