@@ -780,6 +780,19 @@ hook = RejectedHook(config={}, price=1250, team_name="a").model_copy(update={"co
 for option in "annotation", "response_model":
     sent = read_query(lambda: [hook], **{option: list[RejectedHook]})
     assert sent == [{"team": "a", "config": public, "price": 12.5}], sent
+
+# A route does not validate an instance that is the whole result.
+for option in "annotation", "response_model":
+    for annotation, value, warns in (
+        (Mask, "***", False),
+        (checked_by(ask_for_request), "a", False),
+        (Mask, "private", True),
+        (checked_by(hash_token), config, True),
+    ):
+        schema = pydantic.create_model("Whole", __base__=Schema, value=(annotation, ...))
+        whole = schema.model_construct(value=deepcopy(value))
+        sent, logged = read_with_log(lambda: whole, **{option: schema})
+        assert sent == {"value": value} and ("Whole.value" in logged) == warns, (sent, logged)
 print("checked assignments")
 """
 

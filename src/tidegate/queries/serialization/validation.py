@@ -257,7 +257,9 @@ def encode_response(response_model: ResponseModel, result: object, query_name: s
     schema = _build_response_schema(response_model)
     annotation = response_model.annotation
     is_ninja_instance = hooks.is_ninja_schema(annotation) and annotation in type(result).__mro__
-    if not is_ninja_instance:  # Ninja does not run its resolvers on their own output
+    if is_ninja_instance:  # Ninja does not run its resolvers on their own output
+        ninja.check_whole_result(result, annotation, schema.validate)
+    else:
         result = _read_iterators(result)
         try:
             result = schema.validate(result)

@@ -279,6 +279,7 @@ class _Walker:
         is_instance = model.cls in type(value).__mro__
         if is_instance and hooks.is_ninja_schema(model.cls):
             if value is self._result and _is_bare_class(self._result_shape):
+                ninja.check_whole_result(value, model.cls, schema.validate)
                 return value  # the route does not validate it again either
             return _resolve_instance(value, model, schema)
         if not is_instance and not hooks.is_pydantic_model(model.cls):  # which alone reads objects
