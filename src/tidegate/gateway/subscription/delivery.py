@@ -448,11 +448,18 @@ class BaseSubscription(Generic[_Host]):
             self._parked[follower] = None
             return False
         self._page_bytes += size
+        if self._parked and follower in self._parked:
+            # Its snapshot has led to another page. A parked follower would never release it.
+            del self._parked[follower]
+            follower.unpark()
         return True
 
     def release_page(self, size: int) -> None:
         """Release a page's bytes and wake the follower that has been parked longest."""
         self._page_bytes -= size
+        self._unpark_oldest()
+
+    def _unpark_oldest(self) -> None:
         if self._parked:
             follower = next(iter(self._parked))
             del self._parked[follower]
@@ -577,6 +584,9 @@ class BaseSubscription(Generic[_Host]):
                 at = self._pulling.index(follower)
                 others = self._pulling[:at] + self._pulling[at + 1 :]
                 self._pulling = others if done else (*others, follower)
+            if done and not self._page_bytes:
+                # An unparked follower can catch up from the ring, and then releases no page.
+                self._unpark_oldest()
             if entry is not None:
                 return entry
         return None

@@ -17,7 +17,8 @@ waiting
     It needs a read from the broker (``pending_read``). The channel makes one read for all waiting
     followers, and calls their ``on_*`` methods.
 parked
-    The stream's other followers hold too many pages. It reads again when one is released.
+    The stream's other followers hold too many pages. It reads again when one is released, or when
+    another follower goes live and none is held.
 live
     The channel pushes each new event into the stream's backlog. A burst, a gap mark or a wait for
     a snapshot returns it to pulling; see `switch_to_pull`.
