@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from copy import deepcopy
 
 import msgspec
 import pytest
@@ -12,6 +13,7 @@ from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishRequest
 from tidegate.gateway.brokers.memory import MemoryBroker
+from tidegate.gateway.http.payloads import channel_cursor
 from tidegate.gateway.namespaces import Namespace, Namespaces
 from tidegate.gateway.node.node import Node
 from tidegate.gateway.subscription.stream_request import StreamRequest
@@ -32,6 +34,7 @@ class HeldBroker(MemoryBroker):
         gates: an operation waits for the event stored under its name.
         failures: an operation raises the error stored under its name.
         lost: an operation runs, and then raises the error stored under its name.
+        responses: an operation runs, and then waits for the event stored under its name.
     """
 
     def __init__(self, **options):
@@ -42,6 +45,14 @@ class HeldBroker(MemoryBroker):
         self.gates = {}
         self.failures = {}
         self.lost = {}
+        self.responses = {}
+
+    def back_up(self):
+        return deepcopy(self._store)
+
+    def restore(self, backup):
+        """Replace all histories without notifying the node."""
+        self._store = backup
 
     async def start(self, sink):
         self.outer = sink
@@ -87,6 +98,8 @@ class HeldBroker(MemoryBroker):
         if name in self.failures:
             raise self.failures[name]
         answer = await call()
+        if name in self.responses:
+            await self.responses[name].wait()
         if name in self.lost:
             raise self.lost[name]
         return answer
@@ -144,6 +157,15 @@ class Hub:
         await stream.joined()
         return stream
 
+    async def reader(self, *channels, **options):
+        """Open a stream, and read the frames that it has at once."""
+        return Reader(await self.joined(*channels, **options)).take()
+
+    async def cursor(self, channel, position):
+        """Return the cursor that another node would have issued."""
+        heads = await self.broker.heads([channel])
+        return channel_cursor(channel, heads[channel].epoch, position)
+
 
 @asynccontextmanager
 async def hub(*namespaces, broker=None, **options):
@@ -173,6 +195,13 @@ class Reader:
     async def until(self, condition):
         """Read until a condition on this reader holds."""
         await eventually(lambda: condition(self.take()))
+        return self
+
+    async def for_a_second(self):
+        """Read for a `simulated` second, which ends before the idle check can repair anything."""
+        for _ in range(20):
+            await asyncio.sleep(0.05)
+            self.take()
         return self
 
     async def until_types(self, *types):

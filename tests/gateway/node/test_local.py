@@ -1,7 +1,6 @@
 """A channel on a node: repairing gaps, resyncs, and how often history is read."""
 
 import asyncio
-from copy import deepcopy
 
 import pytest
 
@@ -25,14 +24,9 @@ from tidegate.testing import ManualClock
 pytestmark = simulated
 
 
-async def live(h, *channels, **options):
-    reader = Reader(await h.joined(*channels, **options))
-    return reader.take()
-
-
 async def test_lost_message_is_repaired_from_history():
     async with hub() as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         h.broker.holding = True
         await h.publish("a", 1, 2, 3)
         h.broker.release(0, 2)
@@ -44,7 +38,7 @@ async def test_lost_message_is_repaired_from_history():
 
 async def test_duplicate_and_reordered_messages_are_sequenced():
     async with hub() as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         h.broker.holding = True
         await h.publish("a", *range(6))
         h.broker.release(0, 0, 3, 1, 2, 2, 5, 4, 4, 0)
@@ -54,7 +48,7 @@ async def test_duplicate_and_reordered_messages_are_sequenced():
 
 async def test_stale_message_is_ignored():
     async with hub() as h:
-        reader = await live(h, "a", max_queued=1000)
+        reader = await h.reader("a", max_queued=1000)
         h.broker.holding = True
         await h.publish("a", *range(400))
         h.broker.release(*range(400))
@@ -71,7 +65,7 @@ async def test_stale_message_is_ignored():
 
 async def test_idle_check_finds_event_never_sent():
     async with hub() as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         h.broker.holding = True
         await h.publish("a", 1)
         local = h.node.channels()[0]
@@ -83,10 +77,10 @@ async def test_idle_check_finds_event_never_sent():
 
 async def test_idle_check_ignores_concurrent_publishes():
     async with hub() as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         h.broker.gates["heads"] = asyncio.Event()
         h.node.channels()[0].verified -= 60
-        await eventually(lambda: h.broker.count("heads"))
+        await eventually(lambda: h.broker.calls.count(("heads", ["a"])) == 2)  # one subscribed
         await h.publish("a", 1, 2)
         h.broker.gates["heads"].set()
         await reader.events(1, 2)
@@ -96,7 +90,7 @@ async def test_idle_check_ignores_concurrent_publishes():
 
 async def test_unrecoverable_gap_resyncs_at_the_head():
     async with hub(Namespace(history_size=2)) as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         h.broker.holding = True
         positions = await h.publish("a", 1, 2, 3, 4, 5)
         h.broker.release(4)
@@ -113,7 +107,7 @@ async def test_unrecoverable_gap_resyncs_at_the_head():
 
 async def test_removed_history_resyncs_immediately():
     async with hub() as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         await h.publish("a", 1)
         head = await h.broker.remove_history("a")
         await reader.until_types("state_resync_required")
@@ -127,7 +121,7 @@ async def test_removed_history_resyncs_immediately():
 
 async def test_stale_reset_does_not_restore_old_epoch():
     async with hub() as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         await h.publish("a", 1)
         await reader.events(1)
         old = (await h.broker.history("a")).publications[0]
@@ -143,7 +137,7 @@ async def test_stale_reset_does_not_restore_old_epoch():
 
 async def test_a_lost_tail_is_a_resync():
     async with hub() as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         await h.publish("a", 1, 2)
         await reader.events(1, 2)
         # What another store says that lost the second and goes on from the first.
@@ -167,13 +161,13 @@ async def test_a_lost_tail_is_a_resync():
 async def test_unlinked_message_buffer_is_bounded():
     async with hub(Namespace(history_size=5000)) as h:
         h.broker.gates["history"] = asyncio.Event()
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         h.broker.holding = True
         await h.publish("a", *range(2 * MAX_UNLINKED + 5))
         h.broker.release(*range(1, 2 * MAX_UNLINKED + 5))
         local = h.node.channels()[0]
+        assert len(local.unlinked) <= MAX_UNLINKED  # before the read takes them
         await settled()
-        assert len(local.unlinked) <= MAX_UNLINKED
         h.broker.gates["history"].set()
         await reader.events(*range(2 * MAX_UNLINKED + 5))
         assert reader.resyncs == []
@@ -181,7 +175,7 @@ async def test_unlinked_message_buffer_is_bounded():
 
 async def test_failed_history_read_is_retried_in_order():
     async with hub() as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         h.broker.failures["history"] = unavailable()
         h.broker.holding = True
         await h.publish("a", 1, 2)
@@ -195,7 +189,7 @@ async def test_failed_history_read_is_retried_in_order():
 
 async def test_resync_sends_stored_snapshot_then_newer_events():
     async with hub(Namespace(history_size=3, snapshot="stored")) as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         await h.publish("a", 0)
         await reader.events(0)
         cursor = reader.cursor
@@ -221,7 +215,7 @@ async def test_unlinked_snapshot_is_not_sent():
     async with hub(Namespace(history_size=3, snapshot="stored")) as h:
         positions = await h.publish("a", 0)
         await h.broker.put_snapshot("a", b"1", positions[0])
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         cursor = reader.cursor
         reader.stream.abort()
         # The ring would still reach back to it.
@@ -241,7 +235,7 @@ async def test_live_resync_sends_snapshot_then_events():
         return ({"n": len(calls)},)
 
     async with hub(Namespace(history_size=1, snapshot=provide)) as h:
-        readers = [await live(h, "a") for _ in range(5)]
+        readers = [await h.reader("a") for _ in range(5)]
         h.broker.holding = True
         await h.publish("a", 1, 2, 3)
         h.broker.release(2)
@@ -267,7 +261,7 @@ async def test_failing_provider_resyncs_without_snapshot():
         raise ValueError("no state today")
 
     async with hub(Namespace(history_size=1, snapshot=provide)) as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         cursor = reader.cursor
         reader.stream.abort()
         await h.publish("a", 1, 2, 3)
@@ -289,7 +283,7 @@ async def test_events_after_snapshot_are_paged_from_history():
 async def test_large_gap_heals_without_eviction():
     async with hub(Namespace(history_size=5000), Namespace(name="d", slow="drop_oldest")) as h:
         for channel in ("a", "d:1"):
-            reader = await live(h, channel)
+            reader = await h.reader(channel)
             h.broker.holding = True
             await h.publish(channel, *range(900))
             h.broker.release(899)
@@ -304,7 +298,7 @@ async def test_large_gap_heals_without_eviction():
 @pytest.mark.parametrize("size", [300, 40_000])
 async def test_read_overtaken_by_ring_causes_no_resync(size):
     async with hub(Namespace(history_size=5000)) as h:
-        reader = await live(h, "a", max_queued=3000, max_queued_bytes=10**9)
+        reader = await h.reader("a", max_queued=3000, max_queued_bytes=10**9)
         h.broker.gates["history_answer"] = asyncio.Event()
         whole = type(h.broker).history
 
@@ -337,14 +331,14 @@ async def test_reset_during_subscribe_triggers_resync():
             return heads
 
         h.broker.subscribe = reset_meanwhile
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         await reader.until_types("state_resync_required")
         assert reader.resyncs == ["epoch_reset"]
 
 
 async def test_client_ahead_of_node_gets_no_resync():
     async with hub() as h:
-        holder = await live(h, "a")
+        holder = await h.reader("a")
         h.broker.holding = True
         h.node.on_reset = lambda channel, head: None
         await h.publish("a", 1)
@@ -363,12 +357,12 @@ async def test_client_ahead_of_node_gets_no_resync():
 @pytest.mark.parametrize("size", [1000, 1, 0])
 async def test_live_streams_continue_after_history_removal(size):
     async with hub(Namespace(history_size=size)) as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         await h.publish("a", 1)
         await reader.events(1)
         head = await h.broker.remove_history("a")
         # One that comes before the node has noticed is live, too.
-        late = await live(h, "a")
+        late = await h.reader("a")
         positions = await h.publish("a", 2, 3, 4)
         await reader.events(1, 2, 3, 4)
         assert reader.types[2:] == ["state_resync_required", "m", "m", "m"]
@@ -381,7 +375,7 @@ async def test_live_streams_continue_after_history_removal(size):
 
 async def test_events_during_epoch_lookup_are_kept():
     async with hub(Namespace(history_size=0)) as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         h.broker.gates["history"] = asyncio.Event()
         await h.broker.remove_history("a")
         await h.publish("a", 1)
@@ -394,7 +388,7 @@ async def test_events_during_epoch_lookup_are_kept():
 
 async def test_multi_page_new_epoch_is_delivered_completely():
     async with hub(Namespace(history_size=5000)) as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         await h.publish("a", 0)
         await h.broker.remove_history("a")
         await h.publish("a", *range(1, 2500))
@@ -404,7 +398,7 @@ async def test_multi_page_new_epoch_is_delivered_completely():
 
 async def test_new_epoch_sends_snapshot_then_events():
     async with hub(Namespace(snapshot="stored")) as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         await h.broker.remove_history("a")
         positions = await h.publish("a", 1, 2, 3)
         await h.broker.put_snapshot("a", b'"one"', positions[0])
@@ -417,12 +411,12 @@ async def test_new_epoch_sends_snapshot_then_events():
 async def test_live_streams_continue_after_store_restore(anew, delivered):
     clock = ManualClock(1_000_000.0)
     async with hub(broker=HeldBroker(clock=clock)) as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         await h.publish("a", "kept")
-        copy = MemoryStore() if anew else deepcopy(h.broker._store)
+        copy = MemoryStore() if anew else h.broker.back_up()
         lost = await h.publish("a", *range(10))
         await reader.events("kept", *range(10))
-        h.broker._store = copy
+        h.broker.restore(copy)
         if anew:
             clock.advance(-1000)
         h.broker.holding = True
@@ -435,7 +429,7 @@ async def test_live_streams_continue_after_store_restore(anew, delivered):
 
 async def test_old_snapshot_is_sent_if_history_links():
     async with hub(Namespace(history_size=50, snapshot="stored")) as h:
-        reader = await live(h, "a")
+        reader = await h.reader("a")
         h.broker.holding = True
         positions = await h.publish("a", *range(100))
         await h.broker.put_snapshot("a", b'"state"', positions[79])
@@ -448,14 +442,14 @@ async def test_old_snapshot_is_sent_if_history_links():
 
 async def test_denied_channel_keeps_its_cursor_slot():
     async with hub(Namespace(max_subscribers=1)) as h:
-        first = await live(h, "a", "b")
+        first = await h.reader("a", "b")
         await h.publish("a", 1)
         await h.publish("b", 1)
         await first.events(1, 1)
         cursor = first.cursor
         first.stream.abort()
-        other = await live(h, "b")
-        back = await live(h, "a", "b", cursor=cursor)
+        other = await h.reader("b")
+        back = await h.reader("a", "b", cursor=cursor)
         assert back.stream.denied == {"b": "subscriber_limit"}
         await h.publish("a", 2)
         await h.publish("b", 2)
@@ -469,8 +463,8 @@ async def test_denied_channel_keeps_its_cursor_slot():
 
 async def test_denied_channel_with_corrupt_cursor_resyncs_later():
     async with hub(Namespace(max_subscribers=1)) as h:
-        other = await live(h, "b")
-        back = await live(h, "a", "b", cursor="damaged")
+        other = await h.reader("b")
+        back = await h.reader("a", "b", cursor="damaged")
         other.stream.abort()
         back.stream.abort()
         again = Reader(await h.joined("a", "b", cursor=back.frames[0].cursor))
@@ -500,7 +494,7 @@ async def test_latest_recovery_never_resyncs_a_slow_start():
 
 async def test_unavailable_broker_ends_stream_with_retry():
     async with hub(monotonic=(clock := ManualClock(0.0))) as h:
-        holder = await live(h, "a")
+        holder = await h.reader("a")
         await h.publish("a", *range(400))
         h.broker.failures["history"] = unavailable()
         stale = CursorWriter([h.node.channels()[0].locate("0" * 15 + "1")]).text()
