@@ -169,9 +169,8 @@ class LocalChannel(ChannelRing):
                 self._set_aside(publication)
                 self.refresh()
             elif self.unlinked:
+                # The reader has been running since they were set aside. It fills any other gap.
                 self.retry_unlinked()
-                if self.unlinked:
-                    self.refresh()
         elif self.phase is Phase.SUBSCRIBING:
             self._set_aside(publication)
 

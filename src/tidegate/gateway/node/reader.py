@@ -425,8 +425,6 @@ class ChannelReader:
             if last.epoch != page.epoch:
                 break
             prevs += [publication.prev for publication in last.publications]
-        if self._ring.phase is not Phase.READY:
-            return
         frames = self._ring.build_page_frames(page)[::-1]
         for follower in waiting:
             if follower.pending_read is PendingRead.TAIL:
