@@ -191,7 +191,7 @@ async def test_deadline_cancels_handlers_and_reports_the_rest():
     assert subject.size == 0
 
 
-async def test_stubborn_handler_does_not_block_finish():
+async def test_stubborn_handler_does_not_block_finish(caplog):
     release = asyncio.Event()
     ended = asyncio.Event()
 
@@ -213,6 +213,21 @@ async def test_stubborn_handler_does_not_block_finish():
     await asyncio.sleep(0)
     assert undone == [("ShutdownTimeout", 0, 1)]
     assert subject.size == 0
+    assert "worker failed" not in caplog.text
+
+
+async def test_an_error_in_on_failure_is_logged_and_later_frames_are_handled(caplog):
+    def on_failure(*_):
+        raise ValueError("broken report")
+
+    handler = Handled()
+    handler.errors = [Permanent("no")]
+    subject = Dispatcher("h", handler, concurrency=1, retry=AGAIN, on_failure=on_failure)
+    subject.put(frame(0))
+    subject.put(frame(1))
+    await finish([subject], 20)
+    assert handler.data == [1]
+    assert "broken report" in caplog.text
 
 
 @pytest.mark.parametrize("fails_before", [True, False])

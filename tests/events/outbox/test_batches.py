@@ -22,6 +22,7 @@ from tests.events.outbox.support import (
 from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.errors import DatabaseUnavailable
+from tidegate.events.outbox.relay.checkpoint_sender import CheckpointSender
 from tidegate.events.outbox.relay.store import OutboxStore
 from tidegate.events.transports import LiveTransport
 
@@ -161,7 +162,7 @@ async def test_read_ahead_finds_a_lower_id_that_commits_late(url):
 
 
 @postgres_only
-async def test_failed_read_ahead_repeats_no_event(url, monkeypatch):
+async def test_failed_read_ahead_repeats_no_event(url, monkeypatch, caplog):
     read, failures = OutboxStore.read_pending, []
 
     async def fail_ahead(store, limit, sending=()):
@@ -174,6 +175,21 @@ async def test_failed_read_ahead_repeats_no_event(url, monkeypatch):
     await store(url, 5)
     assert await drain(url, batch_size=2) == [2, 2, 1]
     assert len(failures) == 2
+    assert "Outbox rows are waiting" not in caplog.text
+
+
+@postgres_only
+async def test_a_send_that_raises_during_a_read_ahead_is_logged(url, monkeypatch, caplog):
+    send = CheckpointSender.send
+
+    async def fail_once(*_):
+        monkeypatch.setattr(CheckpointSender, "send", send)
+        raise DatabaseUnavailable("the journal is locked")
+
+    monkeypatch.setattr(CheckpointSender, "send", fail_once)
+    await store(url, 5)
+    assert await drain(url, batch_size=2) == [2, 2, 1]
+    assert "the journal is locked" in caplog.text
 
 
 CRASHING_RELAYS = """

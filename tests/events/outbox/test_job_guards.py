@@ -1,13 +1,17 @@
 """Races in which a job must neither start nor disappear."""
 
 import asyncio
+from contextlib import suppress
 
 import psycopg
+import pytest
 
 from tests.events.outbox.durable import make_bus, record
 from tests.events.outbox.support import item, postgres_only, sql, sqlite_only, until_status
 from tests.events.transports.durable.support import until
-from tidegate.events import Retry
+from tidegate.errors import ShutdownTimeout
+from tidegate.events import RawEvent, Retry
+from tidegate.events.outbox.handlers.jobs import JobStore
 
 COPY_FIRST_JOB = """
 INSERT INTO tidegate_outbox_job
@@ -93,3 +97,81 @@ async def test_a_deduplicated_job_stays_until_its_id_is_recorded(url):
         await until_status(bus, backlog=0)
     assert (queued, seen) == (1, [1])
     assert await sql(url, "SELECT status FROM tidegate_inbox") == [("completed",)]
+
+
+@sqlite_only
+async def test_a_job_that_was_read_under_an_earlier_lease_does_not_start(url, monkeypatch):
+    load = JobStore.load
+    loaded = asyncio.Event()
+    respond = asyncio.Event()
+
+    async def delay_first_load(store, jobs):
+        events = await load(store, jobs)
+        if not loaded.is_set():
+            loaded.set()
+            await respond.wait()
+        return events
+
+    monkeypatch.setattr(JobStore, "load", delay_first_load)
+    bus = make_bus(url, pattern="*", min_lease=1, relay_interval=0.1)
+    seen = record(bus)
+    probes = record(bus, "probe", "probe")
+    async with bus:
+        await bus.publish(item(1))
+        await until(loaded.is_set)
+        # Another process removes this one's lease, and completes the job.
+        await sql(url, "DELETE FROM tidegate_outbox_relay")
+        await sql(url, "DELETE FROM tidegate_outbox_job")
+        await bus.publish(RawEvent("probe", 0))
+        await until(lambda: probes)  # so this process has a new lease
+        respond.set()
+        await bus.publish(item(2))
+        await until(lambda: 2 in seen)
+    assert 1 not in seen
+
+
+@sqlite_only
+async def test_a_direct_event_that_waits_behind_a_job_fails_after_an_unsubscribe(url):
+    bus = make_bus(url)
+    seen = []
+    finish = asyncio.Event()
+
+    @bus.on("*")
+    async def handler(data):
+        seen.append(data)
+        await finish.wait()
+
+    async with bus:
+        await bus.publish(item("job"))
+        await until(lambda: seen)
+        await bus.publish(RawEvent("unrouted", "direct"))
+        await asyncio.sleep(0.01)  # it leaves the memory queue, and waits for a free call
+        await bus.subscriptions[0].unsubscribe()
+        finish.set()
+    assert seen == ["job"]
+    assert "unsubscribed before delivery" in str(bus.errors[0])
+
+
+@sqlite_only
+async def test_a_job_that_outlasts_the_shutdown_stays_in_the_table(url):
+    bus = make_bus(url)
+    calls = []
+    finish = asyncio.Event()
+
+    @bus.on("item")
+    async def handler():
+        calls.append(asyncio.current_task())
+        while not finish.is_set():
+            with suppress(asyncio.CancelledError):
+                await finish.wait()
+
+    async with bus:
+        await bus.publish(item(1))
+        await until(lambda: calls)
+        try:
+            with pytest.raises(ShutdownTimeout):
+                await bus.stop(0.5)
+        finally:
+            finish.set()
+    await until(calls[0].done)
+    assert await sql(url, "SELECT attempts FROM tidegate_outbox_job") == [(0,)]

@@ -240,7 +240,7 @@ async def test_poison_row_is_the_only_dead_row(url, max_retries, exit_codes):
         assert [(r.event_id, r.status) for r in await bus.admin.records()] == [("poison", "dead")]
 
 
-async def test_unreadable_and_exhausted_rows_become_dead(url):
+async def test_unreadable_and_exhausted_rows_become_dead(url, caplog):
     async with make_bus(url, relay=False) as bus:
         await bus.publish_batch(map(item, range(3)), key="k")
     await sql(url, "UPDATE tidegate_outbox SET frame = event_key WHERE id = 1")
@@ -249,6 +249,7 @@ async def test_unreadable_and_exhausted_rows_become_dead(url):
     async with make_bus(url, sink, max_retries=3) as bus:
         await until_status(bus, dead=2, backlog=0)
     assert sink.data == [2]
+    assert "Outbox row 1 is unreadable" in caplog.text
 
 
 async def test_stopping_during_a_send_counts_no_attempt(url):

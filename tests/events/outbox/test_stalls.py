@@ -2,19 +2,25 @@
 
 import asyncio
 from contextlib import closing, suppress
+from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.orm import sessionmaker
 
 from tests.events.outbox.support import (
     Sink,
     item,
     make_bus,
+    postgres_only,
     servers_only,
+    sql,
     sqlite_only,
+    sync_engine,
     until_status,
 )
 from tests.support.servers import eventually
+from tidegate import EventBus
 from tidegate.errors import DatabaseUnavailable
 from tidegate.events import TransportUnavailable
 from tidegate.events.transports import OutboxTransport
@@ -108,3 +114,56 @@ async def test_retries_for_an_unavailable_shard_do_not_starve_new_rows(url):
         await eventually(lambda: len(sink.calls) > calls + 2)
         await bus.publish(item("new"))
         await eventually(lambda: "new" in sink.data)
+
+
+@sqlite_only
+async def test_a_batch_that_neither_ends_nor_fails_is_reported(url, monkeypatch):
+    monkeypatch.setattr("tidegate.events.outbox.relay.lane._STUCK_SECONDS", 0.1)
+    sink = Sink()
+    sink.gate.clear()
+    async with make_bus(url, sink) as bus:
+        faults = bus.inspector.health.faults
+        await bus.publish(item(1))
+        await eventually(lambda: any(fault.cause == "stuck" for fault in faults()))
+        sink.gate.set()
+        await eventually(lambda: not faults())
+
+
+@sqlite_only
+async def test_new_rows_wait_while_too_many_others_wait_for_a_retry(url, monkeypatch):
+    monkeypatch.setattr("tidegate.events.outbox.relay.holds._MAX_HELD", 1)
+    sink = Sink(reject={"down": TransportUnavailable("shard")}.get)
+    async with make_bus(url, sink, batch_size=2) as bus:
+        await bus.publish_batch(map(item, ["down", "up", "new"]))
+        await eventually(lambda: ["down"] in sink.calls)
+        assert sink.data == ["up"]
+        sink.reject = lambda _: None
+        await until_status(bus, backlog=0)
+    assert sink.data == ["up", "down", "new"]
+
+
+@postgres_only
+async def test_a_handlers_frozen_connection_is_replaced_if_it_has_another_role(url):
+    role = f"bus_{uuid4().hex}"  # it cannot see the state of the handler's session
+    await sql(url, f"CREATE ROLE {role} LOGIN IN ROLE pg_read_all_data, pg_write_all_data")
+    events = {
+        "database": {"url": str(sa.make_url(url).set(username=role))},
+        "publish_timeout": 30,
+        "inbox": {"mode": "transactional"},
+        "transports": {"outbox": {"enabled": True}},
+        "routing": [{"pattern": "*", "transports": ["outbox", "memory"]}],
+    }
+    statements = ["SELECT 'freezes'", "SELECT 'responds'"]
+    results = []
+    async with FreezingProxy(url) as proxy:
+        proxy.trigger = b"freezes"
+        sessions = sessionmaker(sync_engine(proxy.url))
+        bus = EventBus.from_config({"events": events}, session_factory=sessions)
+
+        @bus.on("item", group="g")
+        def handler(tx):
+            results.append(tx.scalar(sa.text(statements.pop(0))))
+
+        async with bus:
+            await bus.publish(item(1))
+            await eventually(lambda: results == ["responds"], 40)
