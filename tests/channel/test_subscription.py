@@ -45,7 +45,7 @@ async def test_second_consumer_is_rejected():
     subscription = channel.subscribe()
     task = await waiting(subscription)
     with pytest.raises(ConcurrentConsumers, match="another task is already reading"):
-        await anext(subscription)
+        await asyncio.wait_for(anext(subscription), 20)
     channel.publish("t", 1)
     with pytest.raises(RuntimeError):
         await anext(subscription)

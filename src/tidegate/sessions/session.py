@@ -85,7 +85,7 @@ class Session:
     def _remove_run(self, run: Run) -> None:
         self.runs.discard(run)
         self._closing_runs.discard(run)
-        # Whoever awaits the run may read `last_event_id`, which must include its threads' events.
+        # The run's caller may read `last_event_id`, which must include its threads' events.
         self.channel._catch_up()
         deciding_run = self._deciding_run
         if deciding_run is None or self._closing_runs:
