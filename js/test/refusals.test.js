@@ -307,3 +307,48 @@ test("data that was loaded without the cookie is replaced after the renewal", as
   await wait(2000);
   assert.equal(shown, "ada");
 });
+
+/** Denies a channel, and leaves `renewToken` pending until `logIn` is called. */
+async function openLoginDialog(t, options) {
+  let closeDialog;
+  const renewToken = t.mock.fn(() => new Promise((resolve) => (closeDialog = resolve)));
+  const started = await start(t, { ...options, renewToken }, connect);
+  deny(started.server, { a: "access_denied" });
+  await started.wait(8000);
+  return { ...started, renewToken, logIn: () => closeDialog() };
+}
+
+for (const [login, options] of Object.entries({ cookie: { getToken: undefined }, token: {} })) {
+  for (const [outcome, denied, errors] of [
+    ["succeeds", {}, 1],
+    ["does not help", { a: "access_denied" }, 2],
+  ]) {
+    test(`a public channel flows during a slow ${login} renewal that ${outcome}`, async (t) => {
+      const onEvent = t.mock.fn();
+      const dialog = await openLoginDialog(t, { ...options, onEvent });
+      const { server, wait, page, renewToken, logIn } = dialog;
+      for (const count of [1, 2, 3]) {
+        server.publish("public");
+        await wait(100);
+        assert.equal(onEvent.mock.callCount(), count);
+        await wait(20_000);
+      }
+      const before = server.requests.length;
+      server.denied = denied;
+      logIn();
+      await wait(20_000);
+      assert.deepEqual([server.requests.length - before, renewToken.mock.callCount()], [1, 1]);
+      assert.deepEqual(page.errors, Array(errors).fill("access_denied"));
+    });
+  }
+}
+
+test("a slow renewal does not end the delay after a failed request", async (t) => {
+  const { server, wait, refuse, logIn } = await openLoginDialog(t, { getToken: undefined });
+  refuse(503);
+  await wait(4500);
+  const before = server.requests.length;
+  logIn();
+  await wait(100);
+  assert.equal(server.requests.length, before);
+});

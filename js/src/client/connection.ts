@@ -38,6 +38,10 @@ export const MAX_PROXY_RETRIES = 20;
 const RENEWAL_MS = 60_000;
 /** With the jitter and the request itself, rejected tokens are retried within 5 s. */
 const MAX_RENEWAL_DELAY_MS = 3000;
+/** How long a stream that has lost a channel is held, so that a quick renewal causes no error. */
+const HOLD_MS = 3000;
+/** The timeout of that renewal. It blocks nothing after the hold, and may wait for the user. */
+const LOGIN_DIALOG_MS = 86_400_000;
 /** Runs and sessions do not always mark the end of a replay, so a poll reads for this long. */
 const CATCH_UP_MS = 3000;
 /** The pause between the polls of a stream that has no slot. */
@@ -326,10 +330,13 @@ export class Connection {
             if (denied.length && this.#cached && this.#discardToken()) return;
             // Without its cookie, a stream that has a public channel opens, but loses the others.
             const hasLostChannel = this.#names.split(",").some((name) => denied.includes(name));
-            if (hasLostChannel && this.#startRenewal()) {
-              this.#identity = undefined;
-              this.#retryOnceMs = 0;
-              return;
+            if (hasLostChannel && this.#mayRenew()) {
+              this.#renewal = Promise.race([
+                this.#renewAndReconnect(),
+                sleep(HOLD_MS, this.#closing.signal),
+              ]);
+              await this.#renewal;
+              if (signal.aborted) return;
             }
           }
           if (type === "stream_error") {
@@ -436,7 +443,10 @@ export class Connection {
     ) {
       return this.#request(signal);
     }
-    if (FULL_CLIENT && isRefusal({ status, code: body?.code }) && this.#startRenewal()) {
+    if (FULL_CLIENT && isRefusal({ status, code: body?.code }) && this.#mayRenew()) {
+      const { stallTimeoutMs } = this.#options;
+      this.#renewal = callRenewToken(this.#options, this.#closing.signal, stallTimeoutMs);
+      this.#discardToken();
       return this.#request(signal);
     }
     const unauthorized = status === 401 || (status === 403 && !token);
@@ -445,12 +455,20 @@ export class Connection {
     throw new TidegateError(body?.code ?? "http_error", message, !retry, status);
   }
 
-  /** Calls `renewToken` once per series of refusals, and returns whether it did. */
-  #startRenewal(): boolean {
-    if (!FULL_CLIENT || !this.#options.renewToken || this.#renewal) return false;
-    this.#renewal = callRenewToken(this.#options, this.#closing.signal);
+  /** `renewToken` is called once per series of refusals. */
+  #mayRenew(): boolean {
+    return FULL_CLIENT && !!this.#options.renewToken && !this.#renewal;
+  }
+
+  /** Asks for the lost channels again when `renewToken` ends, even if the stream has gone on. */
+  async #renewAndReconnect(): Promise<void> {
+    if (!FULL_CLIENT) return;
+    this.#identity = undefined;
+    await callRenewToken(this.#options, this.#closing.signal, LOGIN_DIALOG_MS);
     this.#discardToken();
-    return true;
+    if (this.#hasFailed) return;
+    this.#resting = false;
+    this.#interrupt.abort();
   }
 
   /** Returns whether the next request can get a new token. */
@@ -539,9 +557,9 @@ export function isRefusal({ status, code }: Pick<TidegateError, "status" | "code
 }
 
 /** Never rejects, because the application may get a token in another way. */
-async function callRenewToken(options: Options, signal: AbortSignal): Promise<void> {
+async function callRenewToken(options: Options, signal: AbortSignal, ms?: number): Promise<void> {
   try {
-    await withTimeout(options.renewToken?.(), signal, options.stallTimeoutMs);
+    await withTimeout(options.renewToken?.(), signal, ms);
   } catch (cause) {
     if (!signal.aborted) queueMicrotask(() => options.onError?.(wrapError(cause, "token_failed")));
   }
