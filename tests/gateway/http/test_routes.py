@@ -658,6 +658,24 @@ def test_a_publish_is_retried_soon_if_the_broker_raises():
     assert answer.headers["retry-after"] == "1"
 
 
+async def test_only_a_publish_is_retried_soon_if_a_node_cannot_wake():
+    async def fail(*_):
+        raise unavailable()
+
+    async def read_delay(method, path):
+        event = {"channel": "a", "type": "m"}
+        answer = await client.request(method, f"http://test{path}", json=event)
+        refused(answer, 503, "access_unavailable")
+        return int(answer.headers["retry-after"])
+
+    gateway = Gateway(authorize=fail)
+    async with gateway, httpx.AsyncClient(transport=httpx.ASGITransport(gateway)) as client:
+        assert await read_delay("POST", "/v1/publish") >= 10  # only `authorize` has failed
+        gateway.access.prepare = fail  # as on a sleeping node
+        assert await read_delay("POST", "/v1/publish") == 1
+        assert await read_delay("GET", "/v1/channels/a") >= 10
+
+
 @pytest.mark.parametrize(("path", "delays"), [("/v1/publish", [1]), ("/v1/stream", range(10, 31))])
 async def test_only_a_publish_is_retried_soon_after_a_drain(path, delays):
     async def drain_during_upload():

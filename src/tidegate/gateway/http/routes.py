@@ -258,6 +258,11 @@ class GatewayRoutes:
             results = await self._store_events(request)
         except BrokerUnavailable as error:
             return shorten_retry(self._broker_unavailable(str(error)))
+        except AccessDenied as denied:
+            # A sleeping node needs the broker to check credentials.
+            if not isinstance(denied.__cause__, BrokerUnavailable):
+                raise
+            return shorten_retry(denial_response(denied, request.scope, form="status"))
         except BodyInterrupted as error:
             return shorten_retry(body_error_response(error))
         return self.build_publish_response(results)
