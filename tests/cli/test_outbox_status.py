@@ -98,3 +98,15 @@ async def test_a_row_for_a_running_handler_needs_no_worker(url, capfd):
         await eventually(lambda: handled)
         await asyncio.to_thread(add_delayed_row)
         assert not await advises_worker(url, capfd)
+
+
+async def test_an_unclaimed_event_needs_a_worker_unless_a_handler_runs(url, capfd):
+    handled = []
+    bus = build_bus(url)
+    bus.subscribe("user.created", handled.append, group="welcome")
+    async with bus:
+        await bus.publish(RawEvent("order.paid", {}))
+        await bus.publish(RawEvent("user.created", {}))
+        await eventually(lambda: handled)
+        assert not await advises_worker(url, capfd)
+    assert await advises_worker(url, capfd)

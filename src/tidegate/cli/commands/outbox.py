@@ -232,7 +232,9 @@ async def _read_status(admin: OutboxAdmin) -> tuple[OutboxStatus, bool]:
         return found, True
     if any(handler.running for handler in found.handlers):
         return found, False
-    # Only a process with handlers turns rows into jobs. Until then, the rows' targets tell.
+    if found.unclaimed:
+        return found, True
+    # Until a started bus turns rows into jobs, only the rows' targets tell.
     rows = await admin.records(limit=_SAMPLED_ROWS)
     return found, any("memory" in row.targets and row.status != "dead" for row in rows)
 
