@@ -186,11 +186,27 @@ async def test_an_address_that_always_redirects_recovers_from_maintenance(tab):
 @pytest.mark.parametrize("framework", [pytest.param("django", marks=pytest.mark.matrix), "flask"])
 async def test_a_page_that_moves_during_a_long_maintenance_recovers(tab):
     await tab.start_maintenance()
-    await tab.end_pause()
-    await tab.page.wait_for_function("[...pauses.values()].some(({ ms }) => ms > 900_000)")
     await tab.change(maintenance=False, moved="/")
     await tab.end_pause()
     await tab.check_updates()
+
+
+@pytest.mark.parametrize("framework", ["flask"])
+async def test_a_page_follows_its_redirect_once_more_in_each_outage(tab):
+    await tab.start_maintenance()
+    redirects = []
+    tab.page.on("request", lambda request: redirects.append(request.redirected_from))
+    await tab.end_pause()
+    await eventually(lambda: any(redirects), 60)
+    await tab.wait_for_silence()
+    assert await tab.page.evaluate("pauses.size") == 0
+
+    await tab.change(maintenance=False)
+    await tab.page.evaluate(SHOW_TAB)
+    await tab.check_updates()
+    await tab.change(maintenance=True)
+    await tab.page.wait_for_selector("html[data-tidegate-stopped]")
+    await tab.page.wait_for_function("pauses.size")
 
 
 @pytest.mark.parametrize("framework", ["flask"])

@@ -240,25 +240,32 @@ export class Refresher {
     const needsRecheck = isOtherRelease || this.#isCached || (!channels && (doubtful || emptied));
     const delay = Math.min(clockMs, this.#rechecks.planNext(needsRecheck));
     if (delay < Infinity) this.#timer = setTimeout(() => this.#requestLoad(), delay);
-    this.#planRedirectCheck();
+    this.#planRedirectCheck(delay < Infinity);
 
     if (!channels || channels !== this.#subscriptions.followed) this.#subscriptions.reopen();
     else if (emptied) this.#requestLoad();
   }
 
   /** The pause after a redirect outlasts the rechecks, and the page or a route may have moved. */
-  #planRedirectCheck(): void {
+  #planRedirectCheck(hasNextRefresh: boolean): void {
     clearTimeout(this.#redirectTimer);
     // A route that has never worked probably needs a login that this visitor lacks.
     const guards = [...this.#signatures.deniedRoutes]
       .map(getGuard)
       .filter((guard) => guard.workingTarget !== undefined);
-    if (this.#rechecks.isChecking) guards.push(getGuard(getRefreshUrl()));
-    const delays = guards
-      .filter((guard) => guard.hasDeadEnd && guard.pauseEndsAt > this.#accessCheckedAt)
-      .map((guard) => guard.pauseEndsAt - Date.now());
-    const delay = Math.min(...delays);
-    if (delay < MAX_TIMER_MS) this.#redirectTimer = setTimeout(() => this.#checkAccess(), delay);
+    if (this.#rechecks.isChecking && !hasNextRefresh) guards.push(getGuard(getRefreshUrl()));
+    const paused = guards.filter(
+      (guard) => guard.needsCheck && guard.pauseEndsAt > this.#accessCheckedAt,
+    );
+    const endsAt = Math.min(...paused.map((guard) => guard.pauseEndsAt));
+    const delay = endsAt - Date.now();
+    if (delay >= MAX_TIMER_MS) return;
+    this.#redirectTimer = setTimeout(() => {
+      for (const guard of paused) {
+        if (guard.pauseEndsAt <= Math.max(endsAt, Date.now())) guard.wasChecked = true;
+      }
+      this.#checkAccess();
+    }, delay);
   }
 
   #markStopped(isStopped: boolean): void {
