@@ -99,8 +99,9 @@ class Channel:
             checked_integer("max_ring_bytes", max_ring_bytes, 1)
         elif budget is not None:
             max_ring_bytes = sys.maxsize  # a ring measures events only if it has a limit
+        # With 30 attributes or more, CPython reads them more slowly, which shows in `publish`.
         self._name = name
-        self._ring_size = checked_ring_size(ring_size, stacklevel=2)
+        ring_size = checked_ring_size(ring_size, stacklevel=2)
         self._max_subscribers = checked_integer("max_subscribers", max_subscribers, 1)
         self._max_queued = checked_integer("max_queued", max_queued, 1)
         self._max_queued_bytes = checked_integer("max_queued_bytes", max_queued_bytes, 1)
@@ -115,7 +116,7 @@ class Channel:
         self._epoch = epoch
         self._clock = clock
         checked_integer("start_after", start_after, 0)
-        self._ring = Ring(self._ring_size, max_ring_bytes, start_after)
+        self._ring = Ring(ring_size, max_ring_bytes, start_after)
         self._budget = budget
         self._subscribers: dict[Subscriber, object] = {}
         # Fan-out iterates over a snapshot, rebuilt only when the subscribers change.
@@ -127,7 +128,6 @@ class Channel:
         # which would overtake the rest of that batch.
         self._busy = False
         self._deferred: deque[tuple[Any, ...]] = deque()
-        self._handoff_thread = 0  # the thread that is in `_publish_handed_over`, if any
         self._known_types: set[object] = set()
         self._closing = False
         self._replays_when_closed = False
@@ -186,7 +186,7 @@ class Channel:
     @property
     def ring_size(self) -> int:
         """The maximum number of events retained for replay."""
-        return self._ring_size
+        return self._ring.capacity
 
     @property
     def max_subscribers(self) -> int:
@@ -238,14 +238,15 @@ class Channel:
             outer call finishes.
         """
         try:
-            if self._handoff_thread and self._handoff_thread == get_ident() and not self._busy:
+            handoff = self._handoff
+            if handoff.thread and handoff.thread == get_ident() and not self._busy:
                 # It is this event's turn, even if `close` has been called meanwhile.
                 return self._publish_now(type, data, meta, originator_client_id)
-            loop = self._handoff.loop
+            loop = handoff.loop
             if loop is not None and loop.is_running():
                 return self._publish(type, data, meta, originator_client_id)
             # Until the channel has a loop, `publish_threadsafe` publishes in its own thread.
-            with self._handoff.lock:
+            with handoff.lock:
                 if _get_running_loop() is not None:
                     self._bind_loop()
                 return self._publish(type, data, meta, originator_client_id)
@@ -284,14 +285,14 @@ class Channel:
             self._report_drop()
             return
         event_type, data, meta, originator_client_id = call
-        self._handoff_thread = get_ident()
+        self._handoff.thread = get_ident()
         try:
             # Through the public method, which a subclass may override to redact or save events.
             self.publish(event_type, data, meta=meta, originator_client_id=originator_client_id)
         except Exception:  # noqa: BLE001 - from such an override
             _log_failure("channel %r: an event could not be published", self._name)
         finally:
-            self._handoff_thread = 0
+            self._handoff.thread = 0
 
     def _publish_reserved(self, type: str, data: Any = None) -> ChannelEvent | None:  # noqa: A002
         """Publish an event with a reserved type, such as ``session_closed``."""

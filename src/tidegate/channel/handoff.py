@@ -51,6 +51,7 @@ class Handoff:
         is_scheduled: the loop will run a slice. Otherwise no call is waiting.
         slices: how many slices have started. The loop runs one per turn.
         batch_size: the calls that the running slice or flush has started; 0 if none is running.
+        thread: the id of the thread that is in `run`, which sets it; otherwise 0.
         is_flushing: that batch is a flush.
         ahead: how many flushed calls would still be waiting for a slice. Consumers have not had
             their turns for these calls, so they may be this much further behind.
@@ -68,6 +69,7 @@ class Handoff:
         "lock",
         "loop",
         "slices",
+        "thread",
     )
 
     def __init__(
@@ -82,6 +84,7 @@ class Handoff:
         self.is_flushing = False
         self.ahead = 0
         self.slices = 0
+        self.thread = 0
         self._run = run
         self._after_batch = after_batch
         self._pending: deque[tuple[object, ...]] = deque()

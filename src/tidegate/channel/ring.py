@@ -18,6 +18,7 @@ class Ring:
     for milliseconds.
 
     Attributes:
+        capacity: the maximum number of events.
         start_after: the id that precedes the first event ever appended.
         first: the id of the oldest event; ``last + 1`` when empty.
         last: the id of the newest event ever appended; `start_after` before the first.
@@ -27,10 +28,10 @@ class Ring:
 
     __slots__ = (
         "__weakref__",
-        "_capacity",
         "_max_bytes",
         "_slots",
         "bytes",
+        "capacity",
         "first",
         "last",
         "retained_bytes",
@@ -38,7 +39,7 @@ class Ring:
     )
 
     def __init__(self, capacity: int, max_bytes: int | None = None, start_after: int = 0) -> None:
-        self._capacity = capacity
+        self.capacity = capacity
         self._max_bytes = max_bytes
         self._slots: list[ChannelEvent | None] = []
         self.start_after = start_after
@@ -56,7 +57,7 @@ class Ring:
         With ``max_bytes``, the event is serialized to measure it. An event larger than the limit
         empties the ring and is not retained.
         """
-        capacity = self._capacity
+        capacity = self.capacity
         if capacity == 0:
             self.last += 1
             self.first = self.last + 1
@@ -86,12 +87,12 @@ class Ring:
     def after(self, position: int) -> Iterator[ChannelEvent]:
         """Yield the events held whose id is greater than ``position``, oldest first."""
         for event_id in range(max(position + 1, self.first), self.last + 1):
-            event = self._slots[(event_id - self.start_after - 1) % self._capacity]
+            event = self._slots[(event_id - self.start_after - 1) % self.capacity]
             assert event is not None  # noqa: S101 - first..last are always filled
             yield event
 
     def _drop_oldest(self) -> None:
-        slot = (self.first - self.start_after - 1) % self._capacity
+        slot = (self.first - self.start_after - 1) % self.capacity
         if self._max_bytes is not None:
             event = self._slots[slot]
             assert event is not None  # noqa: S101 - first..last are always filled
