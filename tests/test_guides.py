@@ -134,6 +134,9 @@ def test_the_sessions_guide():
         guide.serve_next()
         answer = guide.start_next().read_until("event: done")
         assert re.findall(r'"data":"([^"]+)"', answer) == ["You", "asked:", "why"]
+
+        importing = guide.open_terminal("python import_rows.py")
+        guide.check_next_output(importing.read_until("]"))
         assert guide.commands == guide.outputs == []
 
 

@@ -41,13 +41,13 @@ async def advises_worker(url, capfd):
 async def test_a_handler_that_never_started_needs_a_worker(url, capfd):
     assert not await advises_worker(url, capfd)
     with begin(url) as tx:
-        build_bus(url).publish_sync(RawEvent("order.paid", {}), tx=tx)
+        build_bus(url).publish_sync(RawEvent("status.paid", {}), tx=tx)
     assert await advises_worker(url, capfd)
 
 
 async def test_rows_for_another_target_need_no_worker(url, capfd):
     with begin(url) as tx:
-        make_bus(url).publish_sync(RawEvent("order.paid", {}), tx=tx)
+        make_bus(url).publish_sync(RawEvent("status.paid", {}), tx=tx)
     assert not await advises_worker(url, capfd)
 
 
@@ -61,23 +61,23 @@ async def test_a_stopped_handler_needs_a_worker_beside_a_running_handler(url, ca
         handled.append(event)
 
     stopped = build_bus(url)
-    stopped.subscribe("order.paid", send_receipt, group="receipts")
+    stopped.subscribe("status.paid", send_receipt, group="receipts")
     running = build_bus(url)
-    running.subscribe("order.paid", ship, group="shipping")
+    running.subscribe("status.paid", ship, group="shipping")
     async with running:
         async with stopped:
-            await running.publish(RawEvent("order.paid", {}))
+            await running.publish(RawEvent("status.paid", {}))
             await eventually(lambda: len(handled) == 2)
             assert not await advises_worker(url, capfd)
         assert not await advises_worker(url, capfd)
-        await running.publish(RawEvent("order.paid", {}))
+        await running.publish(RawEvent("status.paid", {}))
         await eventually(lambda: len(handled) == 3)
         assert await advises_worker(url, capfd)
 
 
 async def test_a_dead_row_needs_no_worker(url, capfd):
     with begin(url) as tx:
-        build_bus(url).publish_sync(RawEvent("order.paid", {}), tx=tx)
+        build_bus(url).publish_sync(RawEvent("status.paid", {}), tx=tx)
         tx.exec_driver_sql("UPDATE tidegate_outbox SET status = 'dead'")
     assert not await advises_worker(url, capfd)
 
@@ -85,16 +85,16 @@ async def test_a_dead_row_needs_no_worker(url, capfd):
 async def test_a_row_for_a_running_handler_needs_no_worker(url, capfd):
     def add_delayed_row():
         with begin(url) as tx:
-            build_bus(url).publish_sync(RawEvent("order.paid", {}), tx=tx)
+            build_bus(url).publish_sync(RawEvent("status.paid", {}), tx=tx)
             tx.exec_driver_sql(
                 "UPDATE tidegate_outbox SET status = 'delayed', due_at = '2999-01-01 00:00:00'"
             )
 
     handled = []
     bus = build_bus(url)
-    bus.subscribe("order.paid", handled.append, group="receipts")
+    bus.subscribe("status.paid", handled.append, group="receipts")
     async with bus:
-        await bus.publish(RawEvent("order.paid", {}))
+        await bus.publish(RawEvent("status.paid", {}))
         await eventually(lambda: handled)
         await asyncio.to_thread(add_delayed_row)
         assert not await advises_worker(url, capfd)
@@ -103,10 +103,10 @@ async def test_a_row_for_a_running_handler_needs_no_worker(url, capfd):
 async def test_an_unclaimed_event_needs_a_worker_unless_a_handler_runs(url, capfd):
     handled = []
     bus = build_bus(url)
-    bus.subscribe("user.created", handled.append, group="welcome")
+    bus.subscribe("status.joined", handled.append, group="welcome")
     async with bus:
-        await bus.publish(RawEvent("order.paid", {}))
-        await bus.publish(RawEvent("user.created", {}))
+        await bus.publish(RawEvent("status.paid", {}))
+        await bus.publish(RawEvent("status.joined", {}))
         await eventually(lambda: handled)
         assert not await advises_worker(url, capfd)
     assert await advises_worker(url, capfd)
