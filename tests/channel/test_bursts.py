@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections import deque
+from contextlib import contextmanager
 
 import pytest
 
@@ -196,3 +197,69 @@ async def test_a_subclass_sees_each_event_of_a_thread(caplog):
     channel.close()
     assert await read_data(reader) == ["a ***", "no ***"]
     assert "could not be published" in caplog.text
+
+
+class Journal(Channel):
+    """Records each call under a lock, during which a thread publishes the `arrivals`."""
+
+    def __init__(self):
+        super().__init__()
+        self.lock = threading.Lock()
+        self.calls = []
+        self.arrivals = []
+
+    @contextmanager
+    def record(self, call):
+        assert not self.lock.locked(), "this call would deadlock"
+        with self.lock:
+            self.calls.append(call)
+            if self.arrivals:
+                block_on_thread(lambda: self.publish_threadsafe("row", self.arrivals.pop()))
+            yield
+
+    def publish(self, event_type, data=None, **options):
+        with self.record(data):
+            return super().publish(event_type, data, **options)
+
+    def close(self):
+        with self.record("close"):
+            super().close()
+
+
+async def test_a_burst_precedes_the_methods_of_a_subclass():
+    channel = Journal()
+    reader = channel.subscribe()
+    publish_rows(channel, 500)
+    assert channel.publish("note", "after").id == 501
+    publish_rows(channel, 500)
+    channel.close()
+    expected = [*range(500), "after", *range(500)]
+    assert channel.calls == [*expected, "close"]
+    assert channel.statistics().subscribers == 0
+    assert await read_data(reader) == expected
+
+
+async def test_an_event_that_arrives_during_a_method_of_a_subclass_follows_it():
+    channel = Journal()
+    reader = channel.subscribe()
+    channel.arrivals.append("second")
+    channel.publish("note", "first")
+    await asyncio.sleep(0)
+    channel.arrivals.append("third")
+    channel.close()
+    assert await read_data(reader) == ["first", "second", "third"]
+    assert channel.calls == ["first", "second", "close", "third"]
+
+
+def test_a_subclass_keeps_the_order_of_a_burst_in_its_next_loop():
+    async def start():
+        channel = Journal()
+        publish_rows(channel, 2000)
+        return channel
+
+    async def resume(channel):
+        channel.subscribe().abort()
+
+    channel = asyncio.run(start())
+    asyncio.run(resume(channel))
+    assert channel.calls == list(range(2000))

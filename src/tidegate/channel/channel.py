@@ -12,6 +12,7 @@ import time
 import weakref
 from asyncio import _get_running_loop
 from collections import deque
+from functools import wraps
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
@@ -145,6 +146,9 @@ class Channel:
         # All events share this weak reference, so they do not keep the channel alive.
         self._weak = weakref.ref(self)
         self._handoff = Handoff(self._publish_handed_over, self._finish_batch)
+        for method in "publish", "close":
+            if self._overrides(method):
+                self._catch_up_before(method)
         self._bind_loop()
 
     # Properties and statistics.
@@ -310,6 +314,23 @@ class Channel:
             return False
         return self._handoff.flush()
 
+    def _overrides(self, method: str) -> bool:
+        return getattr(type(self), method) is not getattr(Channel, method)
+
+    def _catch_up_before(self, method: str) -> None:
+        """Publish the events of threads before a subclass's method starts, instead of inside it.
+
+        Those events pass through the subclass's `publish`, which may take a lock or number them.
+        """
+
+        @wraps(getattr(self, method))
+        def call_override(*args: Any, **kwargs: Any) -> Any:
+            if not self._handoff.thread:  # otherwise this call publishes one of those events
+                self._catch_up()
+            return getattr(type(self), method)(self, *args, **kwargs)
+
+        setattr(self, method, call_override)
+
     def _report_drop(self) -> None:
         on_drop = self._on_drop
         self._on_drop = None  # first, because a log handler may publish
@@ -330,7 +351,7 @@ class Channel:
         if self._busy or self._handoff.batch_size:
             self._deferred.append((type, data, meta, originator_client_id))
             return None
-        if self._handoff.is_scheduled:
+        if self._handoff.is_scheduled and not self._overrides("publish"):
             self._handoff.flush()
         event = self._publish_now(type, data, meta, originator_client_id)
         if self._deferred or self._closing:
@@ -349,7 +370,7 @@ class Channel:
                 break
             self._publish_now(*call)
         if self._closing:
-            self.close()
+            self._finish_close()
 
     def _publish_now(
         self,
@@ -649,6 +670,11 @@ class Channel:
         self._closing = True
         if was_open and self._on_close is not None:
             self._on_close()
+        if self._overrides("close") and self._handoff.will_run_calls():
+            return  # they arrived after the override started; `_finish_batch` completes the close
+        self._finish_close()
+
+    def _finish_close(self) -> None:
         if self._closed or not self._catch_up():
             return
         if self._final_event is not None:

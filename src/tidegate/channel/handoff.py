@@ -127,6 +127,10 @@ class Handoff:
         if is_due and _get_running_loop() is None:
             sleep(_PAUSE_SECONDS)
 
+    def will_run_calls(self) -> bool:
+        """Return whether calls are waiting for a running loop."""
+        return bool(self._pending) and self.loop is not None and self.loop.is_running()
+
     def flush(self) -> bool:
         """Run the calls that are waiting now, but no later ones. Do not call it during a batch.
 
