@@ -41,8 +41,11 @@ seen = { refresh: 0, stop: 0, swap: 0 };
 const count = (type, name) => document.addEventListener(type, () => seen[name]++);
 count("tidegate:refresh", "refresh");
 count("tidegate:stop", "stop");
-count("htmx:afterSettle", "swap");
 count("htmx:after:swap", "swap");
+// A refresh can remove an element before it settles. That event does not reach the document.
+document.addEventListener("htmx:afterSwap", ({ target }) => {
+  target.addEventListener("htmx:afterSettle", () => seen.swap++, { once: true });
+});
 """
 # Elements with the class "own" show what no fresh render has, such as a progress bar.
 COMPARE = """html => [document, new DOMParser().parseFromString(html, "text/html")].map((root) => {

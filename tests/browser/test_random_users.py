@@ -33,7 +33,10 @@ QUIET_SECONDS = 60
 
 RECORD = """
 settled = 0;
-document.addEventListener("htmx:afterSettle", () => settled++);
+// A refresh can remove an element before it settles. That event does not reach the document.
+document.addEventListener("htmx:afterSwap", ({ target }) => {
+  target.addEventListener("htmx:afterSettle", () => settled++, { once: true });
+});
 // Input that arrives after a reload has started cannot prevent it.
 let isLeaving = false;
 addEventListener("beforeunload", () => { isLeaving = true; });
