@@ -192,6 +192,9 @@ def serve_queue(engine):
         site.calls.clear()
         live.gateway.sync.publish("all", "changed")
         wait_until(lambda: site.calls, TIMEOUT)
+        # A binding pauses after an evaluation, and no client can see when it joins the queue.
+        [queue] = live._get_service().results.scheduler._functions.values()
+        wait_until(lambda: len(queue.waiting) == 10, TIMEOUT)
         yield site
 
 
