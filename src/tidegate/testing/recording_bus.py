@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 from collections import deque
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Final, Never, TypeVar, cast, overload
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -17,28 +18,41 @@ from tidegate.config.events import EventsConfig
 from tidegate.errors import HandlerCrashed, InvalidEvent, TidegateError
 from tidegate.events.bus import EventBus
 from tidegate.events.configured import resolve_config
-from tidegate.events.consume.threads import DaemonThreads, RunnerOptions, running_loop
+from tidegate.events.consume.threads import DaemonThreads, RunnerOptions, call_in_loop, running_loop
 from tidegate.events.middleware import Middleware
 from tidegate.events.model.declaration import RawEvent, declaration_of
+from tidegate.events.publish.publisher import NO_TX
 from tidegate.events.transports import Capabilities, MemoryTransport
 from tidegate.gateway.names import checked_name
+from tidegate.testing.flask_turns import FlaskTurns, is_in_handler
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
     from datetime import datetime
     from types import TracebackType
 
     from tidegate.events.middleware import Answers, Delivery, Handle, Send
     from tidegate.events.model.envelope import Envelope
-    from tidegate.events.publish.publisher import Options
+    from tidegate.events.publish.publisher import Options, SendResult
     from tidegate.events.transports import Deliver, Frame, SubscriptionSpec, TransportSubscription
 
 
 _EventT = TypeVar("_EventT")
+_PublishT = TypeVar("_PublishT", bound="Callable[..., Awaitable[Any]]")
 
 _CAPABILITIES: Final = Capabilities(ordered=True, transactional=True)
 _PUBLISH_TIMEOUT: Final = 10.0
 _FLASK_QUEUE_SIZE: Final = 1_000_000
+
+
+def _wait_for_running_call_after(publish: _PublishT) -> _PublishT:
+    @wraps(publish)
+    async def publish_and_wait(self: RecordingBus, *args: Any, **options: Any) -> Any:
+        results = await publish(self, *args, **options)
+        await self._turns.wait_for_running_call()
+        return results
+
+    return cast("_PublishT", publish_and_wait)
 
 
 class RecordingBus(EventBus):
@@ -57,6 +71,7 @@ class RecordingBus(EventBus):
 
     Under a pushed Flask context, plain handlers share that context and its ``db.session``, so they
     take turns. A call loses its turn at its own timeout, or after half of the bus's ``timeout``.
+    A publish in that context waits for running calls, for at most a twentieth of ``timeout``.
 
     Args:
         middlewares: see `EventBus`.
@@ -79,8 +94,7 @@ class RecordingBus(EventBus):
         self.published: list[Envelope[Any]] = []
         self.errors: list[BaseException] = []
         self._timeout = timeout
-        # By the id of a Flask context's `g`, while a call has its turn there or waits for it.
-        self._turns: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+        self._turns = FlaskTurns(timeout)
         self._memory = _Memory(self.errors.append)
         self._recorder = _Recorder(self.published)
         here = EventsConfig()
@@ -102,6 +116,22 @@ class RecordingBus(EventBus):
         )
         self._memory.attaching = self._attachments.pending
 
+    publish = _wait_for_running_call_after(EventBus.publish)
+    publish_batch = _wait_for_running_call_after(EventBus.publish_batch)
+
+    def publish_sync(
+        self, event: Any, *_extra: Never, tx: Any = NO_TX, **options: Any
+    ) -> list[SendResult]:
+        """See `EventBus.publish_sync`. In the handlers' Flask context, a thread waits for them."""
+        results = super().publish_sync(event, *_extra, tx=tx, **options)
+        loop = self._loop
+        if loop is None or not loop.is_running() or loop is running_loop():
+            return results
+        if id(find_g()) in self._memory.flask_globals:
+            wait = partial(self._turns.wait_for_all_calls, lambda: self._memory.pending)
+            call_in_loop(loop, wait, self._timeout + _PUBLISH_TIMEOUT)
+        return results
+
     async def stop(self, timeout: float = 10.0) -> None:  # noqa: ASYNC109 - a grace period
         """See `EventBus.stop`. Events that wait for a subscription are handled too."""
         if self._memory.releasing is not None:
@@ -109,20 +139,7 @@ class RecordingBus(EventBus):
         await super().stop(timeout)
 
     def _create_handler_threads(self) -> DaemonThreads:
-        return DaemonThreads(RunnerOptions(shares_flask_context=True, take_turn=self._take_turn))
-
-    @contextlib.asynccontextmanager
-    async def _take_turn(self) -> AsyncIterator[None]:
-        with contextlib.ExitStack() as turn:
-            g = find_g()
-            if g is not None:
-                lock = self._turns.setdefault(id(g), asyncio.Lock())
-                await lock.acquire()
-                turn.callback(lock.release)
-                # The call may wait for another handler, which must run before the test times out.
-                timer = asyncio.get_running_loop().call_later(self._timeout / 2, turn.close)
-                turn.callback(timer.cancel)
-            yield
+        return DaemonThreads(RunnerOptions(shares_flask_context=True, take_turn=self._turns.take))
 
     def _prepare(
         self, event: Any, options: Options, tx: Any, deliver_at: datetime | None
@@ -158,6 +175,7 @@ class RecordingBus(EventBus):
             for failure in self._recorder.failed.values():
                 raise failure from None  # endless retries of this error caused the timeout
             raise
+        self._turns.publishers_wait = True
         if self._state == "running":
             for subscription in self.subscriptions:
                 await subscription.ready()
@@ -198,12 +216,14 @@ class _Memory(MemoryTransport):
     Attributes:
         attaching: the bus's tasks that attach subscriptions.
         releasing: while events are held, the task that will publish them.
+        flask_globals: the ``g`` of each Flask context that a subscription has inherited, by id.
     """
 
     def __init__(self, report: Callable[[BaseException], None]) -> None:
         super().__init__()
         self.attaching: set[asyncio.Task[None]] = set()
         self.releasing: asyncio.Task[None] | None = None
+        self.flask_globals: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self._report = report
         self._held: deque[Frame] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -258,7 +278,9 @@ class _Memory(MemoryTransport):
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> TransportSubscription:
         if spec.retry is not None:
             spec = replace(spec, retry=replace(spec.retry, base=0))  # a test does not wait
-        if find_g() is not None:
+        g = find_g()
+        if g is not None:
+            self.flask_globals[id(g)] = g
             # While a handler publishes in its turn, the other handlers cannot empty their queues.
             self._queue_size = _FLASK_QUEUE_SIZE
         return await super().subscribe(spec, deliver)
@@ -297,9 +319,12 @@ class _Recorder(Middleware):
 
     async def around_handle(self, delivery: Delivery, handle: Handle) -> None:
         call = delivery.envelope.id, delivery.handler
+        token = is_in_handler.set(True)
         try:
             await handle(delivery)
         except Exception as error:
             self.failed[call] = error
             raise
+        finally:
+            is_in_handler.reset(token)
         self.failed.pop(call, None)
