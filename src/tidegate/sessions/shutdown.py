@@ -192,7 +192,7 @@ class SessionsDrain(Drain):
             self._own_channels.remove(channel)
             _log.warning(
                 "the shutdown cut off %r, so its answer may be incomplete. It gets %g s after a "
-                "signal. If it never ends, pass an explicit Drain, which does not wait.",
+                "signal. If it never ends, enter and pass an explicit Drain, which does not wait.",
                 channel.name,
                 self._get_limit(channel),
             )
