@@ -20,6 +20,7 @@ from tests.support.servers import eventually
 from tidegate import EventBus
 from tidegate.events import RawEvent, event
 from tidegate.events.outbox import OutboxTransport
+from tidegate.events.outbox.relay import log_reader
 from tidegate.events.transports import LiveTransport
 from tidegate.gateway import Gateway, Grant
 from tidegate.live.service import LiveService
@@ -201,6 +202,28 @@ async def test_rows_of_both_tables_keep_their_order(start, say, engine, options)
     assert (await read(await start(**options), cursor, 6))[0] == list(range(6))
     if not options:
         await eventually(lambda: count_rows(engine, "outbox_relay") == 0, 60)
+
+
+@slow
+async def test_the_relay_waits_for_the_first_row_of_a_new_log(start, say, monkeypatch):
+    service = await start(routes=ROUTES)
+    _, cursor = await read(service, None, 0)
+    say("first", routes=ROUTES)
+    _, cursor = await read(service, cursor, 1)
+    read_page = log_reader.read_page
+    released = asyncio.Event()
+
+    async def read_page_late(*args, **options):
+        await released.wait()
+        return await read_page(*args, **options)
+
+    monkeypatch.setattr(log_reader, "read_page", read_page_late)
+    say("logged")
+    await asyncio.sleep(0.002)  # the order is that of their milliseconds
+    say("relayed", routes=ROUTES)
+    await asyncio.sleep(1.5)  # the relay polls meanwhile
+    released.set()
+    assert (await read(service, cursor, 2))[0] == ["logged", "relayed"]
 
 
 @slow

@@ -145,7 +145,6 @@ class LogReader(Sleeper):
         # How far the log has been delivered.
         self._checkpoint: Checkpoint | None = None  # as the last step left it
         self._position: Position | None = None  # the last one seen, in case the file is deleted
-        self._has_log = True  # false while the database is known to have no logged row
         self._state = _State.UNKNOWN
         self._oldest = ""  # while `BEHIND`, the time of the oldest row that waits
 
@@ -213,7 +212,7 @@ class LogReader(Sleeper):
 
     async def keep_older(self, rows: list[Row]) -> list[Row]:
         """Return the pending rows that precede the first unread row of the log."""
-        if not (rows and self._has_log):
+        if not rows:
             return rows
         position = Position.parse((await self._store.read_all_checkpoints()).get(self._source))
         row = None if position is None else position.row
@@ -301,7 +300,6 @@ class LogReader(Sleeper):
         position = self._position = Position.parse(expected.value) or self._position
         page = await self._read_page(position, values)
         self._rest_in_burst(page)
-        self._has_log = page.database_id is not None
 
         # The history file stores its own id under the empty source.
         foreign = [claim for claim in page.claims if claim.destination not in ("", values[""])]
