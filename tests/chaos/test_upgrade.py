@@ -139,8 +139,14 @@ def test_workers_on_sqlite_change_to_the_log_without_a_resync(tmp_path):
         checker = Checker(deployment, rng)
         for process in *deployment.nodes, *deployment.writers:
             restart_from(SOURCE, checker, process)
+
+        def has_no_relay():
+            return not deployment.query("SELECT 1 FROM tidegate_outbox_relay")
+
+        # The relays for the old writers' rows must stop first. A killed relay's row only expires.
+        wait_until(has_no_relay, 60)
         WorkerFaults(deployment, rng).run_round(checker, ["kill_all"])
-        wait_until(lambda: not deployment.query("SELECT 1 FROM tidegate_outbox_relay"), 60)
+        wait_until(has_no_relay, 60)
         restart_from(released, checker, deployment.nodes[0])  # a rollback keeps the history
 
 
