@@ -9,7 +9,7 @@ import pytest
 
 SAMPLES = """
 import asyncio, socket, struct, subprocess, sys, threading, time
-import pytest
+import anyio.to_thread, pytest
 from tests.support import leaks
 
 kept = []
@@ -77,6 +77,15 @@ def test_socket_in_cycle():
 
 def test_thread():
     start_thread()
+
+@pytest.mark.timeout(600, method="thread")
+def test_clean_with_timeout_thread():
+    pass
+
+def test_clean_with_idle_anyio_worker():
+    # From anyio 4.17, a worker outlives its loop.
+    name = anyio.run(anyio.to_thread.run_sync, threading.current_thread).name
+    threading.Thread(target=threading.Event().wait, name=name, daemon=True).start()
 
 def test_process():
     kept.append(subprocess.Popen(["sleep", "600"]))
@@ -162,7 +171,7 @@ def errors(tmp_path_factory):
     (folder / "pytest.ini").write_text(
         "[pytest]\nanyio_mode = auto\nfilterwarnings = error\n"
         f"pythonpath = '{Path(__file__).parents[1]}'\n"
-        "addopts = --disable-plugin-autoload -p anyio -p tests.support.leaks "
+        "addopts = --disable-plugin-autoload -p anyio -p timeout -p tests.support.leaks "
         "--junitxml=report.xml\n"
     )
     done = subprocess.run(
@@ -180,4 +189,4 @@ def test_leak_fails_its_own_test(errors, sample, message):
 
 def test_other_tests_pass(errors):
     others = {name: error for name, error in errors.items() if name.startswith("test_clean")}
-    assert list(others.values()) == [""] * 6
+    assert list(others.values()) == [""] * 8

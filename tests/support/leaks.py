@@ -22,10 +22,13 @@ import pytest
 # Seconds for whatever is still finishing. Only a leak waits this long.
 GRACE = 4.0
 # These belong to no test. The threads stop when they are idle, and the processes with pytest.
-SHARED_THREADS = re.compile(r"tidegate-handler-|tidegate-sql$|Dummy-")
+# Without SIGALRM, as on Windows, pytest-timeout has a timer thread until after the teardown.
+SHARED_THREADS = re.compile(
+    r"tidegate-handler-|tidegate-sql$|Dummy-|AnyIO worker thread|pytest_timeout "
+)
 SHARED_PROCESSES = re.compile(r"forkserver|multiprocessing.resource_tracker")
 # A module's event loop or server starts these on demand, so they may run until the module ends.
-POOL_THREADS = re.compile(r"asyncio_|AnyIO worker thread|.*_connection_worker_thread")
+POOL_THREADS = re.compile(r"asyncio_|.*_connection_worker_thread")
 # Descendants inherit this variable, which identifies them after their parent has exited.
 ANCESTOR = "PYTEST_ANCESTOR"
 
