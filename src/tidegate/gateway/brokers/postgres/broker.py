@@ -25,7 +25,6 @@ from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError, DatabaseUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
-    PAGE_BYTES,
     BrokerCapabilities,
     Head,
     HistoryPage,
@@ -41,11 +40,11 @@ from tidegate.gateway.brokers.base import (
 from tidegate.gateway.brokers.postgres.notifier import NodeNotifier
 from tidegate.gateway.brokers.postgres.pool import NOT_RUNNING, Pool
 from tidegate.gateway.brokers.postgres.publisher import BatchPublisher
+from tidegate.gateway.brokers.postgres.reader import BatchReader, PageRequest
 from tidegate.gateway.brokers.postgres.rows import (
     Commit,
     Event,
     decode_commit,
-    decode_event,
     encode_batch,
     encode_policy,
     prepare_append,
@@ -71,7 +70,6 @@ if TYPE_CHECKING:
 
 
 _LOG: Final = logging.getLogger("tidegate.gateway")
-_HEADS: Final = 2000
 _REFUSED_LOGIN: Final = ("28000", "28P01", "3D000")  # for its user, password or database
 _MISSING_PRIVILEGE: Final = "42501"
 _IDENTIFY_DATABASE: Final = "SELECT current_database(), pg_postmaster_start_time()"
@@ -101,6 +99,9 @@ class _Running(NamedTuple):
     shared: SharedPostgres
     pool: Pool
     tail_pool: Pool
+    read_pool: Pool
+    direct_pool: Pool
+    reader: BatchReader
     tail: Tail
     publisher: BatchPublisher
     notifier: NodeNotifier
@@ -174,11 +175,17 @@ class PostgresBroker(
         pool = Pool(shared, 2, self._timeout)
         # Its own allowance, so that delivery never waits for history reads or blocked appends.
         tail_pool = Pool(shared, 1, self._timeout, prefers_listener=True)
+        # Reads have theirs too, so that a publish never queues behind a wave of reconnects.
+        read_pool = Pool(shared, 2, self._timeout)
+        direct_pool = Pool(shared, 1, self._timeout)
         self._state = state = _Running(
             sink,
             shared,
             pool,
             tail_pool,
+            read_pool,
+            direct_pool,
+            BatchReader(read_pool, direct_pool),
             Tail(tail_pool, shared.listener, sink),
             BatchPublisher(pool, lambda commit: state.note_append(commit)),  # noqa: PLW0108 - not defined yet
             NodeNotifier(tail_pool),
@@ -189,7 +196,7 @@ class PostgresBroker(
             await self._check_database(pool)
             if self._listen_url is not None:
                 await self._check_listen_url(pool, self._listen_url)
-            tail_pool.schema = pool.schema
+            tail_pool.schema = read_pool.schema = direct_pool.schema = pool.schema
             state.publisher.function = await self._choose_function(pool)
             await state.tail.start()
         except BaseException as error:
@@ -213,6 +220,8 @@ class PostgresBroker(
             raise
         state.tasks.spawn(state.publisher.run())
         state.tasks.spawn(state.notifier.run())
+        for queue in state.reader.queues:
+            state.tasks.spawn(queue.run())
         state.sweeper.start()
 
     async def _choose_function(self, pool: Pool) -> str:
@@ -279,11 +288,13 @@ class PostgresBroker(
     async def _close(self, state: _Running) -> None:
         state.tasks.cancel()
         state.publisher.close()
+        for queue in state.reader.queues:
+            queue.close()
         try:
             await state.tail.stop()
             await state.sweeper.jobs.cancel_tasks()
-            await state.pool.aclose()
-            await state.tail_pool.aclose()
+            for pool in state.pool, state.tail_pool, state.read_pool, state.direct_pool:
+                await pool.aclose()
             await state.tasks.cancel_tasks()
         finally:
             await state.shared.release(self)
@@ -373,14 +384,7 @@ class PostgresBroker(
 
     async def heads(self, channels: Iterable[str]) -> dict[str, Head]:
         """Return the channels' heads. Without channels, check that a primary responds."""
-        names = list(channels)
-        pool = self._running.pool
-        heads: dict[str, Head] = {}
-        while True:  # also repeats a channel that was swept during the call
-            rows = await pool.call("heads", names[:_HEADS], columns="name, epoch, head", check=True)
-            heads.update((name, Head(epoch, pack(head))) for name, epoch, head in rows)
-            if not (names := [name for name in names if name not in heads]):
-                return heads
+        return await self._running.reader.read_heads(list(channels))
 
     async def history(
         self,
@@ -392,18 +396,12 @@ class PostgresBroker(
     ) -> HistoryPage:
         """Read a page and the head atomically; see `Broker.history`."""
         bound = (None, 0) if after is None else (unpack(after), number_of(after) % 2**63)
-        arguments = channel, *bound, newest_first, max(0, min(limit, 2**30)), PAGE_BYTES
-        (epoch, head, *_), *rows = await self._running.pool.call(
-            "history", *arguments, columns="epoch, pos, prev, attributes, payload"
-        )
-        events = [decode_event(*row) for row in rows if row[0] is not None]
-        return HistoryPage(
-            publications=events, head=Head(epoch, pack(head)), complete=len(events) == len(rows)
-        )
+        request = PageRequest(channel, *bound, newest_first, max(0, min(limit, 2**30)))
+        return await self._running.reader.read_page(request)
 
     async def measure_quiet(self, heads: Mapping[str, Head]) -> float:
         """Return the seconds since the tables' birth and the newest of the heads; see `Broker`."""
-        pool = self._running.pool
+        pool = self._running.read_pool
         for now, birth in await pool.fetch(_READ_CLOCKS, list(heads)):
             return float(now - max(birth, find_newest_number(heads) / 1e6))
         await pool.fetch(_RECORD_BIRTH)
@@ -412,7 +410,7 @@ class PostgresBroker(
     async def has_channel(self, channel: str) -> bool:
         """Return whether a channel exists, without creating it."""
         query = "SELECT 1 FROM @channel WHERE name = $1"
-        return bool(await self._running.pool.fetch(query, channel))
+        return bool(await self._running.read_pool.fetch(query, channel))
 
     async def remove_history(self, channel: str) -> Head:
         """Start a new epoch and notify all nodes; see `Broker.remove_history`."""
@@ -437,7 +435,7 @@ class PostgresBroker(
     async def get_snapshot(self, channel: str) -> Snapshot | None:
         """Return the stored state, if there is one."""
         query = "SELECT state, pos, epoch FROM @snapshot WHERE channel = $1"
-        for state, position, epoch in await self._running.pool.fetch(query, channel):
+        for state, position, epoch in await self._running.read_pool.fetch(query, channel):
             return Snapshot(state=state, position=pack(position), epoch=epoch)
         return None
 

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 
 NOT_RUNNING: Final = "the broker is not running"
+LOCK_TIMEOUT: Final = "55P03"
 _NOT_EXECUTED: Final = "The statement had no effect."
 _FAIL_FAST_SECONDS: Final = 0.5
 
@@ -23,6 +24,11 @@ _FAIL_FAST_SECONDS: Final = 0.5
 def was_not_executed(error: BrokerUnavailable) -> bool:
     """Return whether a failed statement certainly had no effect."""
     return _NOT_EXECUTED in getattr(error, "__notes__", ())
+
+
+def read_sqlstate(error: Exception) -> str:
+    """Return the server's code for a failed statement, or an empty string."""
+    return getattr(error.__cause__, "sqlstate", None) or ""
 
 
 class Pool:
@@ -44,12 +50,17 @@ class Pool:
     ) -> None:
         self.schema = ""
         self._database = database
-        self._timeout = timeout
+        self.timeout = timeout
         self._prefers_listener = prefers_listener
         self._free = asyncio.Semaphore(size)
         self._calls: set[asyncio.Task[Any]] = set()
         self._fail_until = 0.0
         self._closed = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a statement would have to wait, if only for that of a cancelled caller."""
+        return self._free.locked()
 
     def owns(self, connection: AsyncConnection) -> bool:
         """Return whether a connection is one of those that the broker shares."""
@@ -81,10 +92,10 @@ class Pool:
             if rows is not None:
                 return rows
         try:
-            async with asyncio.timeout(self._timeout):
+            async with asyncio.timeout(self.timeout):
                 await self._free.acquire()
         except TimeoutError as error:
-            raise self._translate(error, sent=False) from error
+            raise self.translate(error, sent=False) from error
         if self._closed:
             self._free.release()
             raise BrokerUnavailable(NOT_RUNNING)
@@ -111,18 +122,19 @@ class Pool:
 
     async def _run(self, statement: str, arguments: tuple[object, ...], *, reuse: bool) -> Any:
         if monotonic() < self._fail_until:  # or each chunk of a batch would wait for the timeout
-            raise self._translate(TimeoutError(), sent=False)
+            raise self.translate(TimeoutError(), sent=False)
         sent = False
         try:
-            async with asyncio.timeout(self._timeout), self._database.session() as session:
+            async with asyncio.timeout(self.timeout), self._database.session() as session:
                 sent = True
                 return await session.fetch(statement, arguments, reuse=reuse)
         except Exception as error:
             if isinstance(error, TimeoutError) and not sent:
                 self._fail_until = monotonic() + _FAIL_FAST_SECONDS
-            raise self._translate(error, sent=sent) from error
+            raise self.translate(error, sent=sent) from error
 
-    def _translate(self, error: Exception, *, sent: bool) -> BrokerUnavailable:
+    def translate(self, error: Exception, *, sent: bool) -> BrokerUnavailable:
+        """Describe a failure. ``sent`` says whether the statement may have reached the server."""
         missing = getattr(error, "sqlstate", None) in {"3F000", "42883"}  # schema, function
         cause = self._database.missing_tables() if missing else self._database.translate(error)
         failure = BrokerUnavailable(str(cause))
