@@ -1,6 +1,7 @@
 """Retention, contention and cluster state on NATS, beyond the broker contract."""
 
 import asyncio
+import json
 import math
 import time
 from contextlib import AsyncExitStack
@@ -9,7 +10,8 @@ import pytest
 
 from tests.support.nats_servers import nats_server
 from tests.support.servers import eventually
-from tidegate.gateway.brokers.nats import NatsBroker
+from tidegate.backends.nats.connection import Connection
+from tidegate.gateway.brokers.nats import NatsBroker, history
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, Revocation
 from tidegate.gateway.wire.continuity import find
 from tidegate.testing import RecordingSink
@@ -91,6 +93,76 @@ async def test_a_record_deleted_from_the_middle_is_a_gap(nats, broker):
     nats.api("STREAM.MSG.DELETE.tidegate_channels", seq=read_state(nats)["last_seq"] - 1)
     first, second = await read_all(broker, "a")
     assert (len(first.publications), find(second, results[0].position)) == (1, "ring_evicted")
+
+
+@pytest.fixture
+def reads(monkeypatch):
+    """The requests for records of the channel "a"."""
+    reads = []
+    send = Connection.send
+
+    async def record(self, message, reply=""):
+        if ".GET." in message.subject and b'.log.a"' in message.data:
+            reads.append(json.loads(message.data))
+        await send(self, message, reply)
+
+    monkeypatch.setattr(Connection, "send", record)
+    return reads
+
+
+@pytest.mark.parametrize(("size", "missed"), [(100, 1), (100, 3), (2, 3)])
+async def test_a_short_replay_scans_no_other_channel(nats, broker, reads, size, missed):
+    positions = []
+    sequences = []
+    for _ in range(4):
+        stored(await broker.publish([requests_for(f"other:{n}", [1])[0] for n in range(700)]))
+        positions.append((await publish(broker, size=size)).position)
+        last = nats.api("STREAM.MSG.GET.tidegate_channels", last_by_subj="tidegate.channels.log.a")
+        sequences.append(last["message"]["seq"])
+    reads.clear()
+    page = await broker.history("a", after=positions[-missed - 1])
+    retained = min(size, missed)
+    assert [event.position for event in page.publications] == positions[-retained:]
+    assert [read["seq"] for read in reversed(reads[1:])] == sequences[-retained:-1]
+
+
+@pytest.mark.parametrize(
+    ("link_cost", "event_bytes", "count", "links"),
+    [(500, 1, 50, 0), (1, 1, 50, 32), (1, 100_000, 4, 2)],
+    ids=["dense", "long", "large"],
+)
+async def test_a_replay_limits_its_links(
+    broker, reads, monkeypatch, link_cost, event_bytes, count, links
+):
+    monkeypatch.setattr(history, "_LINK_COST", link_cost)
+    for _ in range(count):
+        await publish(broker, "x" * event_bytes)
+    reads.clear()
+    assert len((await broker.history("a")).publications) == count
+    assert ["batch" in read for read in reads[1:]].index(True) == links
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+async def test_links_give_the_same_pages_as_a_search(nats, broker, monkeypatch, damaged):
+    bounds = [None, "", (await publish(broker)).position]
+    await broker.remove_history("a")
+    for turn in range(10):
+        results = stored(await broker.publish(requests_for("a", range(1 + turn % 3), size=15)))
+        bounds += [result.position for result in results]
+        if turn == 5:
+            middle = read_state(nats)["last_seq"]
+        if turn % 3 == 0:  # a record without events
+            await broker.put_snapshot("a", b"1", bounds[-1])
+    if damaged:
+        nats.api("STREAM.MSG.DELETE.tidegate_channels", seq=middle)
+
+    async def read_pages(link_cost):
+        monkeypatch.setattr(history, "_LINK_COST", link_cost)
+        return [
+            await broker.history("a", after=after, limit=n) for after in bounds for n in (2, 99)
+        ]
+
+    assert await read_pages(1) == await read_pages(4) == await read_pages(10**9)
 
 
 async def test_a_cached_sequence_is_not_reused_in_a_new_stream(nats, brokers):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.nats_servers import nats_cluster, nats_server
-from tidegate.gateway.brokers.nats import NatsBroker
+from tidegate.gateway.brokers.nats import NatsBroker, history
 from tidegate.testing import BrokerFaults, check_broker
 
 pytestmark = pytest.mark.anyio
@@ -49,7 +49,10 @@ class NatsFaults(BrokerFaults):
         pytest.param(nats_cluster, marks=pytest.mark.long),
     ],
 )
-async def test_contract(deploy):
+@pytest.mark.parametrize("reads", ["searched", pytest.param("linked", marks=pytest.mark.matrix)])
+async def test_contract(deploy, reads, monkeypatch):
+    if reads == "linked":  # the contract's streams are so small that reads hardly follow links
+        monkeypatch.setattr(history, "_LINK_COST", 1)
     with deploy() as nats:
         report = await check_broker(
             lambda: NatsBroker(nats.url), faults=NatsFaults(nats), patience=30

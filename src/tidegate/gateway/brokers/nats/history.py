@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.nats.store import ChannelStore
 
 
+_MAX_LINKS: Final = 32  # per page, because each is a round trip
+_LINK_COST: Final = 500  # a request costs the server as much as a scan of this many messages
 _READ_RECORDS: Final = 256
 _READ_BYTES: Final = 256 * 1024
 
@@ -62,6 +64,42 @@ def _continues(page: list[Publication], event: Publication) -> bool:
 
 
 async def _walk_forward(
+    store: ChannelStore, channel: str, last: Record, after: str | None, dropped: int
+) -> AsyncGenerator[Record]:
+    """Read the newest records by their links, and search only for older records.
+
+    A search returns many records at once, but the server scans the other channels' messages between
+    them. So the more messages there are to scan, the more links are worth their requests.
+    """
+    distance = last.seq - first_sequence(after or last.state.first)
+    max_links = min(distance // _LINK_COST, _MAX_LINKS)
+    linked: list[Record] = []  # newest first
+    size = 0
+    reached_start = False
+    async with aclosing(_walk_backward(store, channel, last, None, dropped)) as records:
+        async for record in records:
+            linked.append(record)
+            size += len(record.events)
+            reached_start = _starts_page(record, after, dropped)
+            if reached_start or len(linked) > max_links or size >= _READ_BYTES:
+                break
+    if not reached_start:
+        async with aclosing(_search(store, channel, linked.pop(), after, dropped)) as records:
+            async for record in records:
+                yield record
+    for record in reversed(linked):
+        yield record
+
+
+def _starts_page(record: Record, after: str | None, dropped: int) -> bool:
+    """Return whether no earlier record has a retained event that follows ``after``."""
+    events = record.decode_events()
+    if not events:
+        return False
+    return events[0].prev <= (after or "") or record.state.count - len(events) <= dropped
+
+
+async def _search(
     store: ChannelStore, channel: str, last: Record, after: str | None, dropped: int
 ) -> AsyncGenerator[Record]:
     seq = first_sequence(after or "")
