@@ -1,13 +1,14 @@
-"""The Redis broker: publish rate, cross-node latency, failover time and costs for sizing."""
+"""Several nodes: the costs of the Redis broker for sizing, and a failover on each broker."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import multiprocessing
 import os
 import re
 import time
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from statistics import quantiles
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,8 @@ import uvloop
 from redis.asyncio import Redis
 
 from bench.harness import Benchmark, Goal, Options, Report, Summary, Table, read_resident_kib
+from tests.support.nats_servers import nats_server
+from tests.support.postgres_servers import postgres_broker
 from tests.support.redis_servers import RedisServer, redis_server
 from tests.support.servers import ServedProcess, serve_process
 from tidegate import Gateway
@@ -24,13 +27,17 @@ from tidegate.gateway.brokers.redis.layout import encode_policy, load_script
 from tidegate.testing import RecordingSink
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import AsyncIterator, Sequence
+    from multiprocessing.connection import Connection
 
 
 DATA = {"text": "x" * 150}
 PAYLOAD = json.dumps({"data": DATA, "_meta": {"serverTimestamp": 1_700_000_000_000}})
 CALLERS = 500
 BATCH = 100
+MISSED = 3
+WAVE_SECONDS = 1.2  # browsers reconnect after the default retry_ms of 3000, ± 20 %
+OWN_CHANNELS = "one channel each"
 IDLE_STREAM = "node KiB per idle stream, 100 shared channels"
 
 
@@ -138,26 +145,57 @@ class _Client(asyncio.Protocol):
     def __init__(self, channel: str) -> None:
         self.channel = channel
         self.received = b""
+        self.refusals = 0
+        self._ended = False
         self._changed = asyncio.Event()
 
     def data_received(self, data: bytes) -> None:
         self.received += data
         self._changed.set()
 
+    def connection_lost(self, _error: Exception | None) -> None:
+        self._ended = True
+        self._changed.set()
+
     async def wait_for(self, text: bytes) -> None:
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(120):
             while text not in self.received:
+                if self._ended:
+                    raise ConnectionError(f"the response ended with {self.received[-200:]!r}")
                 self._changed.clear()
                 await self._changed.wait()
 
-    async def connect(self, node: ServedProcess) -> None:
-        cursors = re.findall(r"^id: ?(\S+)", self.received.decode(), re.MULTILINE)
-        query = f"channel={self.channel}" + (f"&lastEventId={cursors[-1]}" if cursors else "")
+    async def connect(self, address: tuple[str, int], cursor: str = "") -> None:
+        query = f"channel={self.channel}" + (f"&lastEventId={cursor}" if cursor else "")
+        headers = "Host: 127.0.0.1\r\nConnection: close\r\n"
         self.received = b""
+        self._ended = False
         loop = asyncio.get_running_loop()
-        self.transport, _ = await loop.create_connection(lambda: self, *node.address)
-        self.transport.write(f"GET /v1/stream?{query} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
-        await self.wait_for(b"replay_complete" if cursors else b"stream_open")
+        self.transport, _ = await loop.create_connection(lambda: self, *address)
+        self.transport.write(f"GET /v1/stream?{query} HTTP/1.1\r\n{headers}\r\n".encode())
+        await self.wait_for(b"replay_complete" if cursor else b"stream_open")
+
+    async def resume(self, address: tuple[str, int], due: float) -> None:
+        """Reconnect at the time ``due``, obey refusals, and check the replayed events."""
+        await asyncio.sleep(due - time.perf_counter())
+        cursor = ""
+        refused = b""  # a response can end after a part of the replay
+        while True:
+            cursor = self._find_last("id") or cursor
+            try:
+                await self.connect(address, cursor)
+                break
+            except ConnectionError:
+                self.refusals += 1
+                refused += self.received
+            retry = int(self._find_last("retry") or 3000) / 1000
+            await asyncio.sleep(float(self._find_last("retry-after") or retry))
+        numbers = re.findall(rb'"n": ?(\d+)', refused + self.received)
+        assert list(map(int, numbers)) == list(range(MISSED)), self.received
+
+    def _find_last(self, field: str) -> str:
+        values = re.findall(rf"\n{field}: ?(\S+)", self.received.decode(), re.IGNORECASE)
+        return values[-1] if values else ""
 
 
 async def _connect_all(clients: Sequence[_Client], node: ServedProcess, at_once: int) -> None:
@@ -165,29 +203,84 @@ async def _connect_all(clients: Sequence[_Client], node: ServedProcess, at_once:
 
     async def connect() -> None:
         for client in waiting:
-            await client.connect(node)
+            await client.connect(node.address)
 
     await asyncio.gather(*(connect() for _ in range(at_once)))
 
 
+async def _time_delivery(gateway: Gateway, client: _Client) -> float:
+    """Return the milliseconds from a publish to its arrival."""
+    client.received = b""
+    start = time.perf_counter()
+    await gateway.publish(client.channel, "tick", DATA)
+    await client.wait_for(b"event: tick")
+    return (time.perf_counter() - start) * 1000
+
+
 async def _measure_latency(gateway: Gateway, node: ServedProcess, count: int) -> dict[str, float]:
     client, delays = _Client("latency"), []
-    await client.connect(node)
+    await client.connect(node.address)
     for _ in range(count):
-        client.received, start = b"", time.perf_counter()
-        await gateway.publish("latency", "tick", DATA)
-        await client.wait_for(b"event: tick")
-        delays.append((time.perf_counter() - start) * 1000)
+        delays.append(await _time_delivery(gateway, client))
         await asyncio.sleep(0.001)
     client.transport.abort()
     return {f"cross-node latency p{p}, ms": quantiles(delays, n=100)[p - 1] for p in (50, 99)}
+
+
+def _run_open_stream(url: str, address: tuple[str, int], pipe: Connection) -> None:
+    async def measure() -> None:
+        client = _Client("open")
+        async with Gateway(url) as gateway:
+            await client.connect(address)
+            await _time_delivery(gateway, client)  # warms up the connections
+            pipe.send("started")
+            delays = []
+            while not pipe.poll():
+                delays.append(await _time_delivery(gateway, client))
+                await asyncio.sleep(0.2)
+            pipe.send(delays)
+
+    uvloop.run(measure())
+
+
+@asynccontextmanager
+async def _watch_open_stream(url: str, node: ServedProcess) -> AsyncIterator[list[float]]:
+    """Yield a list that has an open stream's delays once the block ends.
+
+    The wave keeps this process busy, so another process measures them.
+    """
+    context = multiprocessing.get_context("spawn")
+    pipe, child_pipe = context.Pipe()
+    process = context.Process(target=_run_open_stream, args=(url, node.address, child_pipe))
+    process.start()
+    child_pipe.close()
+    delays: list[float] = []
+    try:
+        await asyncio.wait_for(asyncio.to_thread(pipe.recv), 120)
+        yield delays
+        pipe.send("stop")
+        delays += await asyncio.wait_for(asyncio.to_thread(pipe.recv), 120)
+    finally:
+        process.kill()
+        process.join()
+        pipe.close()
+
+
+async def _send_wave(clients: Sequence[_Client], node: ServedProcess) -> float:
+    """Return the seconds until all clients have resumed."""
+    start = time.perf_counter()
+    async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
+        for index, client in enumerate(clients):
+            due = start + WAVE_SECONDS * index / len(clients)
+            tasks.create_task(client.resume(node.address, due))
+    return time.perf_counter() - start
 
 
 async def measure_nodes(
     url: str, gateway: Gateway, count: int, *, shared: bool
 ) -> dict[str, float]:
     """Measure latency, memory per stream, and the time to resume after a node is killed."""
-    scenario = "100 shared channels" if shared else "one channel each"
+    scenario = "100 shared channels" if shared else OWN_CHANNELS
     clients = [_Client(f"shared:{n % 100}" if shared else f"user:{n}") for n in range(count)]
     arguments = ("--dev", "--broker", url)
     with ExitStack() as stack:
@@ -205,13 +298,15 @@ async def measure_nodes(
         doomed.process.kill()
         doomed.process.wait(30)
         channels = {client.channel for client in clients}
-        for _ in range(3):
-            await asyncio.gather(*(gateway.publish(name, "tick", DATA) for name in channels))
-        start = time.perf_counter()
-        await _connect_all(clients, survivor, 1000)
-        figures[f"seconds to resume {count:,} clients, {scenario}"] = time.perf_counter() - start
+        for number in range(MISSED):
+            data = {"n": number, **DATA}
+            await asyncio.gather(*(gateway.publish(name, "tick", data) for name in channels))
+        async with _watch_open_stream(url, survivor) as delays:
+            seconds = await _send_wave(clients, survivor)
+        figures[f"seconds to resume {count:,} clients, {scenario}"] = seconds
+        figures[f"refusals, {scenario}"] = sum(client.refusals for client in clients)
+        figures[f"longest delay of an open stream in ms, {scenario}"] = max(delays)
         for client in clients:
-            assert client.received.count(b"event: tick") == 3, client.received
             client.transport.abort()
         survivor.process.kill()
     return figures
@@ -239,6 +334,46 @@ def run(options: Options) -> Report:
         return uvloop.run(_measure(redis, options))
 
 
+def run_failover(options: Options) -> Report:
+    """Resume the clients of a killed node, on a private server of each broker."""
+    count = options.size(10_000, 500)
+    servers = {"Redis": redis_server, "PostgreSQL": postgres_broker, "NATS": nats_server}
+    columns = [
+        f"seconds to resume {count:,} clients",
+        "refusals",
+        "longest delay of an open stream in ms",
+    ]
+
+    async def measure(url: str) -> list[float]:
+        async with Gateway(url) as gateway:
+            figures = await measure_nodes(url, gateway, count, shared=False)
+        return [figures[f"{column}, {OWN_CHANNELS}"] for column in columns]
+
+    rows = []
+    goals = []
+    times = {}
+    for broker, start_server in servers.items():
+        with start_server() as server:
+            seconds, refusals, delay = uvloop.run(measure(server.url))
+        times[broker] = seconds
+        rows.append((broker, seconds, refusals, delay))
+        goals.append(Goal(f"refusals, {broker}", refusals, 0))
+        goals.append(Goal(f"delay against the wave's time, {broker}", delay / 1000 / seconds, 0.05))
+    for broker, limit in ("PostgreSQL", 1.3), ("NATS", 1.8):
+        goals.append(Goal(f"time against Redis, {broker}", times[broker] / times["Redis"], limit))
+    title = f"Clients return within {WAVE_SECONDS} s, {OWN_CHANNELS}, {MISSED} missed events"
+    return Report(
+        tables=[Table(title, ["broker", *columns], rows)],
+        goals=goals,
+        notes=[f"Everything shares this machine; load average {os.getloadavg()[0]:.1f}"],
+    )
+
+
+FAILOVER = Benchmark(
+    name="failover",
+    about="A node resumes all clients of a killed node, on Redis, PostgreSQL and NATS",
+    run=run_failover,
+)
 BENCHMARK = Benchmark(
     name="cluster",
     about="Redis broker: publish rate, cross-node latency, resume after a node failure",
