@@ -4,6 +4,7 @@ import asyncio
 import errno
 import socket
 import struct
+import time
 
 import pytest
 
@@ -67,6 +68,35 @@ async def test_silent_connection_times_out():
         reader, _ = await served.connect()
         assert await reader.read() == b""
         assert served.acceptor.silent == 0
+
+
+async def test_timeout_serves_unread_requests_and_closes_only_silent_connections():
+    """More requests have arrived than one loop iteration reads, and all are overdue."""
+    async with serving(idle_timeout=0.05) as served:
+        now = 0.0
+        served.acceptor._now = lambda: now
+        clients = [await served.connect() for _ in range(100)]
+        await eventually(lambda: served.acceptor.silent == len(clients))
+        for _, writer in clients[::2]:
+            writer.write(HEALTH)
+        now = 1.0
+        time.sleep(0.1)  # noqa: ASYNC251 - a busy loop, whose timer becomes due
+        for reader, _ in clients[::2]:
+            await reader.readuntil(b"alive")
+        for reader, _ in clients[1::2]:
+            assert await reader.read() == b""
+
+
+async def test_silent_connection_times_out_under_steady_traffic():
+    async with serving(idle_timeout=0.05) as served:
+        reader, _ = await served.connect()
+        async with asyncio.timeout(60):
+            while not reader.at_eof():
+                with socket.create_connection(served.address) as other:
+                    await asyncio.sleep(0)
+                    await asyncio.sleep(0)
+                    other.send(b"G")
+        assert await reader.read() == b""
 
 
 async def test_close_drops_silent_connections():

@@ -8,9 +8,11 @@ import logging
 import os
 import select
 import socket
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate._internal.clock import monotonic
+from tidegate._internal.throttle import Throttle
 from tidegate.stream._uvicorn.fast_protocol import FastProtocol
 from tidegate.stream._uvicorn.protocol import SEND_BUFFER
 from tidegate.stream.descriptors import FdBudget
@@ -71,7 +73,7 @@ class Acceptor:
         self._fd_budget = FdBudget() if fd_budget is None else fd_budget
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
-        self._warned_at = float("-inf")
+        self._full_warning = Throttle(_WARNING_INTERVAL)
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -135,9 +137,7 @@ class Acceptor:
         if error.errno not in _FULL:
             _log.warning("cannot accept a connection: %s", error)
             return
-        now = self._now()
-        if now >= self._warned_at + _WARNING_INTERVAL:
-            self._warned_at = now
+        if self._full_warning.allow():
             _log.warning("out of resources; pausing new connections: %s", error)
         # The listener stays readable, so the loop would spin without a pause.
         self._loop.remove_reader(self._listener.fileno())
@@ -232,7 +232,7 @@ class Acceptor:
         self._silent[fd] = client, deadline
         if not self._fd_budget.take() and len(self._silent) > 1:
             # Keep the remaining descriptors for clients that send requests, as this one yet may.
-            self._close_oldest()
+            self._expire_oldest()
         if self._timer is None:
             self._timer = self._loop.call_later(self._idle_timeout, self._on_timer)
 
@@ -249,17 +249,23 @@ class Acceptor:
         now = self._now()
         while self._silent:
             _, deadline = next(iter(self._silent.values()))
-            if deadline > now:
-                self._timer = self._loop.call_later(deadline - now, self._on_timer)
+            if deadline > now or self._now() >= now + _SLICE:
+                self._timer = self._loop.call_later(max(0.0, deadline - now), self._on_timer)
                 return
-            self._close_oldest()
+            self._expire_oldest()
 
-    def _close_oldest(self) -> None:
-        # The dict is in arrival order.
-        fd = next(iter(self._silent))
-        del self._silent[fd]
+    def _expire_oldest(self) -> None:
+        """Close the oldest connection, unless `_on_events` has just not reached its request."""
+        fd = next(iter(self._silent))  # the dict is in arrival order
+        client, _ = self._silent.pop(fd)
         self._epoll.unregister(fd)
-        os.close(fd)
+        data = b""
+        with suppress(OSError):  # also raised if it is silent
+            data = os.read(fd, _READ)
+        if data:
+            self._take(fd, client, data)
+        else:
+            os.close(fd)
 
     # -- handover to uvicorn -------------------------------------------------------------
 
