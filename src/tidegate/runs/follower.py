@@ -52,7 +52,9 @@ class Follower:
                 self.close()
                 return
             self._drain.add(self)
-            self._subscription = node.subscribe(StreamRequest(channels=(self._channel,)))
+            self._subscription = node.subscribe(
+                StreamRequest(channels=(self._channel,)), urgent=True
+            )
             self._subscription.on_ready = self
             try:
                 await self._subscription.joined()

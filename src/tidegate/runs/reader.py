@@ -85,7 +85,7 @@ class Reader:
             self.end(RunFailed("invalid_cursor", "the cursor is invalid; reconnect without one"))
 
     def _subscribe(self) -> Subscription:
-        subscription = self._log.gateway.node.subscribe(self._request)
+        subscription = self._log.gateway.node.subscribe(self._request, urgent=True)
         subscription.on_ready = self
         return subscription
 

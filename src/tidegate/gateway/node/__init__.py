@@ -1,7 +1,7 @@
 """A gateway node: its channels, their caches, and the checks that find lost events.
 
-`Node.subscribe` (`node`) starts a stream at its cursor. An event from the broker then takes this
-way:
+`Node.subscribe` (`node`) starts a stream at its cursor. If many start at once, `joins` lets them
+use the broker in turn. An event from the broker then takes this way:
 
 1. `hub` holds the broker subscriptions, and passes the event to its channel in `local`.
 2. `ring` checks that it continues the channel, caches it, and offers it to the live followers.

@@ -57,7 +57,7 @@ class Hub:
         self._wanted: dict[str, LocalChannel] = {}
         # Channels with an unsubscribe in flight. One that a stream joins is then subscribed again.
         self._unsubscribing: set[LocalChannel] = set()
-        self._flushing = False  # set by `subscribe_soon`, cleared by `_flush`
+        self._flushing = False  # set by `subscribe`, cleared by `_flush`
         self._closed = False  # set by `close`; a restarted node creates a new hub
 
     def __len__(self) -> int:
@@ -71,7 +71,7 @@ class Hub:
         return list(self._channels)
 
     def channel(self, name: str) -> LocalChannel:
-        """Get or create a channel. Call `subscribe_soon` afterwards.
+        """Get or create a channel. Call `subscribe` when a stream may start on it.
 
         Raises:
             UnknownNamespace: the channel's namespace is not configured.
@@ -80,12 +80,6 @@ class Hub:
         if channel is None:
             channel = LocalChannel(name, self._options_of(name), self._host, self._clock)
             self._channels[name] = channel
-            self._wanted[name] = channel
-            return channel
-        if channel.phase is Phase.LEAVING and channel not in self._unsubscribing:
-            # An unsubscribe failed, so the broker's state is unknown.
-            channel.phase = Phase.SUBSCRIBING
-            self._wanted[name] = channel
         self._vacated.pop(channel, None)
         return channel
 
@@ -104,9 +98,14 @@ class Hub:
 
     # -- subscribing -----------------------------------------------------------------------
 
-    def subscribe_soon(self) -> None:
-        """Subscribe to all channels requested in this loop iteration together."""
-        if self._wanted and not self._flushing:
+    def subscribe(self, channel: LocalChannel) -> None:
+        """Subscribe if necessary, together with all channels requested in this loop iteration."""
+        # A channel is still leaving if its unsubscribe failed, so the broker's state is unknown.
+        if channel.phase not in (Phase.NEW, Phase.LEAVING) or channel in self._unsubscribing:
+            return
+        channel.phase = Phase.SUBSCRIBING
+        self._wanted[channel.name] = channel
+        if not self._flushing:
             self._flushing = True
             asyncio.get_running_loop().call_soon(self._flush)
 
@@ -133,6 +132,7 @@ class Hub:
             return
         for name, channel in batch.items():
             channel.ready(heads[name])
+            self._host.joins.on_response(channel)
             if not channel.followers:
                 self.vacated(channel)
 
@@ -143,6 +143,7 @@ class Hub:
         for channel in batch.values():
             channel.abandon()
             channel.failed(error)
+            self._host.joins.on_failure(channel)
             self._vacated.pop(channel, None)
         # The subscribe may have partly succeeded.
         self._host.start_task(partial(self._roll_back_subscribe, list(batch)), "unsubscribe")
@@ -187,12 +188,11 @@ class Hub:
         for channel in channels:
             if channel.followers:
                 # A stream joined during the unsubscribe.
-                channel.phase = Phase.SUBSCRIBING
-                self._wanted[channel.name] = channel
+                self.subscribe(channel)
             elif done:
                 del self._channels[channel.name]
                 self._vacated.pop(channel, None)
                 channel.abandon()
+                self._host.joins.release(channel)  # a stream may have come and gone meanwhile
             else:
                 self.vacated(channel)
-        self.subscribe_soon()

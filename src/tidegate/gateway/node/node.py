@@ -22,6 +22,7 @@ from tidegate.gateway.brokers.memory import list_channels
 from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.node.hub import BATCH, Hub
 from tidegate.gateway.node.idle import IdleChannels
+from tidegate.gateway.node.joins import MAX_WAIT, JoinQueue
 from tidegate.gateway.node.losses import LossMonitor
 from tidegate.gateway.node.reader import CALL_SECONDS
 from tidegate.gateway.node.ring import BURST, UNKNOWN_EPOCH, Phase
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.node.ring import ChannelRing
     from tidegate.gateway.subscription.counts import NodeStatistics
     from tidegate.gateway.wire.cursor import CursorSlot, ParsedCursor
+    from tidegate.stream import Drain
 
 __all__ = ["STANDING_BY", "Node"]
 
@@ -107,6 +109,7 @@ class Node:
             wake=self.wake,
         )
         self._hub = self._create_hub()
+        self.joins = JoinQueue(self._hub, monotonic)
         self._caching: list[ChannelRing] = []  # those with cached pages, until these expire
         self._streams: dict[Subscription, None] = {}  # open subscriptions; see `forget`
         self._sharing = 0  # further streams that share one of them
@@ -114,8 +117,6 @@ class Node:
         # makes it tick sooner.
         self._moved: dict[Subscription, None] = {}
         self._has_moved = asyncio.Event()
-        # Streams that wait for the broker, with the deadlines that `_expire_joins` enforces.
-        self._joining: dict[Subscription, float] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._housekeeper: asyncio.Task[None] | None = None
         # Whether `_check_in_batches` is running, and when it last started.
@@ -148,6 +149,7 @@ class Node:
             self._named_in_pid = os.getpid()
         if self._stopped:
             self._hub = self._create_hub()
+            self.joins = JoinQueue(self._hub, self._monotonic)
             self._has_moved = asyncio.Event()
             self._stopped = self._checking = self._available = False
         self._idle = IdleChannels(self.broker, self._hub, self._rng)
@@ -332,8 +334,21 @@ class Node:
         """Generate a random stream id."""
         return os.urandom(7).hex()
 
-    def subscribe(self, request: StreamRequest) -> Subscription:
+    def subscribe(
+        self,
+        request: StreamRequest,
+        *,
+        urgent: bool = False,
+        timeout: float = MAX_WAIT,
+        drain: Drain | None = None,
+    ) -> Subscription:
         """Create a stream from a validated request; await `Subscription.joined` for its start.
+
+        Args:
+            request: the channels and options.
+            urgent: bypass the `JoinQueue`, as a poll always does.
+            timeout: the seconds after which a join that had to queue fails.
+            drain: refuses the join while it is queued.
 
         Raises:
             RuntimeError: the node has been stopped.
@@ -367,11 +382,11 @@ class Node:
         honoured = cursor is not None and with_slot == len(followers) == cursor.count
         self._streams[stream] = None
         stream.begin(followers, honoured=honoured)
+        urgent = urgent or request.replay_only
+        stream.is_queued = self.joins.is_full and not urgent
         for follower in followers:
             follower.channel.join(follower)
-        if stream.undecided:
-            self._joining[stream] = self._monotonic() + CALL_SECONDS
-        self._hub.subscribe_soon()
+        self.joins.add(stream, urgent=urgent, timeout=timeout, drain=drain)
         return stream
 
     def _admit_channel(self, name: str, stream: Subscription) -> LocalChannel | None:
@@ -443,8 +458,12 @@ class Node:
         clone.begin(followers, honoured=True)
         for follower in followers:
             follower.channel.join(follower)
-        self._hub.subscribe_soon()
+        self.joins.start(clone)
         return clone
+
+    def dequeue(self, stream: Subscription) -> None:
+        """Stop holding back the reads of a queued stream that has joined without a slot."""
+        self.joins.start(stream)
 
     def share(self, streams: int) -> None:
         """Adjust the number of streams that share a subscription."""
@@ -453,7 +472,7 @@ class Node:
     def forget(self, stream: Subscription) -> None:
         """Remove a closed stream."""
         self._streams.pop(stream, None)
-        self._joining.pop(stream, None)
+        self.joins.remove(stream)
         self._moved.pop(stream, None)
 
     def moved(self, stream: Subscription) -> None:
@@ -541,7 +560,7 @@ class Node:
                 self._moved.pop(stream, None)
         if self._moved:
             self._has_moved.set()
-        self._expire_joins()
+        self.joins.expire()
         self.activity.check()
         if self.activity.awake:
             self._check_idle()
@@ -551,16 +570,6 @@ class Node:
         idle = self._loss_check is None or self._loss_check.done()
         if idle and self._available and not self._stopped and self.losses.due:
             self._loss_check = self.start_task(self.losses.check, "loss check")
-
-    def _expire_joins(self) -> None:
-        """Fail streams whose start positions were not resolved in time."""
-        now = self._monotonic()
-        for stream, deadline in list(self._joining.items()):
-            if not stream.undecided:
-                del self._joining[stream]
-            elif now >= deadline:
-                del self._joining[stream]
-                stream.fail_join(BrokerUnavailable("the broker did not respond in time"))
 
     def _check_idle(self) -> None:
         now = self._monotonic()

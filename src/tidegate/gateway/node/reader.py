@@ -43,11 +43,28 @@ _YIELD_EVERY: Final = 32
 reconnects would block the event loop for seconds."""
 
 
+class JoinSlots(Protocol):
+    """The part of `JoinQueue` that learns how a channel's broker calls end."""
+
+    def on_response(self, channel: ChannelRing) -> None:
+        """Note that a subscribe or read has succeeded."""
+
+    def on_failure(self, channel: ChannelRing) -> None:
+        """Note that a subscribe or read has failed."""
+
+    def release(self, channel: ChannelRing) -> None:
+        """Note that the channel makes no further call."""
+
+
 class ReaderHost(Protocol):
     """The node operations that a reader uses."""
 
     broker: Broker
     counts: NodeCounts
+
+    @property
+    def joins(self) -> JoinSlots:
+        """The node's queue of joins."""
 
     def start_task(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
         """Run work in a task that the node owns."""
@@ -131,7 +148,7 @@ class ChannelReader:
             if self._snapshot_task is None:
                 name = f"snapshot of {self._ring.name}"
                 self._snapshot_task = self._host.start_task(self._fetch_snapshots, name)
-        else:
+        elif not follower.subscription.is_queued:  # or else `JoinQueue.start` calls this again
             if follower.catching_up and self._wake is not None:
                 self._wake.set()
             self.start()
@@ -164,11 +181,14 @@ class ChannelReader:
                 try:
                     await read()
                 except Exception as error:  # noqa: BLE001 - a broker's bug must not end the channel
+                    self._host.joins.on_failure(self._ring)
                     failures += 1
                     if failures == 1:
                         self._log_failure(error)
                 else:
+                    self._host.joins.on_response(self._ring)
                     failures = 0
+            self._host.joins.release(self._ring)  # its follower may have left before any read
         finally:
             self._history_task = None
 

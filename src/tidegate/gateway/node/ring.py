@@ -60,6 +60,9 @@ _COPIES: Final = 2
 class Phase(enum.Enum):
     """The state of a channel's broker subscription."""
 
+    NEW = "new"
+    """Not subscribed yet, because its streams wait in the `JoinQueue`."""
+
     SUBSCRIBING = "subscribing"
     READY = "ready"
     LEAVING = "leaving"
@@ -112,7 +115,7 @@ class ChannelRing:
         self.name = name
         self.options = options
         self.monotonic = monotonic
-        self.phase = Phase.SUBSCRIBING
+        self.phase = Phase.NEW
         self.chain: Chain[EventFrame] = Chain(RING_EVENTS, RING_BYTES)
         self.unlinked: Sequence[Publication] = ()
         self.needs_refresh = False

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
+from tidegate.gateway.node.joins import MAX_WAIT
 from tidegate.gateway.subscription.follower import ReplayForecast
 from tidegate.gateway.subscription.iteration import GatewaySubscription
 from tidegate.gateway.subscription.subscription import Subscription, build_share_key
@@ -40,6 +41,8 @@ class StreamSubscription(GatewaySubscription):
     Attributes:
         place: if set, channels that the node denies are removed from it, and so from presence.
     """
+
+    _join_timeout = MAX_WAIT
 
     def __init__(
         self,
@@ -85,7 +88,7 @@ class StreamSubscription(GatewaySubscription):
             OpeningRefused: the broker is unavailable, or all channels are full.
         """
         request = self._build_request(cursor, max_queued)
-        stream = self._node.subscribe(request)
+        stream = self._node.subscribe(request, timeout=self._join_timeout, drain=self._drain)
         headers: Mapping[str, str] = {}
         try:
             await stream.joined(_HEAD_SECONDS)

@@ -61,9 +61,11 @@ if TYPE_CHECKING:
     from tidegate.gateway.subscription.stream_request import StreamRequest
     from tidegate.gateway.wire.cursor import CursorSlot
     from tidegate.gateway.wire.frames import ChannelLocation
+    from tidegate.stream.opening import OpeningRefused
 
 
-_JOIN_SECONDS: Final = 15.0
+_JOIN_SECONDS: Final = 45.0
+"""Only a backstop: the node's `JoinQueue` fails a join sooner."""
 _PAGES_BYTES: Final = 4 * 1024 * 1024
 _NO_DENIALS: Final[dict[str, str]] = {}
 """A read-only placeholder that saves 64 bytes per stream."""
@@ -104,6 +106,9 @@ class BaseSubscriptionHost(Protocol):
     def share(self, streams: int) -> None:
         """Adjust the number of streams that share a subscription."""
 
+    def dequeue(self, stream: Any) -> None:
+        """Stop holding back the reads of a queued stream that has joined without a slot."""
+
     def forget(self, stream: Any) -> None:
         """Remove a closed stream."""
 
@@ -130,6 +135,7 @@ class BaseSubscription(Generic[_Host]):
             must not raise or re-enter the subscription.
         evicted: the stream was too slow, as its last frame reports.
         has_client: it serves an HTTP client, which reconnects when the stream ends.
+        is_queued: it starts no broker call, because it waits in the node's `JoinQueue`.
     """
 
     __slots__ = (
@@ -161,6 +167,7 @@ class BaseSubscription(Generic[_Host]):
         "denied",
         "evicted",
         "has_client",
+        "is_queued",
         "on_ready",
         "raw",
         "stream_id",
@@ -184,6 +191,7 @@ class BaseSubscription(Generic[_Host]):
         self.on_ready: Callable[[], None] | None = None
         self.evicted = False
         self.has_client = quiet  # only the stream of a client is continued
+        self.is_queued = False
         # In cursor order. Set by `begin`, emptied by `_leave`.
         self._followers: Sequence[ChannelFollower] = ()
         # How many further streams receive its frames through a group. See `add_subscribers`.
@@ -266,6 +274,8 @@ class BaseSubscription(Generic[_Host]):
             for outcome in self._resumes:
                 self._node.counts.resumes[outcome] += 1
             self._resumes = ()
+            if self.is_queued:
+                self._node.dequeue(self)
             self._decide()
             self.wake()
 
@@ -274,6 +284,11 @@ class BaseSubscription(Generic[_Host]):
         if not self._is_decided:
             self._fail_join(error)
         self.fail("broker_unavailable", str(error), self._node.outage_retry_ms())
+
+    def refuse(self, refusal: OpeningRefused) -> None:
+        """Fail an HTTP client's join. The client reconnects after its usual delay."""
+        self._fail_join(refusal)
+        self.fail(refusal.kind, refusal.error)
 
     def _fail_join(self, error: Exception) -> None:
         self._error = error
@@ -309,6 +324,11 @@ class BaseSubscription(Generic[_Host]):
         self._is_decided = True
         for waiter in self._join_waiters:
             _release(waiter)
+
+    @property
+    def followers(self) -> Sequence[ChannelFollower]:
+        """One per channel, in cursor order; none once it is closed."""
+        return self._followers
 
     @property
     def undecided(self) -> bool:

@@ -156,6 +156,7 @@ class FollowerSink(Protocol):
     tags: Mapping[str, str] | None
     backlog: StreamBacklog[ChannelFollower]
     has_client: bool
+    is_queued: bool
 
     def now_ms(self) -> int: ...
     def resumed(self, lost: ResyncReason | None) -> None: ...

@@ -49,6 +49,8 @@ class AuthorizedSource(StreamSubscription):
         syncs: the client asks for a new evaluation of the query.
     """
 
+    _join_timeout = 1.0 + _OPEN_SECONDS  # the base class waits for the first second
+
     def __init__(
         self,
         gateway: Gateway,

@@ -283,7 +283,7 @@ class SharedResult:
         """Return the subscription to the query's channels, which may still be joining."""
         if self._watcher is None:
             self._watcher = self._results.node.subscribe(
-                StreamRequest(channels=self.query.channels)
+                StreamRequest(channels=self.query.channels), urgent=True
             )
             self._watcher.lead()
             self._watcher.has_client = True

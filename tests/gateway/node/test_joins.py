@@ -1,0 +1,301 @@
+"""A wave of joins, in simulated time, on a broker of limited rate."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tests.gateway.support import HeldBroker, Namespace, Reader, hub, simulated, unavailable
+from tests.stream.driver import Exchange
+from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.node import joins
+from tidegate.gateway.streams.source import StreamSubscription
+from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.stream import Drain, EventStream
+from tidegate.stream.engine import engine_of_loop
+from tidegate.stream.frames import HEARTBEAT
+
+pytestmark = simulated
+
+SLOTS = 8
+RATE = 10
+
+
+@pytest.fixture(autouse=True)
+def few_slots(monkeypatch):
+    monkeypatch.setattr(joins, "MAX_JOINS", SLOTS)
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+class LimitedBroker(HeldBroker):
+    """Serves `RATE` history reads per second, including those whose caller has given up."""
+
+    def __init__(self):
+        super().__init__()
+        self.free_at = 0.0
+
+    async def history(self, channel, **options):
+        if channel.startswith("broken"):
+            raise unavailable()
+        self.free_at = max(self.free_at, now()) + 1 / RATE
+        await asyncio.sleep(self.free_at - now())
+        return await super().history(channel, **options)
+
+
+async def miss_events(h, channel):
+    seen, *_ = await h.publish(channel, "seen", 1, 2)
+    return await h.cursor(channel, seen)
+
+
+async def resume(h, channel, **options):
+    request = StreamRequest(channels=(channel,), cursor=await miss_events(h, channel))
+    return h.node.subscribe(request, **options)
+
+
+async def start_wave(h, count, prefix="user"):
+    return [await resume(h, f"{prefix}-{number}") for number in range(count)]
+
+
+@asynccontextmanager
+async def wave(count, *namespaces):
+    async with hub(*namespaces, broker=LimitedBroker()) as h:
+        yield h, await start_wave(h, count)
+
+
+def list_joined(streams):
+    return [stream for stream in streams if not stream.undecided and not stream.refused]
+
+
+async def test_wave_joins_in_order_at_the_brokers_rate():
+    async with wave(30 * RATE) as (h, streams):
+        await asyncio.sleep(15.05)
+        assert list_joined(streams) == streams[: 15 * RATE]
+        await streams[-1].joined()
+        assert [Reader(stream).take().data for stream in streams] == [[1, 2]] * len(streams)
+        assert h.broker.count("history") == len(streams)
+
+
+async def test_events_published_during_the_wait_follow_the_missed_ones():
+    async with wave(50) as (h, streams):
+        for number in range(3, 30):
+            await h.publish("user-49", number)
+            await asyncio.sleep(0.25)
+        await Reader(streams[-1]).events(*range(1, 30))
+
+
+async def test_join_fails_within_40_seconds():
+    async with wave(50 * RATE) as (_, streams):
+        await asyncio.sleep(40)
+        assert not any(stream.undecided for stream in streams)
+        assert len(list_joined(streams)) >= 37 * RATE
+        with pytest.raises(BrokerUnavailable, match="too many clients"):
+            await streams[-1].joined()
+
+
+async def test_join_with_a_shorter_timeout_fails_in_the_middle_of_the_queue():
+    async with wave(20 * RATE) as (h, _):
+        stream = await resume(h, "late", timeout=3)
+        await asyncio.sleep(4.1)
+        assert stream.refused
+
+
+async def test_lasting_overload_still_completes_joins_at_the_brokers_rate():
+    async with wave(0) as (h, streams):
+        for number in range(2 * RATE * 40):
+            streams.append(await resume(h, f"user-{number}", timeout=9))
+            await asyncio.sleep(0.5 / RATE)
+        assert len(list_joined(streams)) >= RATE * 39
+
+
+@pytest.mark.parametrize("operation", ["subscribe", "history"])
+async def test_silent_broker_fails_all_joins_after_10_seconds(operation):
+    async with wave(100) as (h, streams):
+        h.broker.gates[operation] = asyncio.Event()
+        await asyncio.sleep(9.9)
+        assert all(stream.undecided for stream in streams)
+        await asyncio.sleep(1.2)
+        assert all(stream.refused for stream in streams)
+        h.broker.gates.clear()
+        await asyncio.sleep(15)
+        await Reader(await resume(h, "later")).events(1, 2)
+
+
+async def test_failing_reads_are_no_progress():
+    async with wave(0) as (h, _):
+        streams = await start_wave(h, 200, "broken")
+        await asyncio.sleep(11.1)
+        assert all(stream.refused for stream in streams)
+
+
+async def test_failing_channels_do_not_block_the_others():
+    async with wave(0) as (h, _):
+        await start_wave(h, 2 * SLOTS, "broken")
+        streams = await start_wave(h, RATE)
+        await asyncio.sleep(4)
+        assert list_joined(streams) == streams
+
+
+async def test_short_outage_does_not_refuse_the_whole_queue():
+    async with wave(50) as (h, streams):
+        h.broker.failures["subscribe"] = unavailable()
+        await asyncio.sleep(0.5)
+        h.broker.failures.clear()
+        await asyncio.sleep(7)
+        assert len(list_joined(streams)) >= 50 - 2 * SLOTS
+
+
+async def test_urgent_joins_and_polls_bypass_the_queue():
+    async with wave(100) as (h, streams):
+        urgent = await resume(h, "run", urgent=True)
+        poll = h.stream("user-99", from_beginning=True, replay_only=True)
+        cursor = await miss_events(h, "forked")
+        forked = h.node.resume(urgent, ["forked"], cursor, caps=(256, 2**20))
+        await asyncio.sleep(1.5)
+        assert Reader(urgent).take().data == Reader(forked).take().data == [1, 2]
+        assert Reader(poll).take().data == ["seen", 1, 2]
+        assert streams[50].undecided
+
+
+async def test_join_that_needs_no_broker_starts_at_once():
+    async with wave(0) as (h, _):
+        await h.joined("room")
+        await start_wave(h, 100)
+        assert Reader(await resume(h, "room")).take().data == [1, 2]
+
+
+async def test_join_that_needed_no_slot_can_read_history_afterwards():
+    async with wave(0) as (h, _):
+        await h.publish("room", 1)
+        await h.joined("room")
+        await start_wave(h, 100)
+        reader = Reader(h.stream("room", cursor="invalid"))
+        await asyncio.sleep(1.5)
+        assert reader.take().resyncs == ["cursor_invalid"]
+        assert reader.data == [1]
+
+
+async def test_reads_of_subscribed_channels_are_bounded_too():
+    async with wave(0) as (h, _):
+        names = [f"room-{number}" for number in range(20 * RATE)]
+        await h.joined(*names)
+        streams = [h.stream(name, tail=1) for name in names]
+        await asyncio.sleep(20.1)
+        assert list_joined(streams) == streams
+        assert h.broker.count("history") == len(names)
+
+
+async def test_queued_joins_of_one_channel_share_its_read():
+    async with wave(0) as (h, _):
+        streams = [h.stream(f"room-{number % 20}", tail=1) for number in range(200)]
+        await asyncio.sleep(2.1)
+        assert list_joined(streams) == streams
+        assert h.broker.count("history") == 20
+
+
+async def test_channels_of_a_stream_are_admitted_together():
+    async with wave(20) as (h, _):
+        names = [f"room-{number}" for number in range(3 * SLOTS)]
+        await h.joined(*names, tail=1)
+        assert ("subscribe", names) in h.broker.calls
+
+
+async def test_queued_joins_count_towards_the_subscriber_limit():
+    async with wave(20, Namespace(name="small", max_subscribers=1)) as (h, _):
+        first = h.stream("small:a")
+        assert h.stream("small:a").denied == {"small:a": "subscriber_limit"}
+        await first.joined()
+
+
+async def test_snapshot_callback_holds_no_slot():
+    async def never(_channel):
+        await asyncio.Event().wait()
+
+    async with wave(0, Namespace(name="doc", snapshot=never)) as (h, _):
+        streams = [h.stream(f"doc:{number}", cursor="invalid") for number in range(3 * RATE)]
+        await asyncio.sleep(3.1)
+        assert all(Reader(stream).take().resyncs for stream in streams)
+
+
+async def test_closed_joins_start_no_call_and_leave_no_channel():
+    async with wave(100) as (h, streams):
+        for stream in streams:
+            stream.abort()
+        await asyncio.sleep(3)
+        assert h.broker.count("subscribe") == 1
+        assert h.broker.count("history") == 0
+        assert h.node.statistics().channels == 0
+
+
+async def test_join_that_closes_before_its_read_frees_its_slot():
+    async with wave(0) as (h, _):
+        names = [f"room-{number}" for number in range(SLOTS)]
+        await h.joined(*names)
+        h.stream(*names, tail=1).abort()
+        await h.stream("next").joined(0.01)
+        assert h.broker.count("history") == 0
+
+
+async def test_join_that_closes_during_an_unsubscribe_frees_its_slot():
+    async with wave(0) as (h, _):
+        names = [f"room-{number}" for number in range(SLOTS)]
+        gate = h.broker.gates["unsubscribe"] = asyncio.Event()
+        (await h.joined(*names)).abort()
+        await asyncio.sleep(3)
+        h.stream(*names).abort()
+        gate.set()
+        await h.stream("next").joined(0.01)
+        assert h.node.statistics().channels == 1
+
+
+async def test_standby_ends_queued_joins():
+    async with wave(100) as (h, streams):
+        assert not h.node.can_sleep
+        h.node.stand_by("another gateway has the outbox")
+        assert all(stream.refused for stream in streams)
+
+
+async def test_queued_client_gets_its_head_and_heartbeats_until_a_drain():
+    async with wave(30 * RATE) as (h, _):
+        drain = Drain()
+        source = StreamSubscription(h.node, StreamRequest(channels=("late",)), drain=drain)
+        exchange = Exchange()
+        task = exchange.start(EventStream(source, exchange.request, heartbeat=5))
+        await asyncio.sleep(1.1)
+        assert exchange.status == 200
+        await asyncio.sleep(15)
+        assert exchange.body.count(HEARTBEAT) >= 2
+        drain.refuse()
+        await asyncio.wait_for(task, 1.1)
+        assert b'"draining"' in exchange.body
+        assert b"stream_open" not in exchange.body
+
+
+async def test_joins_are_admitted_no_faster_than_the_engine_writes(monkeypatch):
+    engine = engine_of_loop()
+    unwritten = set()
+    queue_lengths = []
+    # Each write uses up a time slice.
+    monkeypatch.setattr(engine, "now", lambda: len(queue_lengths))
+
+    class Writer:
+        queued = False
+
+        def __call__(self):
+            unwritten.add(self)
+            engine.enqueue(self)
+
+        def work(self, _until):
+            queue_lengths.append(len(unwritten))
+            unwritten.remove(self)
+            return True
+
+    async with hub() as h:
+        streams = await start_wave(h, 200)
+        for stream in streams:
+            stream.on_ready = Writer()
+        await asyncio.sleep(1)
+        assert len(queue_lengths) == 200
+        assert max(queue_lengths) <= 2 * SLOTS
