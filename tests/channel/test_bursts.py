@@ -63,6 +63,79 @@ async def test_a_stalled_reader_is_still_evicted(has_read, flushes):
     assert reader.evicted
 
 
+async def hand_over(channel, count):
+    """Publish a burst, and wait until the loop has taken all of it."""
+    last_id = channel.last_event_id + count
+    publish_rows(channel, count)
+    while channel.last_event_id < last_id:  # noqa: ASYNC110 - each turn publishes a slice
+        await asyncio.sleep(0)
+
+
+async def measure_lag_at_eviction(channel, reader, burst_size=1, bursts_per_read=2):
+    for burst in range(1000):
+        await hand_over(channel, burst_size)
+        if reader.evicted:
+            break
+        if burst % bursts_per_read == 0:
+            await anext(reader)
+    statistics = reader.statistics()
+    assert statistics.warned
+    assert statistics.evicted
+    return channel.last_event_id - statistics.delivered
+
+
+@pytest.mark.parametrize(("burst_size", "bursts_per_read"), [(1, 2), (1, 4), (2, 1), (5, 3)])
+@pytest.mark.parametrize("limit", [{"max_queued": 16}, {"max_queued_bytes": 1200}])
+async def test_a_slow_reader_beside_a_steady_thread_is_evicted(limit, burst_size, bursts_per_read):
+    channel = Channel(**limit)
+    async with channel.subscribe() as reader:
+        lag = await measure_lag_at_eviction(channel, reader, burst_size, bursts_per_read)
+    assert lag <= 18 * burst_size
+
+
+@pytest.mark.parametrize("max_queued", [1, 16])
+async def test_a_reader_that_keeps_up_with_a_steady_thread_is_not_warned(max_queued):
+    channel = Channel(max_queued=max_queued)
+    async with channel.subscribe() as reader:
+        for _ in range(50):
+            await hand_over(channel, 20)
+            assert [event.data for event in reader.take()] == list(range(20))
+
+
+async def test_a_burst_of_many_slices_does_not_fill_a_small_backlog():
+    channel = Channel(max_queued=16)
+    async with channel.subscribe() as reader:
+        publish_rows(channel, 2000)
+        for row in range(2000):
+            assert (await anext(reader)).data == row
+            await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("waits", [False, True])
+async def test_a_burst_raises_the_limit_only_until_the_reader_has_caught_up(waits):
+    channel = Channel(max_queued=16)
+    async with channel.subscribe() as reader:
+        await hand_over(channel, 64)
+        for _ in range(64):
+            await hand_over(channel, 1)
+            reader.take(2)
+        assert reader.idle
+        assert not reader.statistics().warned
+        if waits:
+            reader.arm()
+        await hand_over(channel, 1)
+        assert await measure_lag_at_eviction(channel, reader) <= 18
+
+
+async def test_a_steady_thread_does_not_evict_a_stream_whose_socket_has_room():
+    channel = Channel(max_queued=16)
+    async with channel.subscribe() as stream:
+        stream.allow_bursts()
+        for _ in range(50):
+            await hand_over(channel, 1)
+        assert [event.type for event in stream.take()] == ["row"] * 50
+
+
 async def test_a_close_in_the_publishing_thread_is_left_to_the_loop():
     threads = set()
     channel = Channel(clock=lambda: threads.add(threading.get_ident()) or 0)

@@ -150,6 +150,24 @@ class History:
             earlier = self.random.randint(channel.start_after, channel.last_event_id)
             self.readers.append(Reader(model, kind, self.random.choice([None, earlier])))
 
+    async def outpace_reader(self, model):
+        """Publish steadily, and faster than a new reader reads. It must be evicted at its limit."""
+        channel = model.channel
+        self.publish(model)  # so that no earlier burst is waiting
+        start = channel.last_event_id
+        publish = channel.publish_threadsafe if self.has_threads else channel.publish
+        events_per_read = self.random.randint(2, 6)
+        async with channel.subscribe() as reader:
+            while not model.is_closed and not reader.evicted:
+                lag = channel.last_event_id - start - reader.statistics().delivered
+                assert lag <= MAX_QUEUED + 1, "a slow reader was not evicted"
+                number = next(self.numbers)
+                publish("reading", number)
+                model.accept("reading", number)
+                await asyncio.sleep(0)
+                if number % events_per_read == 0:
+                    reader.take(1)
+
     def start_run(self, _):
         self.runs.append(ScriptedRun(self, close=self.random.random() < 0.7))
 
@@ -161,6 +179,12 @@ class History:
                 scripted.run.cancel()
             else:
                 scripted.commands.put_nowait(command)
+
+    async def let_runs_obey(self):
+        """Wait until no run has a command left, which could cause a burst."""
+        for run in self.runs:
+            while not run.outcome and not run.commands.empty():  # noqa: ASYNC110
+                await asyncio.sleep(0)
 
     def close(self, model):
         model.channel.close()
@@ -181,7 +205,12 @@ class History:
             self.delete: 1,
         }
         async with self.sessions:
-            for step in self.random.choices(list(weights), list(weights.values()), k=STEPS):
+            steps = self.random.choices(list(weights), list(weights.values()), k=STEPS)
+            steady_index = self.random.randrange(STEPS)
+            for index, step in enumerate(steps):
+                if index == steady_index:
+                    await self.let_runs_obey()
+                    await self.outpace_reader(self.get_model())
                 step(self.get_model())
                 for _ in range(self.random.choice([0, 0, 1, 3])):
                     await asyncio.sleep(0)

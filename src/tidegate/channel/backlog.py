@@ -42,6 +42,11 @@ class Backlog(Watermarks):
     def __len__(self) -> int:
         return 0 if self._entries is None else len(self._entries)
 
+    @property
+    def exempt_count(self) -> int:
+        """The number of queued frames that do not count against the limits."""
+        return len(self) - self.live_count
+
     def push(self, event: ChannelEvent) -> EvictionReason | None:
         """Queue a live event, or return the eviction reason if it would exceed a limit.
 

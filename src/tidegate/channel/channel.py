@@ -490,6 +490,7 @@ class Channel:
         backlog = subscriber.backlog
         waited = backlog.waiting
         if waited:
+            subscriber.peak_exempt = 0
             is_exempt = False
         elif self._handoff.batch_size:
             is_exempt = self._can_take_burst(subscriber)
@@ -515,12 +516,16 @@ class Channel:
     def _can_take_burst(self, subscriber: Subscriber) -> bool:
         """Return whether a thread's event is exempt from a subscriber's limits."""
         handoff = self._handoff
-        uncounted = len(subscriber.backlog) - subscriber.backlog.live_count
-        if uncounted >= len(self._ring) + handoff.ahead + handoff.batch_size:
+        if subscriber.backlog.exempt_count >= len(self._ring) + handoff.ahead + handoff.batch_size:
             return False
-        return (
-            handoff.is_flushing or subscriber.writable or subscriber.keeps_reading(handoff.slices)
-        )
+        if subscriber.writable:
+            return True
+        is_reading = handoff.is_flushing or subscriber.keeps_reading(handoff.slices)
+        # A steady thread sends many short bursts, often of one event. If all were exempt, a slow
+        # reader would never reach its limits, so a burst counts as one event.
+        if handoff.starts_burst and subscriber.has_lost_ground():
+            return False
+        return is_reading
 
     def _warn(self, subscriber: Subscriber, threshold: Threshold, event: ChannelEvent) -> None:
         backlog = subscriber.backlog

@@ -59,6 +59,7 @@ class Handoff:
 
     __slots__ = (
         "_after_batch",
+        "_is_mid_burst",
         "_pending",
         "_ran_at",
         "_run",
@@ -89,6 +90,12 @@ class Handoff:
         self._after_batch = after_batch
         self._pending: deque[tuple[object, ...]] = deque()
         self._ran_at = 0.0  # when the last batch ended
+        self._is_mid_burst = False  # the last batch left calls waiting
+
+    @property
+    def starts_burst(self) -> bool:
+        """Whether the running call is the first since the loop last caught up with the threads."""
+        return self.batch_size == 1 and not self._is_mid_burst
 
     def bind(self, loop: asyncio.AbstractEventLoop | None) -> None:
         """Switch to the caller's running loop, unless the current one is still running."""
@@ -171,6 +178,7 @@ class Handoff:
                 self._run(call)
         finally:
             self._ran_at = monotonic()
+            self._is_mid_burst = bool(self._pending)
             self.is_flushing = False
             self.batch_size = 0
         self._after_batch()

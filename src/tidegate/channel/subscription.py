@@ -59,6 +59,8 @@ class Subscriber:
         sharing: additional streams that receive this subscriber's frames.
         aborted: ended by the consumer.
         budget_exceeded: its replay stopped at the byte budget.
+        peak_exempt: the most exempt frames that `has_lost_ground` has found in the backlog since
+            the consumer last caught up.
     """
 
     __slots__ = (
@@ -73,6 +75,7 @@ class Subscriber:
         "evicted",
         "has_socket",
         "on_ready",
+        "peak_exempt",
         "sharing",
         "waiter",
         "warned",
@@ -91,6 +94,7 @@ class Subscriber:
         self.evicted = False
         self.aborted = False
         self.budget_exceeded = False
+        self.peak_exempt = 0
         # For `keeps_reading`: `delivered` at its last call, and the last turn without a new read.
         self._checked_delivered = 0
         self._read_due: int | None = None
@@ -108,6 +112,16 @@ class Subscriber:
         elif self._read_due is None:
             self._read_due = turn
         return turn <= self._read_due
+
+    def has_lost_ground(self) -> bool:
+        """At the start of a burst, return whether the consumer is behind and not catching up."""
+        if not len(self.backlog):
+            self.peak_exempt = 0
+            return False
+        if self.backlog.exempt_count < self.peak_exempt:
+            return False
+        self.peak_exempt = self.backlog.exempt_count
+        return True
 
     def close(self) -> None:
         """End the subscription once its queued frames are read."""
