@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import httpx
 import pytest
@@ -217,3 +218,33 @@ def test_an_answer_finishes_in_a_recycled_process():
         httpx.get(f"{url}/healthz", trust_env=False)
         assert b'"reason":"completed"' in read_to_end(stream)
         assert url.process.wait(20) == 0
+
+
+@pytest.mark.parametrize(
+    ("flags", "timeout", "cuts"),
+    [
+        (["--reload"], "null", 0),
+        (["--reload"], "0.3", 2),
+        (["--workers", "2"], "0.3", 2),
+        (DETACH, "0", 0),
+    ],
+    ids=["reload", "reload with a timeout", "workers", "zero"],
+)
+def test_endless_streams_do_not_hold_up_a_stop(flags, timeout, cuts):
+    arguments = ["uvicorn", "tests.integration.endless_app:app", "--port", "{port}", *flags]
+    if "--reload" in flags:
+        arguments += ["--reload-dir", str(Path(__file__).parent)]
+    with (
+        serve(arguments, SHUTDOWN_TIMEOUT=timeout) as url,
+        open_stream(url.address, "/prices") as of_session,
+        open_stream(url.address, "/news") as of_channel,
+    ):
+        for stream in of_session, of_channel:
+            read_until(stream, b"retry: ")
+        url.process.terminate()
+        for stream in of_session, of_channel:
+            assert b'"errorKind":"draining"' in read_to_end(stream)
+            stream.close()
+        assert url.process.wait(60) in {0, -15}
+        assert "the pool has closed" in url.output
+        assert url.output.count("shutdown_timeout") == url.output.count("It gets 0.3 s") == cuts

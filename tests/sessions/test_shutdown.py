@@ -17,6 +17,7 @@ def terminate(monkeypatch):
     """Send SIGTERM, and wait until it reaches the server. No time limit passes by itself."""
     monkeypatch.setattr(shutdown, "_SESSION_SECONDS", 1000)
     monkeypatch.setattr(shutdown, "_CHANNEL_SECONDS", 1000)
+    monkeypatch.setattr(shutdown, "_QUIET_SECONDS", 1000)
     received = []
 
     async def send():
@@ -144,6 +145,81 @@ async def test_each_limit_cuts_its_streams_and_is_logged(terminate, monkeypatch,
     first, second = caplog.messages
     assert "cut off 'prices'" in first
     assert "cut off 'chat'" in second
+
+
+@pytest.mark.parametrize("seconds", [-1, float("nan")])
+def test_an_invalid_shutdown_timeout_is_refused(seconds):
+    with pytest.raises(ValueError, match="shutdown_timeout must be"):
+        Sessions(shutdown_timeout=seconds)
+
+
+@pytest.mark.parametrize("seconds", [0, 5])
+def test_shutdown_timeout_is_refused_with_a_drain(seconds):
+    with pytest.raises(ValueError, match=r"shutdown_timeout.*drain="):
+        Sessions(shutdown_timeout=seconds, drain=Drain())
+
+
+@pytest.mark.parametrize(("seconds", "warnings"), [(0, 0), (0.1, 2)])
+async def test_shutdown_timeout_replaces_both_limits(terminate, caplog, seconds, warnings):
+    async with Sessions(shutdown_timeout=seconds) as sessions:
+        of_session = await Client().connect(Answer(sessions).session)
+        of_channel = await Client().connect(Channel("prices"))
+        await terminate()
+        assert b"draining" in await of_session.read()
+        assert b"draining" in await of_channel.read()
+    assert len(caplog.messages) == warnings
+    assert caplog.text.count("0.1 s after a signal. Set Sessions(shutdown_timeout=)") == warnings
+
+
+async def test_a_longer_shutdown_timeout_waits_silently(terminate, monkeypatch, caplog):
+    monkeypatch.setattr(shutdown, "_SESSION_SECONDS", 0)
+    monkeypatch.setattr(shutdown, "_QUIET_SECONDS", 0)
+    async with Sessions(shutdown_timeout=1000) as sessions:
+        answer = Answer(sessions)
+        client = await Client().connect(answer.session)
+        await terminate()
+        asyncio.get_running_loop().call_later(0.1, answer.may_end.set)
+    assert b"completed" in await client.read()
+    assert caplog.messages == []
+
+
+async def test_a_long_wait_for_streams_is_logged_once(terminate, monkeypatch, caplog):
+    monkeypatch.setattr(shutdown, "_QUIET_SECONDS", 0)
+    monkeypatch.setattr(shutdown, "_MAX_LOGGED_NAMES", 2)
+    async with Sessions(), asyncio.TaskGroup() as readers:
+        channels = [Channel(name) for name in "abc"]
+        for channel in channels:
+            client = await Client().connect(channel)
+            readers.create_task(client.read())
+        await terminate()
+        await asyncio.sleep(0.15)
+        for channel in channels:
+            channel.close()
+    (message,) = caplog.messages
+    assert "waiting for 'a', 'b', and 1 more" in message
+    assert "shutdown_timeout" in message
+
+
+async def test_each_long_wait_for_a_run_without_a_client_is_logged(terminate, monkeypatch, caplog):
+    monkeypatch.setattr(shutdown, "_QUIET_SECONDS", 0)
+    sessions = Sessions()
+
+    async def end_after_warning(answer):
+        try:
+            await eventually(lambda: "waiting for 'chat' to finish" in caplog.text)
+        finally:
+            answer.may_end.set()
+
+    for _ in range(2):
+        caplog.clear()
+        async with asyncio.TaskGroup() as tasks, sessions:
+            answer = Answer(sessions)
+            client = await Client().connect(answer.session)
+            client.disconnect()
+            await client.read()
+            await terminate()
+            tasks.create_task(end_after_warning(answer))
+        assert len(caplog.messages) == 1
 
 
 async def test_a_second_signal_stops_at_once(terminate):

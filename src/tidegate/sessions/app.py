@@ -10,7 +10,7 @@ from tidegate._internal.clock import monotonic
 from tidegate.channel import history_budget
 from tidegate.sessions.registry import SessionDiagnosticCallback, SessionRegistry, SnapshotProvider
 from tidegate.sessions.routes import Authorize, SessionRoutes, StreamArguments
-from tidegate.sessions.shutdown import SessionsDrain
+from tidegate.sessions.shutdown import build_drain
 from tidegate.stream.options import StreamOptions
 
 if TYPE_CHECKING:
@@ -56,8 +56,11 @@ class Sessions(SessionRegistry):
             ``refusal``.
         stream_options: returns extra `EventStream` arguments for a request and session id.
         visible: filters ``GET /session`` by request and session id. By default all are listed.
-        drain: closes the streams at shutdown. By default `Sessions` manages its own, which lets a
-            run that is streamed from your own route finish for up to 20 seconds.
+        shutdown_timeout: seconds after a signal during which the streams on your own routes, and
+            their runs, may finish. With 0, a shutdown neither waits nor warns. ``None`` means 20
+            for a session and 8 for a plain `Channel`, but 0 under uvicorn's ``--reload``.
+        drain: closes the streams at shutdown, without waiting for them to finish. You must enter
+            it, and cannot combine it with `shutdown_timeout`. By default `Sessions` has its own.
         clock: monotonic clock in seconds, for idle time.
         rng: returns a number in [0, 1), for jitter.
         new_id: generates ids for sessions created without one.
@@ -87,11 +90,20 @@ class Sessions(SessionRegistry):
         refusal: RefusalForm = "auto",
         stream_options: StreamArguments | None = None,
         visible: Callable[[Request, str], bool] | None = None,
+        shutdown_timeout: float | None = None,
         drain: Drain | None = None,
         clock: Callable[[], float] = monotonic,
         rng: Callable[[], float] = random.random,
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
+        owns_drain = drain is None
+        if drain is None:
+            drain = build_drain(shutdown_timeout, retry_ms=retry_ms, rng=rng)
+        elif shutdown_timeout is not None:
+            raise ValueError(
+                f"shutdown_timeout={shutdown_timeout} has no effect with drain=, because an "
+                "explicit Drain does not wait for streams to finish. Pass only one of them."
+            )
         super().__init__(
             max_sessions=max_sessions,
             idle_seconds=idle_seconds,
@@ -106,8 +118,8 @@ class Sessions(SessionRegistry):
             },
             on_diagnostic=on_diagnostic,
             snapshot=snapshot,
-            drain=SessionsDrain(retry_ms=retry_ms, rng=rng) if drain is None else drain,
-            owns_drain=drain is None,
+            drain=drain,
+            owns_drain=owns_drain,
             clock=clock,
             new_id=new_id,
         )

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakKeyDictionary, WeakSet
 
 from tidegate._internal.clock import monotonic
-from tidegate.stream._uvicorn.shutdown import postpone_lifespan_shutdown
+from tidegate.stream._uvicorn.shutdown import is_reloading_server, postpone_lifespan_shutdown
 from tidegate.stream.drain import LOCAL_LINGER_SECONDS, Drain
 from tidegate.stream.signals import chain_of_loop
 
@@ -33,14 +33,28 @@ _SESSION_SECONDS: Final = 20.0
 _CHANNEL_SECONDS: Final = 8.0
 """A plain channel may be idle, and Docker kills a process 10 s after the signal."""
 
+_QUIET_SECONDS: Final = 5.0
+"""A longer wait for the default limits is logged, before Docker can kill the process."""
+
 _CHECK_SECONDS: Final = 0.05
+_MAX_LOGGED_NAMES: Final = 10
+
+
+def build_drain(shutdown_timeout: float | None, **options: Any) -> Drain:
+    """Create the drain of a `Sessions` that was given none. `options` are those of `Drain`."""
+    if shutdown_timeout is None or shutdown_timeout > 0:
+        return SessionsDrain(shutdown_timeout, **options)
+    if shutdown_timeout == 0:
+        return Drain(**options)
+    raise ValueError(f"shutdown_timeout must be 0 or more seconds, or None, not {shutdown_timeout}")
 
 
 class SessionsDrain(Drain):
-    """The drain that `Sessions` creates for itself. It is also a signal's `Background` work."""
+    """A drain that waits for answers. It is also a signal's `Background` work."""
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, timeout: float | None, **options: Any) -> None:
         super().__init__(**options)
+        self._timeout = timeout  # replaces both default limits
         self._runs: WeakKeyDictionary[Channel, set[Run]] = WeakKeyDictionary()  # of each session
         # The channels that an own route has streamed, until a cut is logged, and the open streams.
         self._own_channels: WeakSet[Channel] = WeakSet()
@@ -49,6 +63,9 @@ class SessionsDrain(Drain):
         self._finishing: dict[DrainableStream, float] = {}
         self._timer: asyncio.TimerHandle | None = None  # the next `_check_finishing`
         self._signalled_at: float | None = None  # cleared when answers may no longer finish
+        # Both describe one shutdown, so entering the drain again resets them.
+        self._has_logged_wait = False
+        self._logs_cuts = True
 
     @property
     def open_streams(self) -> int:
@@ -61,6 +78,8 @@ class SessionsDrain(Drain):
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
+        self._has_logged_wait = False
+        self._logs_cuts = True
         chain_of_loop().add_background(self)
         return self
 
@@ -85,6 +104,11 @@ class SessionsDrain(Drain):
         if handler is signal.SIG_DFL:  # the signal will kill the process
             await self._wait_for_answers()
             await self.drain()
+        elif self._timeout is None and is_reloading_server(handler):
+            # Each saved file stops this server, and would otherwise wait for every open tab.
+            self._logs_cuts = False
+            self._stop_waiting()
+            await self.drain()
         else:
             # The lifespan may close the pool that saves an answer before it exits the sessions.
             postpone_lifespan_shutdown(handler, self._wait_for_answers)
@@ -97,11 +121,19 @@ class SessionsDrain(Drain):
     cut = disconnect  # released name
 
     async def _wait_for_answers(self) -> None:
-        # Both conditions end at the time limit.
-        while self._finishing or any(map(self._lets_finish, self._list_answering())):  # noqa: ASYNC110
+        while self._find_awaited():  # until the time limit at most
+            self._log_long_wait()
             await asyncio.sleep(_CHECK_SECONDS)
         for channel in self._list_answering():
             self._log_cut(channel)
+
+    def _find_awaited(self) -> dict[Channel, float]:
+        """Return the channels that delay the shutdown, each with the time its wait began."""
+        awaited = {self._own_streams[stream]: since for stream, since in self._finishing.items()}
+        if self._signalled_at is not None:
+            for channel in filter(self._lets_finish, self._list_answering()):
+                awaited.setdefault(channel, self._signalled_at)
+        return awaited
 
     def _list_answering(self) -> list[Channel]:
         return [channel for channel in self._own_channels if self._runs.get(channel)]
@@ -151,6 +183,8 @@ class SessionsDrain(Drain):
         return monotonic() < began_at + self._get_limit(channel)
 
     def _get_limit(self, channel: Channel) -> float:
+        if self._timeout is not None:
+            return self._timeout
         return _SESSION_SECONDS if channel in self._runs else _CHANNEL_SECONDS
 
     def _let_finish(self, stream: DrainableStream, began_at: float) -> None:
@@ -181,18 +215,36 @@ class SessionsDrain(Drain):
             self._flush_channels()
         for stream in due:
             self.end(stream)
+        self._log_long_wait()
         self._schedule_check()
 
     def _return_to_drain(self, stream: DrainableStream) -> None:
         del self._finishing[stream]
         self.add(stream)
 
+    def _log_long_wait(self) -> None:
+        if self._timeout is not None or self._has_logged_wait:
+            return
+        awaited = self._find_awaited()
+        if not awaited or monotonic() < min(awaited.values()) + _QUIET_SECONDS:
+            return
+        self._has_logged_wait = True
+        names = sorted(repr(channel.name) for channel in awaited)
+        if len(names) > _MAX_LOGGED_NAMES:
+            names[_MAX_LOGGED_NAMES:] = [f"and {len(names) - _MAX_LOGGED_NAMES} more"]
+        _log.warning(
+            "the shutdown is waiting for %s to finish, for up to %g s in all. If a stream never "
+            "ends, pass Sessions(shutdown_timeout=0), or the seconds that your answers need.",
+            ", ".join(names),
+            max(map(self._get_limit, awaited)),
+        )
+
     def _log_cut(self, channel: Channel) -> None:
-        if channel in self._own_channels:
+        if self._logs_cuts and channel in self._own_channels:
             self._own_channels.remove(channel)
             _log.warning(
                 "the shutdown cut off %r, so its answer may be incomplete. It gets %g s after a "
-                "signal. If it never ends, enter and pass an explicit Drain, which does not wait.",
+                "signal. Set Sessions(shutdown_timeout=) higher, or to 0 if it never ends.",
                 channel.name,
                 self._get_limit(channel),
             )
