@@ -203,7 +203,10 @@ async def test_channels_of_a_stream_are_admitted_together():
 
 
 async def test_queued_joins_count_towards_the_subscriber_limit():
-    async with wave(20, Namespace(name="small", max_subscribers=1)) as (h, _):
+    async with wave(20, Namespace(name="default"), Namespace(name="small", max_subscribers=1)) as (
+        h,
+        _,
+    ):
         first = h.stream("small:a")
         assert h.stream("small:a").denied == {"small:a": "subscriber_limit"}
         await first.joined()
