@@ -113,7 +113,11 @@ SELF_EXPLANATORY = {
     "events/consume/runner.py": ["exceeded their timeout are still running"],
     "events/consume/subscriptions.py": ["reaches only one of them"],
     "events/outbox/backlog_check.py": ["Events have waited in the outbox of"],
-    "events/outbox/handlers/registry.py": ["seems to replace it"],
+    "events/outbox/handlers/registry.py": [
+        "seems to replace it",
+        "and has no successor",
+        "which handler replaces which",
+    ],
     "events/outbox/handlers/worker.py": [
         "while the relay could not renew its lease",
         "is now a dead row: handler",

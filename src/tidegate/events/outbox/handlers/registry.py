@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections import deque
 from datetime import datetime, timedelta
 from functools import cache, cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -20,6 +19,7 @@ from tidegate.backends.postgres.session import INDEX_SCANS
 from tidegate.events.model.patterns import Pattern
 from tidegate.events.outbox.database import OutboxDatabase, bind_fetch
 from tidegate.events.outbox.handlers.statements import HandlerRow, Statements
+from tidegate.events.outbox.handlers.succession import add_successors, choose_heirs, is_candidate
 from tidegate.events.outbox.writer import EVENT_COLUMNS
 from tidegate.events.sql.database import unit_of_work
 
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 _CHUNK: Final = 200
 _HEARTBEAT: Final = 60.0
-_MAX_OVERLAP: Final = timedelta(hours=1)
-"""Subscriptions that run side by side for longer belong to different services, not to a deploy."""
 _compile: Final = lru_cache(4096)(Pattern)
 
 
@@ -75,6 +73,7 @@ class Registry:
 
     A rename looks like one service stopping and another starting. The successor therefore gets
     copies of the jobs, and the ``replaced`` subscription keeps its own in case it returns.
+    ``succession.py`` chooses the successor.
 
     Attributes:
         table_id: tells this table from those in other schemas, which share the notifications.
@@ -152,7 +151,7 @@ class Registry:
             connection, ids, state="active", successors="", seen_at=self._database.now()
         )
         rows = {row.id: row for row in await connection.execute(self._all)}
-        # These run side by side, so `_succeeds` must not take one for the successor of another.
+        # These run side by side, so `is_candidate` must not take one for another's successor.
         newest = max(rows[handler_id].created_at for handler_id in ids)
         older = handler.update().where(handler.c.id.in_(ids), handler.c.newest_peer_at < newest)
         await connection.execute(older.values(newest_peer_at=newest))
@@ -220,21 +219,23 @@ class Registry:
 
     @unit_of_work
     async def inherit(self, local: Collection[str]) -> None:
-        """Give new local subscriptions the earlier jobs of those that they seem to replace."""
+        """Hand over the earlier jobs of the subscriptions that local ones may have replaced."""
         handlers = (await self.read_handlers()).values()
         own = [handler for handler in handlers if handler.id in local]
         others = [handler for handler in handlers if handler.id not in local]
-        if not any(_succeeds(new, old) for new in own for old in others):
+        predecessors = [old for old in others if any(is_candidate(new, old) for new in own)]
+        if not predecessors:
             return
         async with self._database.connect() as connection:
             running = await self.running(connection)
-        for old in others:
+        # After two renames, the second must be recorded first, or a job could be copied twice.
+        predecessors.sort(key=lambda old: old.created_at, reverse=True)
+        for old in predecessors:
             if old.id in running:  # It still runs somewhere, so nothing has replaced it.
                 continue
-            heirs = [new for new in own if _succeeds(new, old)]
-            has_more = bool(heirs)
+            has_more = True
             while has_more:
-                has_more = await self._inherit_chunk(old.id, heirs)
+                has_more = await self._inherit_chunk(old.id, local)
 
     @unit_of_work
     async def expire(self) -> None:
@@ -285,14 +286,22 @@ class Registry:
                 await self._lock(connection)
                 total += (await connection.execute(delete.where(*conditions))).rowcount
 
-    async def _inherit_chunk(self, old_id: str, heirs: Sequence[Any]) -> bool:
+    async def _inherit_chunk(self, old_id: str, local: Collection[str]) -> bool:
         """Copy some jobs to the heirs, or else record the succession. Return whether to go on."""
         job = self._job
-        newest = max(heir.created_at for heir in heirs)
         async with self._database.begin() as connection:
-            old = (await self._lock(connection)).get(old_id)
-            if old is None or not _succeeds(heirs[0], old):
+            handlers = await self._lock(connection)
+            old = handlers.get(old_id)
+            if old is None:
+                return False
+            candidates = [new for new in handlers.values() if is_candidate(new, old)]
+            if not candidates:
                 return False  # another process has done it
+            heirs = choose_heirs(old, handlers, local)
+            if not heirs:
+                await self._rule_out(connection, old, candidates)
+                return False
+            newest = max(heir.created_at for heir in heirs)
             # `last_job` is how far the copying has come. Heirs have the jobs since their creation.
             earlier = job.c.id > old.last_job, job.c.created_at <= newest
             if rows := await self._chunk(connection, job.c.handler == old_id, *earlier):
@@ -306,16 +315,25 @@ class Registry:
                 [old_id],
                 state="replaced" if old.state == "active" else old.state,
                 successors=" ".join(heir.id for heir in heirs),
-                newest_peer_at=newest,
+                newest_peer_at=max(new.created_at for new in [*candidates, *heirs]),
                 last_job=0,
             )
+        _report_succession(old, heirs, handlers.values())
+        return False
+
+    async def _rule_out(
+        self, connection: AsyncConnection, old: HandlerRow, candidates: Sequence[HandlerRow]
+    ) -> None:
+        """Keep these from inheriting later, when the rows of their own predecessors expire."""
+        newest = max(candidate.created_at for candidate in candidates)
+        await self._update(connection, [old.id], newest_peer_at=newest)
         if old.state == "active":
             _LOG.warning(
-                "Handler %s is not running, and %s seems to replace it. Its events are kept as "
-                "unclaimed. If it will not return, run `tidegate outbox forget %s`.",
-                *(old.name, heirs[0].name, old_id),
+                "Handler %s is not running, and has no successor: the new handlers (%s) match "
+                "other names better. Its jobs wait until it or a successor is deployed. If it was "
+                "removed, run `tidegate outbox forget %s`.",
+                *(old.name, ", ".join(sorted(new.name for new in candidates)), old.id),
             )
-        return False
 
     async def _chunk(self, connection: AsyncConnection, *conditions: Any) -> Sequence[Any]:
         job = self._job
@@ -393,34 +411,32 @@ def find_owners(
     @cache
     def find(delivered: str | None, event_type: str) -> list[str]:
         # A row that has failed in one subscription is only for that one, or its successors.
-        owners = _add_successors(addressees(delivered), handlers)
+        owners = add_successors(addressees(delivered), handlers)
         return owners or matching(handlers.values(), target, event_type)
 
     return [find(row.delivered, frame.envelope.type) for row, frame in events]
 
 
-def _add_successors(handler_ids: list[str], handlers: dict[str, Any]) -> list[str]:
-    """Return the ids that are still in ``handlers``, followed by those of all their successors."""
-    found = [handler_id for handler_id in handler_ids if handler_id in handlers]
-    unvisited = deque(found)
-    while unvisited:
-        for successor in handlers[unvisited.popleft()].successors.split():
-            if successor in handlers and successor not in found:
-                found.append(successor)
-                unvisited.append(successor)
-    return found
-
-
-def _succeeds(new: Any, old: Any) -> bool:
-    """Whether ``new`` never ran beside ``old``, and looks like an edited version of it."""
-    # A subscription is replaced only once. ``newest_peer_at`` is when the newest subscription
-    # beside ``old`` was created, so any that is not newer already existed while ``old`` ran.
-    if old.successors or new.target != old.target or new.created_at <= old.newest_peer_at:
-        return False
-    if new.name != old.name and old.seen_at > new.created_at + _MAX_OVERLAP:
-        return False
-    if new.name == old.name and _compile(new.pattern).overlaps(_compile(old.pattern)):
-        # The same handler, perhaps with an edited pattern or a first group.
-        return bool(new.group_name == old.group_name or old.group_name is None)
-    # A renamed handler keeps its group and pattern.
-    return (new.group_name, new.pattern) == (old.group_name, old.pattern)
+def _report_succession(
+    old: HandlerRow, heirs: Sequence[HandlerRow], handlers: Collection[HandlerRow]
+) -> None:
+    """Log who replaces ``old``, and whether the jobs of several handlers may have been mixed."""
+    heir_ids = {heir.id for heir in heirs}
+    new_names = sorted({heir.name for heir in heirs if not heir.successors})
+    old_names = {old.name}
+    for other in handlers:
+        if other.id not in heir_ids and heir_ids.intersection(other.successors.split()):
+            old_names.add(other.name)
+    if len(new_names) > 1 or len(old_names) > 1:
+        _LOG.warning(
+            "The names do not show which handler replaces which, so the waiting jobs and requeued "
+            "dead letters of %s go to %s. Check for repeated work. To avoid this, give each "
+            "handler its own group before you rename it.",
+            *(" and ".join(sorted(old_names)), " and ".join(new_names)),
+        )
+    if old.state == "active":
+        _LOG.warning(
+            "Handler %s is not running, and %s seems to replace it. Its events are kept as "
+            "unclaimed. If it will not return, run `tidegate outbox forget %s`.",
+            *(old.name, " or ".join(new_names), old.id),
+        )

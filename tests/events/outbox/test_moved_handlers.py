@@ -1,0 +1,177 @@
+"""Which handler inherits the jobs of a moved one, when several share a group and a pattern."""
+
+import pytest
+
+from tests.events.outbox.durable import make_bus
+from tests.events.outbox.support import item, sql, until_status
+from tests.events.transports.durable.support import until
+
+UNDECIDED = "which handler replaces which"
+NO_HEIR = "has no successor"
+
+
+def build_release(url, *names, failing=()):
+    """Return a bus with handlers of these dotted names. Its `calls` has their events by name."""
+    bus = make_bus(url)
+    bus.calls = {name: [] for name in names}
+
+    def subscribe(name):
+        async def handler(data):
+            if name in failing:
+                raise OSError("the mail server is unavailable")
+            bus.calls[name].append(data)
+
+        handler.__module__, _, handler.__qualname__ = name.rpartition(".")
+        bus.subscribe("item", handler)
+
+    for name in names:
+        subscribe(name)
+    return bus
+
+
+async def until_stopped(url):
+    async with make_bus(url, relay=False) as observer:
+        await until_status(observer, relays=[])
+
+
+async def leave_jobs(url, *names):
+    """Register handlers together, and leave each a waiting job whose data is its name."""
+    async with build_release(url, *names, failing=names) as bus:
+        await bus.publish_batch(map(item, names), key="k")
+        await until_status(bus, dead=len(names) ** 2)
+    await until_stopped(url)
+    async with make_bus(url) as relay:
+        ids = {handler.name: handler.id for handler in (await relay.admin.status()).handlers}
+        rows = await sql(url, "SELECT id, delivered FROM tidegate_outbox ORDER BY id")
+        for index, name in enumerate(names):
+            letters = [row_id for row_id, delivered in rows if delivered == ids[name]]
+            await relay.admin.requeue([letters[index]])
+        await relay.admin.purge()
+        await until_status(relay, lambda status: status.backlog == status.queued)
+
+
+async def collect(bus):
+    """Return what each handler has received once it has caught up."""
+    await bus.publish(item("end"), key="k")
+    await until(lambda: all("end" in calls for calls in bus.calls.values()))
+    received = {}
+    for name, calls in bus.calls.items():
+        received[name] = sorted(data for data in calls if data != "end")
+    return received
+
+
+async def deploy(url, *names):
+    async with build_release(url, *names) as bus:
+        received = await collect(bus)
+    await until_stopped(url)
+    return received
+
+
+@pytest.mark.parametrize(
+    "moves",
+    [
+        {"a.mail": "b.mail", "a.ship": "b.ship"},
+        {"a.mail.run": "b.mail.run", "a.ship.run": "b.ship.run"},
+        {"a.mail": "b.send", "a.ship": "b.ship"},
+        {"mail.on_paid": "mail.run", "ship.run": "ship.run"},
+    ],
+    ids=["module", "package", "one renamed", "named like its neighbour"],
+)
+async def test_each_handler_inherits_only_its_own_jobs(url, moves, caplog):
+    await leave_jobs(url, *moves)
+    assert await deploy(url, *moves.values()) == {new: [old] for old, new in moves.items()}
+    assert "tidegate outbox forget" in caplog.text
+    assert UNDECIDED not in caplog.text
+    assert NO_HEIR not in caplog.text
+
+
+async def test_a_requeued_letter_reaches_only_the_successor(url):
+    async with build_release(url, "a.mail", "a.ship", failing=["a.mail"]) as old:
+        await old.publish(item("order"), key="k")
+        await until_status(old, dead=1, backlog=0)
+    await until_stopped(url)
+    await deploy(url, "b.mail", "b.ship")
+    async with build_release(url, "b.mail", "b.ship") as new:
+        await new.admin.requeue()
+        await until_status(new, dead=0, backlog=0)
+    assert new.calls == {"b.mail": ["order"], "b.ship": []}
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(["a.mail"], ["a.post", "a.send"]), (["a.mail", "a.ship"], ["a.both"])]
+)
+async def test_names_that_tie_share_the_jobs_with_a_warning(url, old, new, caplog):
+    await leave_jobs(url, *old)
+    assert await deploy(url, *new) == dict.fromkeys(new, old)
+    (warning,) = [message for message in caplog.messages if UNDECIDED in message]
+    assert all(name in warning for name in [*old, *new])
+
+
+async def test_jobs_wait_for_a_successor_that_is_deployed_later(url, caplog):
+    await leave_jobs(url, "a.mail", "a.ship")
+    assert await deploy(url, "b.ship") == {"b.ship": ["a.ship"]}
+    await sql(url, "DELETE FROM tidegate_outbox_handler WHERE name = 'a.ship'")  # as if expired
+    assert await deploy(url, "b.ship") == {"b.ship": []}
+    (warning,) = [message for message in caplog.messages if NO_HEIR in message]
+    assert "Handler a.mail" in warning
+    assert "tidegate outbox forget" in warning
+    assert await deploy(url, "b.mail") == {"b.mail": ["a.mail"]}
+
+
+async def test_a_handler_whose_predecessor_still_runs_inherits_nothing(url):
+    await leave_jobs(url, "a.mail", "a.ship")
+    async with build_release(url, "a.ship") as old:
+        await collect(old)
+        async with build_release(url, "b.ship") as new:
+            assert await collect(new) == {"b.ship": []}
+
+
+async def register_beside(url, old_names, *releases):
+    """Run releases in turn, while the old handlers run in another process."""
+    async with build_release(url, *old_names) as old:
+        await collect(old)
+        for names in releases:
+            async with build_release(url, *names) as new:
+                await collect(new)
+    await until_stopped(url)
+
+
+async def list_successors(url, name):
+    rows = await sql(url, "SELECT id, name, successors FROM tidegate_outbox_handler")
+    (successors,) = [row.successors for row in rows if row.name == name]
+    return sorted(row.name for row in rows if row.id in successors)
+
+
+async def test_the_successor_may_belong_to_another_process(url):
+    await register_beside(url, ["a.mail"], ["b.audit", "b.mail"])
+    await deploy(url, "b.audit")
+    assert await list_successors(url, "a.mail") == ["b.mail"]
+
+
+async def test_a_forgotten_handler_is_no_successor(url):
+    await register_beside(url, ["a.mail"], ["b.send", "b.mail"])
+    async with make_bus(url, relay=False) as bus:
+        ids = {handler.name: handler.id for handler in (await bus.admin.status()).handlers}
+        assert await bus.admin.forget(ids["b.mail"])
+    await deploy(url, "b.send")
+    assert await list_successors(url, "a.mail") == ["b.send"]
+
+
+async def test_a_replaced_successor_passes_the_jobs_on(url, caplog):
+    await register_beside(url, ["a.mail"], ["b.mail"])
+    await deploy(url, "b.send")
+    assert await list_successors(url, "a.mail") == ["b.mail", "b.send"]
+    assert UNDECIDED not in caplog.text
+
+
+async def test_a_predecessor_that_has_returned_still_counts(url):
+    await deploy(url, "a.mail", "a.ship")
+    await register_beside(url, ["a.mail"], ["b.ship"], ["a.ship"])
+    await deploy(url, "b.ship")
+    assert await list_successors(url, "a.mail") == []
+
+
+async def test_a_name_may_resemble_the_version_before_the_last(url):
+    await deploy(url, "a.tasks.mail")
+    await leave_jobs(url, "a.handlers.mail")
+    assert await deploy(url, "b.tasks.mail") == {"b.tasks.mail": ["a.handlers.mail"]}
