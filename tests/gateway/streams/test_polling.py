@@ -71,6 +71,46 @@ async def test_a_quiet_poll_reads_only_the_heads():
         assert (h.node.statistics().streams, h.node.statistics().channels) == (0, 0)
 
 
+async def read_poll(h, kind, names, **options):
+    """Return a poll's frames, from a WSGI route or a stream with ``tidegate_poll=1``."""
+    if kind == "wsgi":
+        return (await poll(h, *names, **options)).frames
+    stream = await h.joined(*names, replay_only=True, **options)
+    frames = b""
+    while not stream.ended:
+        frames += stream.take_bytes()
+        await asyncio.sleep(0.1)
+    return frames
+
+
+@pytest.mark.parametrize("kind", ["wsgi", "stream"])
+@pytest.mark.parametrize("tags", [None, {"for": "ada"}])
+async def test_a_wide_poll_does_not_repeat_its_cursor_for_each_channel(kind, tags):
+    names = [f"{'order' * 30}{number}" for number in range(199)]
+    async with hub() as h:
+        cursor = (await poll(h, *names)).end
+        await h.publish(names[-1], "paid", tags={"for": "ada"})
+        if tags:
+            for name in names:
+                await h.publish(name, "hidden", tags={"for": "bob"})
+        names.append("added")  # the cursor lacks it, so it sends no replay_complete
+        frames = await read_poll(h, kind, names, cursor=cursor, tags=tags)
+        envelopes, cursor = decode(frames)
+        assert [frame["data"] for frame in envelopes if "id" in frame] == ["paid"]
+        assert frames.count(b"event: replay_complete") == 199
+        assert len(frames) < 1000 * len(names)
+        assert cursor == (await poll(h, *names)).end
+
+
+async def test_an_incomplete_poll_moves_the_cursor_past_filtered_events():
+    slow = Namespace(name="state", snapshot=lambda _: asyncio.sleep(5))
+    async with hub(slow, Namespace(name="default")) as h:
+        await h.publish("a", 1, 2)
+        polled = await poll(h, "state:1", "a", cursor="damaged", tags={"for": "ada"})
+        assert not polled.complete
+        assert decode(polled.frames)[1] == polled.end
+
+
 async def test_a_long_replay_continues_in_the_next_poll():
     async with hub() as h:
         polled, received = await poll(h, "a"), []

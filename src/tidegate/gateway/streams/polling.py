@@ -17,7 +17,7 @@ from tidegate.errors import StreamDenied
 from tidegate.gateway.node.local import LocalChannel
 from tidegate.gateway.node.ring import UNKNOWN_EPOCH
 from tidegate.gateway.subscription.follower import ChannelFollower, ReplayForecast, StartMode
-from tidegate.gateway.subscription.subscription import Subscription
+from tidegate.gateway.subscription.subscription import PollSubscription
 from tidegate.gateway.wire.cursor import (
     AFTER_LOSS,
     CursorWriter,
@@ -26,7 +26,7 @@ from tidegate.gateway.wire.cursor import (
     name_hash,
     parse_cursor,
 )
-from tidegate.gateway.wire.frames import ControlFrame, poll_open, replay_complete
+from tidegate.gateway.wire.frames import ControlFrame, poll_open, replay_complete, stream_cursor
 from tidegate.sse.encoder import append_id
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class _PolledChannel(LocalChannel):
         self.abandon()
 
 
-class _Poll(Subscription):
+class _Poll(PollSubscription):
     __slots__ = ("_has_loss", "opened_at")
 
     def __init__(self, node: Node, request: StreamRequest) -> None:
@@ -90,7 +90,7 @@ class _Poll(Subscription):
     def _open(self) -> ControlFrame:
         self.opened_at = self.cursor
         self._has_loss = self.predict_replay() is ReplayForecast.LOSSY
-        return poll_open(super()._open().data, self.now_ms())
+        return super()._open()
 
     def take_entry(self) -> Entry[ChannelFollower] | None:
         """Dequeue the next frame, and note a loss that a later page of history has revealed."""
@@ -156,6 +156,9 @@ async def poll_channels(
     except TimeoutError:
         if not frames or poll.cursor == poll.opened_at:
             raise
+        if request.tags:
+            # The last ``replay_complete`` would have moved the client past the filtered events.
+            frames.append(append_id(stream_cursor(node.now_ms()).sse, poll.cursor.encode()))
         start = poll.describe_start(request.cursor)
         return Polled(b"".join(frames), start, poll.cursor, found, complete=False)
     finally:

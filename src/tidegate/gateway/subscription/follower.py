@@ -293,6 +293,11 @@ class ChannelFollower:
         return self._decided and not self.live and self.pending_read is None and not self._parked
 
     @property
+    def is_replaying(self) -> bool:
+        """Whether it has yet to produce its ``replay_complete``."""
+        return self._in_initial_replay
+
+    @property
     def linked(self) -> bool:
         """Whether every event is delivered, with no filtering or conflation."""
         return self.channel.options.linked and not self.subscription.tags

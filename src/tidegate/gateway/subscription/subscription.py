@@ -5,6 +5,7 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from tidegate.channel.names import REPLAY_COMPLETE
 from tidegate.gateway.subscription.backlog import Entry
 from tidegate.gateway.subscription.delivery import (
     BaseSubscription,
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.wire.cursor import CursorWriter
 
 __all__ = [
+    "PollSubscription",
     "ReplaySubscription",
     "StreamRequest",
     "Subscription",
@@ -244,7 +246,25 @@ class Subscription(BaseSubscription[SubscriptionHost]):
             self.backlog.close()
 
 
-class ReplaySubscription(Subscription):
+class PollSubscription(Subscription):
+    """The frames of a response that ends after its replay."""
+
+    __slots__ = ()
+
+    def _open(self) -> ControlFrame:
+        return poll_open(super()._open().data, self.now_ms())
+
+    def _pull(self) -> Entry[ChannelFollower] | None:
+        entry = super()._pull()
+        frame = None if entry is None else entry.frame
+        if isinstance(frame, ControlFrame) and frame.type == REPLAY_COMPLETE:
+            # Each channel sends this frame, and the cursor has a slot for each channel. To keep
+            # the size linear, only the last of these frames has the cursor.
+            frame.moves_cursor = not any(follower.is_replaying for follower in self._pulling)
+        return entry
+
+
+class ReplaySubscription(PollSubscription):
     """Ends once it has caught up, so that a buffering proxy passes the response on."""
 
     __slots__ = ()
@@ -258,9 +278,6 @@ class ReplaySubscription(Subscription):
             self.flush_cursor()
             self.end()
         return taken
-
-    def _open(self) -> ControlFrame:
-        return poll_open(super()._open().data, self.now_ms())
 
 
 def build_share_key(
