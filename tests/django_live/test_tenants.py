@@ -91,6 +91,7 @@ broadcasts("firms")(Firm)
 assert check(databases=["default"]) == []
 broadcasts("notes")(Note)
 assert check() == [("tidegate.W006", Note)]
+assert check(databases=["default"]) == [("tidegate.W006", Note)]
 with override_settings(TENANT_APPS=[]):
     assert check() == []
     assert check(databases=["default"]) == [("tidegate.W006", Note)]

@@ -12,7 +12,7 @@ from django.core.signals import request_finished, request_started, setting_chang
 from django.db.models.signals import pre_migrate
 
 from tidegate.capture.django.graph import list_declarations
-from tidegate.django.checks import check_project
+from tidegate.django.checks import check_databases, check_project
 from tidegate.django.databases import prepare_databases
 from tidegate.django.preloading import import_before_sqlite_writes, import_writer
 from tidegate.django.publishing import forget_checks
@@ -39,6 +39,7 @@ class TidegateConfig(AppConfig):  # type: ignore[misc]
         for declaration in list_declarations():
             declaration.find_fields()  # raises if a channel's path is invalid
         checks.register(check_project, "tidegate")
+        checks.register(check_databases, "tidegate", checks.Tags.database)
         pre_migrate.connect(keep_tables_current, sender=self)
         setting_changed.connect(forget_checks)
         import_before_sqlite_writes()

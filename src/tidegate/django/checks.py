@@ -22,7 +22,7 @@ from tidegate.capture.django.warnings import (
 from tidegate.django.conf import read_settings
 from tidegate.django.databases import IN_MEMORY, is_test_database, list_aliases, read_name
 from tidegate.django.mounts import list_mounts
-from tidegate.django.tenants import check_tenant_channels
+from tidegate.django.tenants import check_tenant_settings, check_tenant_tables
 from tidegate.django.transaction_mode import check_transaction_mode
 from tidegate.django.users import load_user_id_function
 from tidegate.errors import ConfigError, TidegateError
@@ -36,7 +36,7 @@ _EXTRAS: Final = {"postgresql": "live-postgres", "mysql": "live-mysql", "sqlite"
 _CHECKING_COMMANDS: Final = {"check", "runserver", "shell", "test", "tidegate"}
 
 
-def check_project(databases: Sequence[str] | None = None, **_: object) -> list[Any]:
+def check_project(**_: object) -> list[Any]:
     """Report what would keep events from reaching a page."""
     try:
         aliases = list_aliases()
@@ -57,18 +57,35 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[A
     for alias in aliases:
         found += _check_sqlite_driver(connections[alias])
     found += [checks.Warning(text, id="tidegate.W004") for text in list_collisions()]
-    # Without a reason, a check opens only the databases that the command has named.
-    suspected = leaves_deletes_to_database()
-    inspected = [alias for alias in aliases if suspected or alias in (databases or ())]
-    cascades = (text for alias in inspected for text in list_unseen_cascades(connections[alias]))
-    found += [checks.Warning(text, id="tidegate.W005") for text in dict.fromkeys(cascades)]
-    found += check_tenant_channels([alias for alias in aliases if alias in (databases or ())])
+    if leaves_deletes_to_database():  # the only reason to open a database that is not named
+        found += _check_cascades(aliases)
+    found += check_tenant_settings()
     if _has_urls():
         found += _check_serving(connections[aliases[0]])
     elif models:
         hint = 'Add path("live/", include("tidegate.django.urls")) to urlpatterns.'
         found.append(checks.Warning("No URL serves the events.", hint, id="tidegate.W001"))
     return found + check_transaction_mode()
+
+
+def check_databases(databases: Sequence[str] | None = None, **_: object) -> list[Any]:
+    """Inspect the databases that a command names.
+
+    If it names none, Django 6.1 passes them all, but skips the checks that are tagged ``database``.
+    """
+    try:
+        aliases = [alias for alias in list_aliases() if alias in (databases or ())]
+    except ImproperlyConfigured:
+        return []  # `check_project` reports it
+    found = list(check_tenant_tables(aliases))
+    if not leaves_deletes_to_database():  # otherwise `check_project` inspects all databases
+        found += _check_cascades(aliases)
+    return found
+
+
+def _check_cascades(aliases: Sequence[str]) -> list[Any]:
+    cascades = (text for alias in aliases for text in list_unseen_cascades(connections[alias]))
+    return [checks.Warning(text, id="tidegate.W005") for text in dict.fromkeys(cascades)]
 
 
 def _check_sqlite_driver(connection: Any) -> Iterator[Any]:

@@ -35,24 +35,36 @@ def has_shared_outbox(alias: str) -> bool:
     )
 
 
-def check_tenant_channels(aliases: Sequence[str]) -> Iterator[Any]:
-    """Warn about templates that mix tenants, according to the settings and to these databases."""
+def check_tenant_settings() -> Iterator[Any]:
+    """Warn about templates that mix tenants, in the apps that the settings give each tenant."""
+    for declaration in list_declarations():
+        if _is_listed(declaration.concrete._meta.app_label, shared=False):
+            for template in declaration.events.templates:
+                if SCHEMA not in template.fields:
+                    yield _build_warning(declaration, template)
+
+
+def check_tenant_tables(aliases: Sequence[str]) -> Iterator[Any]:
+    """Warn about the other apps' templates, if these databases repeat their table in schemas."""
     for declaration in list_declarations():
         meta = declaration.concrete._meta
+        if _is_listed(meta.app_label, shared=False):
+            continue
         for template in declaration.events.templates:
-            if SCHEMA in template.fields:
+            if SCHEMA in template.fields or DATABASE in template.fields:  # an alias may be a schema
                 continue
-            inspected = () if DATABASE in template.fields else aliases  # each may be one schema
-            if _is_listed(meta.app_label, shared=False) or any(
-                _has_copies(connections[alias], meta.db_table) for alias in inspected
-            ):
-                yield checks.Warning(
-                    explain_shared_channel(meta.db_table, template, SCHEMA),
-                    "Pass the schema's name to {% live %} too. If each tenant has its own users, "
-                    'also set TIDEGATE["USER_ID"].',
-                    obj=declaration.model,
-                    id="tidegate.W006",
-                )
+            if any(_has_copies(connections[alias], meta.db_table) for alias in aliases):
+                yield _build_warning(declaration, template)
+
+
+def _build_warning(declaration: Any, template: Any) -> Any:
+    return checks.Warning(
+        explain_shared_channel(declaration.concrete._meta.db_table, template, SCHEMA),
+        "Pass the schema's name to {% live %} too. If each tenant has its own users, "
+        'also set TIDEGATE["USER_ID"].',
+        obj=declaration.model,
+        id="tidegate.W006",
+    )
 
 
 def _is_listed(label: str, *, shared: bool) -> bool:

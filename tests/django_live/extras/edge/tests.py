@@ -454,6 +454,9 @@ class Tag(SimpleTestCase):
 
 
 class Configuration(SimpleTestCase):
+    def test_checks_open_no_database_unless_it_is_named(self):
+        assert not [check for check in checks.run_checks() if check.is_serious()]
+
     def test_checks(self):
         for changes, expected in [
             ({}, set()),
@@ -467,7 +470,7 @@ class Configuration(SimpleTestCase):
             ({"MIDDLEWARE": []}, {"W002"}),
         ]:
             with override_settings(**changes):
-                found = checks.run_checks(tags=["tidegate"])
+                found = checks.run_checks(tags=["tidegate"], databases=[])
             ids = {
                 check.id.removeprefix("tidegate.") for check in found if check.level > checks.INFO
             }
