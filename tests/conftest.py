@@ -35,6 +35,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# With this variable, Typer colors its help even in a pipe.
+os.environ.pop("GITHUB_ACTIONS", None)
+
 # Debian installs nginx here, which is not on an ordinary user's PATH.
 os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), "/usr/sbin"])
 
