@@ -23,13 +23,16 @@ from django.conf import settings
 from django.core.mail.backends.filebased import EmailBackend
 
 def connect(**options):
-    if settings.EMAIL_FILE_PATH.is_file():
+    if settings.MAIL_FOLDER.is_file():
         raise ConnectionRefusedError
-    return EmailBackend(**options)
+    return EmailBackend(file_path=settings.MAIL_FOLDER, **options)
 """
 SETTINGS = """
-EMAIL_BACKEND = "shop.mail.connect"
-EMAIL_FILE_PATH = BASE_DIR / "mails"
+if "MAILERS" in globals():
+    MAILERS = {"default": {"BACKEND": "shop.mail.connect"}}
+else:
+    EMAIL_BACKEND = "shop.mail.connect"
+MAIL_FOLDER = BASE_DIR / "mails"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 DATABASES["default"] |= {"ATOMIC_REQUESTS": True, "TEST": {"NAME": "test.db"}}
 """
@@ -70,6 +73,11 @@ def run_tests(folder):
 
 def test_the_recipes_test_passes(printed_project):
     assert "Found 1 test(s)" in run_tests(printed_project)
+
+
+def test_an_outage_of_the_mail_server_is_retried(project):
+    shutil.copy(Path(__file__).with_name("mail_outage_cases.py"), project / "shop/tests.py")
+    assert "Found 1 test(s)" in run_tests(project)
 
 
 def test_the_page_with_djangos_client(project):

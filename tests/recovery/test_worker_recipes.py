@@ -63,7 +63,10 @@ DATABASES["default"] = {
     "OPTIONS": {"application_name": "shop", "pool": {"min_size": 2, "max_size": 2}},
 }
 ALLOWED_HOSTS = ["testserver"]
-EMAIL_BACKEND = "django.core.mail.backends.dummy.EmailBackend"
+if "MAILERS" in globals():
+    MAILERS = {"default": {"BACKEND": "django.core.mail.backends.dummy.EmailBackend"}}
+else:
+    EMAIL_BACKEND = "django.core.mail.backends.dummy.EmailBackend"
 """
 DJANGO_PAY = """
 import mysite.worker
