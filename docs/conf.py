@@ -65,7 +65,7 @@ SUBPAGES = {
 FIRST_NAMES = ("Live", "broadcasts")
 
 # These were released without an underscore, so they keep working. They are not meant for users,
-# and the API reference leaves them out.
+# and the API reference leaves them out. tests/test_internal_members.py refuses new members.
 INTERNAL_MEMBERS = {
     "ChannelEvent": "claim_report",
     "ChannelSubscription": "arm fork put_back set_caps",

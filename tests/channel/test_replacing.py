@@ -3,6 +3,7 @@
 import pytest
 
 from tidegate import Channel
+from tidegate.channel import lifecycle
 
 
 @pytest.mark.parametrize(
@@ -35,7 +36,7 @@ def test_start_after_is_validated(value, error):
 def test_the_owner_learns_of_the_close_and_the_last_reader():
     channel = Channel()
     calls = []
-    channel._call_on_close(lambda: calls.append(channel.closed))
+    lifecycle.call_on_close(channel, lambda: calls.append(channel.closed))
     subscription = channel.subscribe()
     channel.publish("token")
     channel.close()
@@ -43,22 +44,22 @@ def test_the_owner_learns_of_the_close_and_the_last_reader():
     assert calls == [True]
     fork = subscription.fork([], *subscription.caps)
     subscription.abort()
-    assert channel._has_late_readers()
+    assert lifecycle.has_late_readers(channel)
     fork.abort()
-    assert not channel._has_late_readers()
+    assert not lifecycle.has_late_readers(channel)
 
 
 async def test_the_owner_closes_with_one_final_event_and_learns_of_one_drop():
     channel = Channel()
     reader = channel.subscribe()
     drops = []
-    channel._on_drop = lambda: drops.append(channel.closed)
+    lifecycle.call_on_drop(channel, lambda: drops.append(channel.closed))
     channel.publish_threadsafe("row", 1)
     for reason in "completed", "deleted":
-        channel._close_with("session_closed", reason, keep_history=False)
+        lifecycle.close_with(channel, "session_closed", reason, keep_history=False)
     for row in 2, 3:  # from a thread that has already seen the channel open
         channel._handoff.put(("row", row, None, None))
-    channel._catch_up()
+    lifecycle.catch_up(channel)
     assert [event.data async for event in reader] == [1, "completed"]
     assert drops == [True]
 
@@ -68,6 +69,6 @@ async def test_only_the_frames_of_http_streams_count_as_unsent():
     async with channel.subscribe(), channel.subscribe() as stream:
         stream.allow_bursts()
         channel.publish("row")
-        assert channel._has_unsent_frames()
+        assert lifecycle.has_unsent_frames(channel)
         stream.take()
-        assert not channel._has_unsent_frames()
+        assert not lifecycle.has_unsent_frames(channel)

@@ -1,4 +1,38 @@
-"""`Channel`: one ordered, resumable stream of events in one process."""
+"""`Channel`: one ordered, resumable stream of events in one process.
+
+Every event ends in `_publish_now`, which gives it the next id, appends it to the ring, and offers
+it to each subscriber's backlog. It gets there on one of three paths:
+
+loop
+    `publish` calls `_publish_in_order`, which first flushes the events that threads have handed
+    over. The caller's own event follows before the call returns.
+thread
+    `publish_threadsafe` only queues the event in the `Handoff`, so it has no id yet. The loop takes
+    that queue in batches: a slice per turn, or all of it in a flush. `_publish_handed_over` passes
+    each event to `publish`, which sees that it is this event's turn. While the channel has no loop,
+    the calling thread does this itself, under a lock.
+re-entrant
+    A signal handler, finalizer or serializer calls `publish` during another call or a batch. Its
+    event waits in ``_deferred`` until the outer call, and then the threads' events, are done.
+
+The ordering rule: once `publish` or `publish_threadsafe` has accepted an event, no later publish or
+close overtakes it, except that a thread's event may pass a deferred event. Every subscriber sees
+the order of the ids.
+
+A channel passes through three states:
+
+open
+    It accepts events and subscribers.
+closing
+    `close` has set ``_closing``, so `closed` is true and new events are dropped. The events that it
+    has accepted are still published, and then a session's final event (`_publish_reserved`). This
+    state outlasts `close` only if they must wait, as after a call from another thread.
+closed
+    `_finish_close` has set ``_closed``. Subscribers read what they have queued, and then stop.
+
+`_offer` warns and evicts slow subscribers. Read ``handoff.py`` next for the threads' queue,
+``replay.py`` for a resume, and ``lifecycle.py`` for what sessions use.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +46,6 @@ import time
 import weakref
 from asyncio import _get_running_loop
 from collections import deque
-from functools import wraps
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,6 +56,7 @@ from tidegate.channel.frames import client_evicted, slow_client_warning
 from tidegate.channel.handoff import Handoff
 from tidegate.channel.names import escape_type, is_event_type
 from tidegate.channel.options import checked_integer, checked_ring_size
+from tidegate.channel.overrides import wrap_override
 from tidegate.channel.replay import plan_replay
 from tidegate.channel.ring import Ring
 from tidegate.channel.statistics import ChannelStatistics
@@ -52,6 +86,10 @@ class Channel:
 
     Except for `publish_threadsafe`, use a channel from one event loop. Its methods never suspend.
     It owns no tasks and may outlive the loop.
+
+    A subclass may override `publish`, which then also receives the events of `publish_threadsafe`,
+    and `close`. Each instance wraps these overrides, so that waiting events of threads are
+    published before an override starts, and never inside it.
 
     Args:
         name: used in logs and errors.
@@ -123,7 +161,7 @@ class Channel:
         # Fan-out iterates over a snapshot, rebuilt only when the subscribers change.
         self._snapshot: tuple[Subscriber, ...] | None = ()
         self._diagnostics = Diagnostics(name, on_diagnostic)
-        self._failed: list[Subscriber] = []
+        self._failed: list[Subscriber] = []  # may have missed an event, so they must be closed
         # Re-entrant calls from signal handlers, finalizers or custom serializers would see
         # inconsistent state, so they are deferred. So are calls during a batch of the handoff,
         # which would overtake the rest of that batch.
@@ -135,10 +173,10 @@ class Channel:
         self._closed = False
         # The subscribers of a closed channel, until they are aborted or garbage-collected.
         self._late_readers: set[Subscriber] = set()
+        # A session sets these three through ``lifecycle.py``. The last two are cleared when used.
         self._on_close: Callable[[], None] | None = None
-        # Set by a session. The first publish after the close calls it, in any thread.
         self._on_drop: Callable[[], None] | None = None
-        self._final_event: tuple[str, Any] | None = None  # from `_close_with` until it is published
+        self._final_event: tuple[str, Any] | None = None
         self._evicted = 0
         self._warned = 0
         # Additional streams that share an existing subscriber.
@@ -148,7 +186,7 @@ class Channel:
         self._handoff = Handoff(self._publish_handed_over, self._finish_batch)
         for method in "publish", "close":
             if self._overrides(method):
-                self._catch_up_before(method)
+                wrap_override(self, method, self._handoff, self._catch_up)
         self._bind_loop()
 
     # Properties and statistics.
@@ -248,12 +286,12 @@ class Channel:
                 return self._publish_now(type, data, meta, originator_client_id)
             loop = handoff.loop
             if loop is not None and loop.is_running():
-                return self._publish(type, data, meta, originator_client_id)
+                return self._publish_in_order(type, data, meta, originator_client_id)
             # Until the channel has a loop, `publish_threadsafe` publishes in its own thread.
             with handoff.lock:
                 if _get_running_loop() is not None:
                     self._bind_loop()
-                return self._publish(type, data, meta, originator_client_id)
+                return self._publish_in_order(type, data, meta, originator_client_id)
         except RecursionError:
             # The stack overflowed before any state changed.
             return None
@@ -289,14 +327,11 @@ class Channel:
             self._report_drop()
             return
         event_type, data, meta, originator_client_id = call
-        self._handoff.thread = get_ident()
         try:
             # Through the public method, which a subclass may override to redact or save events.
             self.publish(event_type, data, meta=meta, originator_client_id=originator_client_id)
         except Exception:  # noqa: BLE001 - from such an override
             _log_failure("channel %r: an event could not be published", self._name)
-        finally:
-            self._handoff.thread = 0
 
     def _publish_reserved(self, type: str, data: Any = None) -> ChannelEvent | None:  # noqa: A002
         """Publish an event with a reserved type, such as ``session_closed``."""
@@ -310,26 +345,12 @@ class Channel:
 
     def _catch_up(self) -> bool:
         """Publish the events that threads have handed over. Return false if that must wait."""
-        if self._busy or self._handoff.batch_size:
+        if self._busy or self._handoff.in_batch:
             return False
         return self._handoff.flush()
 
     def _overrides(self, method: str) -> bool:
         return getattr(type(self), method) is not getattr(Channel, method)
-
-    def _catch_up_before(self, method: str) -> None:
-        """Publish the events of threads before a subclass's method starts, instead of inside it.
-
-        Those events pass through the subclass's `publish`, which may take a lock or number them.
-        """
-
-        @wraps(getattr(self, method))
-        def call_override(*args: Any, **kwargs: Any) -> Any:
-            if not self._handoff.thread:  # otherwise this call publishes one of those events
-                self._catch_up()
-            return getattr(type(self), method)(self, *args, **kwargs)
-
-        setattr(self, method, call_override)
 
     def _report_drop(self) -> None:
         on_drop = self._on_drop
@@ -338,7 +359,7 @@ class Channel:
             with contextlib.suppress(Exception):
                 on_drop()
 
-    def _publish(
+    def _publish_in_order(
         self,
         type: str,  # noqa: A002
         data: Any,
@@ -348,7 +369,7 @@ class Channel:
         if self._closing:
             self._report_drop()
             return None
-        if self._busy or self._handoff.batch_size:
+        if self._busy or self._handoff.in_batch:
             self._deferred.append((type, data, meta, originator_client_id))
             return None
         if self._handoff.is_scheduled and not self._overrides("publish"):
@@ -401,7 +422,7 @@ class Channel:
             if self._budget is not None:
                 self._budget.charge(self._ring.retained_bytes - retained)
             self._queue_report(event)
-            if not self._handoff.batch_size:
+            if not self._handoff.in_batch:
                 self._diagnostics.flush()
         except RecursionError:
             return event
@@ -487,15 +508,19 @@ class Channel:
             self._diagnostics.flush()
 
     def _offer(self, subscriber: Subscriber, event: ChannelEvent) -> None:
+        """Queue an event for a subscriber, and warn or evict it at its limits."""
         backlog = subscriber.backlog
         waited = backlog.waiting
         if waited:
             subscriber.peak_exempt = 0
             is_exempt = False
-        elif self._handoff.batch_size:
+        elif self._handoff.in_batch:
             is_exempt = self._can_take_burst(subscriber)
+        elif subscriber.writable:
+            beyond_ring = len(backlog) - len(self._ring)
+            is_exempt = beyond_ring < 0 or self._handoff.excuses_lag(beyond_ring)
         else:
-            is_exempt = subscriber.writable and len(backlog) < len(self._ring) + self._handoff.ahead
+            is_exempt = False
         if is_exempt:
             # The reader only lacks turns of the loop, and the ring or the handoff would hold these
             # events anyway, so they are queued like a replay. Encoding now lets `take` limit a
@@ -516,7 +541,7 @@ class Channel:
     def _can_take_burst(self, subscriber: Subscriber) -> bool:
         """Return whether a thread's event is exempt from a subscriber's limits."""
         handoff = self._handoff
-        if subscriber.backlog.exempt_count >= len(self._ring) + handoff.ahead + handoff.batch_size:
+        if not handoff.excuses_lag(subscriber.backlog.exempt_count - len(self._ring)):
             return False
         if subscriber.writable:
             return True
@@ -694,25 +719,6 @@ class Channel:
             self._late_readers.add(subscriber)
             subscriber.close()
         self._sharing = 0
-
-    def _call_on_close(self, callback: Callable[[], None] | None) -> None:
-        """Set the function that the first `close` calls. It must not raise or use the channel."""
-        self._on_close = callback
-
-    def _close_with(self, event_type: str, data: Any, *, keep_history: bool) -> None:
-        """Close the channel after a final event, whose type may be reserved."""
-        if not self._closing:
-            self._final_event = event_type, data
-        self.close(keep_history=keep_history)
-
-    def _has_late_readers(self) -> bool:
-        """Return whether a closed channel has an HTTP stream or a subscriber with unread frames."""
-        # A copy, because garbage collection can remove a subscriber.
-        return any(reader.has_socket or len(reader.backlog) for reader in self._late_readers.copy())
-
-    def _has_unsent_frames(self) -> bool:
-        """Return whether an HTTP stream of an open channel has queued frames."""
-        return any(reader.has_socket and len(reader.backlog) for reader in self._subscribers.copy())
 
     def _detach(self, subscriber: Subscriber) -> bool:
         """Remove a subscriber and return whether it was attached."""

@@ -50,21 +50,20 @@ class Handoff:
             diagnostic callback may publish.
         is_scheduled: the loop will run a slice. Otherwise no call is waiting.
         slices: how many slices have started. The loop runs one per turn.
-        batch_size: the calls that the running slice or flush has started; 0 if none is running.
-        thread: the id of the thread that is in `run`, which sets it; otherwise 0.
+        in_batch: a slice or a flush is running.
         is_flushing: that batch is a flush.
-        ahead: how many flushed calls would still be waiting for a slice. Consumers have not had
-            their turns for these calls, so they may be this much further behind.
+        thread: the id of the thread that is in `run`; otherwise 0.
     """
 
     __slots__ = (
         "_after_batch",
+        "_ahead",
+        "_batch_size",
         "_is_mid_burst",
         "_pending",
         "_ran_at",
         "_run",
-        "ahead",
-        "batch_size",
+        "in_batch",
         "is_flushing",
         "is_scheduled",
         "lock",
@@ -81,21 +80,29 @@ class Handoff:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.lock = _LOCK
         self.is_scheduled = False
-        self.batch_size = 0
+        self.in_batch = False
         self.is_flushing = False
-        self.ahead = 0
         self.slices = 0
         self.thread = 0
         self._run = run
         self._after_batch = after_batch
         self._pending: deque[tuple[object, ...]] = deque()
+        self._batch_size = 0  # the calls that the running batch has started
+        self._ahead = 0  # how many flushed calls would still be waiting for a slice
         self._ran_at = 0.0  # when the last batch ended
         self._is_mid_burst = False  # the last batch left calls waiting
 
     @property
     def starts_burst(self) -> bool:
         """Whether the running call is the first since the loop last caught up with the threads."""
-        return self.batch_size == 1 and not self._is_mid_burst
+        return self._batch_size == 1 and not self._is_mid_burst
+
+    def excuses_lag(self, beyond_ring: int) -> bool:
+        """Return whether a consumer this many events behind the ring may only lack loop turns.
+
+        It has had no turn for the running batch, nor for calls that a flush ran ahead of time.
+        """
+        return beyond_ring < self._ahead + self._batch_size
 
     def bind(self, loop: asyncio.AbstractEventLoop | None) -> None:
         """Switch to the caller's running loop, unless the current one is still running."""
@@ -103,9 +110,9 @@ class Handoff:
             if self.loop is None or not self.loop.is_running():
                 self.loop = loop
                 self.is_scheduled = False
-                self.ahead = 0
+                self._ahead = 0
                 while self._pending:
-                    self._run(self._pending.popleft())
+                    self._run_call(self._pending.popleft())
                     self._after_batch()
 
     def put(self, call: tuple[object, ...]) -> str | None:
@@ -124,7 +131,7 @@ class Handoff:
                     self.loop.call_soon_threadsafe(self._drain)
                 except RuntimeError:  # the loop has just closed
                     self.bind(None)
-        if len(self._pending) + self.ahead > _MAX_LEAD:
+        if len(self._pending) + self._ahead > _MAX_LEAD:
             self._let_loop_catch_up()
         return None
 
@@ -148,7 +155,7 @@ class Handoff:
             return True
         if self.loop.is_running() and _get_running_loop() is not self.loop:
             return False
-        self.ahead = min(self.ahead + count, _MAX_PENDING)
+        self._ahead = min(self._ahead + count, _MAX_PENDING)
         self._run_batch(count, is_flush=True)
         return True
 
@@ -158,9 +165,9 @@ class Handoff:
         try:
             self._run_batch(_SLICE, is_flush=False)
         finally:
-            self.ahead = max(0, self.ahead - unused)
+            self._ahead = max(0, self._ahead - unused)
             # Clear the flag before the check: a thread that saw it set did not wake the loop.
-            if not self._pending and not self.ahead:
+            if not self._pending and not self._ahead:
                 self.is_scheduled = False
             if self.loop is not None and (self.is_scheduled or self._pending):
                 self.is_scheduled = True
@@ -169,16 +176,25 @@ class Handoff:
     def _run_batch(self, limit: int, *, is_flush: bool) -> None:
         self.is_flushing = is_flush
         try:
+            self.in_batch = True
             for _ in range(limit):
-                self.batch_size += 1
+                self._batch_size += 1
                 try:
                     call = self._pending.popleft()
                 except IndexError:
                     break
-                self._run(call)
+                self._run_call(call)
         finally:
             self._ran_at = monotonic()
             self._is_mid_burst = bool(self._pending)
             self.is_flushing = False
-            self.batch_size = 0
+            self._batch_size = 0
+            self.in_batch = False
         self._after_batch()
+
+    def _run_call(self, call: tuple[object, ...]) -> None:
+        self.thread = threading.get_ident()
+        try:
+            self._run(call)
+        finally:
+            self.thread = 0

@@ -1,4 +1,18 @@
-"""Named channels over HTTP, and runs that outlive the request that started them."""
+"""Named channels over HTTP, and runs that outlive the request that started them.
+
+`Sessions` (``app.py``) adds the routes to the registry. Each session owns a `Channel`, which it
+uses through its public methods and ``channel/lifecycle.py``.
+
+===================  ========================================================================
+Module               Part
+===================  ========================================================================
+``registry.py``      Creates, finds, replaces and expires sessions
+``session.py``       One session: its channel, runs, snapshot and idle time
+``run.py``           The task that publishes a generator's items
+``routes.py``        The HTTP API. ``payloads.py`` validates its requests
+``shutdown.py``      Lets the answers on an application's own routes finish after a signal
+===================  ========================================================================
+"""
 
 from __future__ import annotations
 

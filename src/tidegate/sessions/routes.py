@@ -72,9 +72,14 @@ FEATURES: Final = ("session_events", "slow_client_warning", "typed_event_schema"
 _log = logging.getLogger("tidegate.sessions")
 
 _SHOWN: Final = 128
+"""Characters of an unknown session id that a 404 repeats. No valid id is longer."""
+
 _LOAD_SECONDS: Final = 30.0
+"""How long a load waits for the application's async snapshot provider before it fails."""
 
 _SLICE: Final = 64
+"""Events of one POST that are published per turn of the loop, so that subscribers can read in
+between. Other publishers' events may therefore fall between two slices."""
 
 
 class _SessionStream(EventStream):

@@ -1,7 +1,5 @@
 """`Session`: a named channel, its runs and snapshot, and how long it has been idle."""
 
-# ruff: noqa: SLF001 - a session owns its channel, and uses its internal members
-
 from __future__ import annotations
 
 import logging
@@ -9,6 +7,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from tidegate.channel import lifecycle
 from tidegate.channel.names import SESSION_CLOSED
 from tidegate.errors import SnapshotConflict
 
@@ -59,7 +58,7 @@ class Session:
         self.deliveries = deliveries
         self.snapshot: Snapshot | None = None
         self.runs: set[Run] = set()
-        channel._call_on_close(on_close)
+        lifecycle.call_on_close(channel, on_close)
         # The active runs with `close`. The last to end closes the session, so none is truncated.
         self._closing_runs: set[Run] = set()
         # The run with `close` that started last, even if it has ended. It gives the reason.
@@ -86,20 +85,20 @@ class Session:
         self.runs.discard(run)
         self._closing_runs.discard(run)
         # The run's caller may read `last_event_id`, which must include its threads' events.
-        self.channel._catch_up()
+        lifecycle.catch_up(self.channel)
         deciding_run = self._deciding_run
         if deciding_run is None or self._closing_runs:
             return
         self._deciding_run = None
         if not self.channel.closed:
-            self.channel._on_drop = self._warn_of_drop
+            lifecycle.call_on_drop(self.channel, self._warn_of_drop)
         self.end(_describe_outcome(deciding_run), keep_history=True)
 
     def end(self, reason: str, *, keep_history: bool = False) -> None:
         """Close the channel with ``session_closed``, after every event that it has accepted."""
         # @qwen-code/sdk ignores this event unless it has a sessionId.
         data = {"sessionId": self.id, "reason": reason}
-        self.channel._close_with(SESSION_CLOSED, data, keep_history=keep_history)
+        lifecycle.close_with(self.channel, SESSION_CLOSED, data, keep_history=keep_history)
 
     def expect_drops(self) -> None:
         """Stop warning about events that are published after the session has closed."""
@@ -115,7 +114,7 @@ class Session:
 
     def can_make_room(self) -> bool:
         """Return whether this closed session has neither a run nor a reader."""
-        return not self.runs and not self.channel._has_late_readers()
+        return not self.runs and not lifecycle.has_late_readers(self.channel)
 
     def load_snapshot(self, computed: Snapshot | None) -> Loaded:
         """Apply `load` to a provider's snapshot, or else to the stored snapshot."""

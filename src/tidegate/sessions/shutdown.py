@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakKeyDictionary, WeakSet
 
 from tidegate._internal.clock import monotonic
+from tidegate.channel import lifecycle
 from tidegate.stream._uvicorn.shutdown import is_reloading_server, postpone_lifespan_shutdown
 from tidegate.stream.drain import LOCAL_LINGER_SECONDS, Drain
 from tidegate.stream.signals import chain_of_loop
@@ -254,4 +255,4 @@ def _is_delivering(stream: DrainableStream, channel: Channel) -> bool:
     """Return whether closing a stream now could cut off an answer that its client still reads."""
     if channel.closed:
         return True  # the stream ends by itself
-    return getattr(stream, "full", False) or channel._has_unsent_frames()  # noqa: SLF001
+    return getattr(stream, "full", False) or lifecycle.has_unsent_frames(channel)

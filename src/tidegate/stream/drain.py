@@ -10,6 +10,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
+from tidegate.channel import lifecycle
 from tidegate.channel.frames import stream_error
 from tidegate.stream.frames import control_bytes, retry_bytes
 from tidegate.stream.listeners import Listener, read_port
@@ -236,7 +237,7 @@ class Drain:
     def _flush_channels(self) -> None:
         """Publish what threads have handed over, so that no closing frame overtakes it."""
         for channel in list(self._channels):
-            channel._catch_up()  # noqa: SLF001
+            lifecycle.catch_up(channel)
 
     def close_with_listener(
         self, stream: DrainableStream, scope: Mapping[str, Any], *, is_local: bool
