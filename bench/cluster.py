@@ -10,7 +10,7 @@ import re
 import time
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from statistics import quantiles
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import uvloop
 from redis.asyncio import Redis
@@ -337,7 +337,11 @@ def run(options: Options) -> Report:
 def run_failover(options: Options) -> Report:
     """Resume the clients of a killed node, on a private server of each broker."""
     count = options.size(10_000, 500)
-    servers = {"Redis": redis_server, "PostgreSQL": postgres_broker, "NATS": nats_server}
+    servers: dict[str, Any] = {
+        "Redis": redis_server,
+        "PostgreSQL": postgres_broker,
+        "NATS": nats_server,
+    }
     columns = [
         f"seconds to resume {count:,} clients",
         "refusals",

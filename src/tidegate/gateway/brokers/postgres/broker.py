@@ -395,8 +395,9 @@ class PostgresBroker(
         newest_first: bool = False,
     ) -> HistoryPage:
         """Read a page and the head atomically; see `Broker.history`."""
-        bound = (None, 0) if after is None else (unpack(after), number_of(after) % 2**63)
-        request = PageRequest(channel, *bound, newest_first, max(0, min(limit, 2**30)))
+        bound = None if after is None else unpack(after)
+        number = 0 if after is None else number_of(after) % 2**63
+        request = PageRequest(channel, bound, number, newest_first, max(0, min(limit, 2**30)))
         return await self._running.reader.read_page(request)
 
     async def measure_quiet(self, heads: Mapping[str, Head]) -> float:
