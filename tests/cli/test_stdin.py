@@ -1,4 +1,4 @@
-"""Reading standard input incrementally, from a pipe or the null device."""
+"""Reading standard input incrementally, from a pipe, a file or the null device."""
 
 import asyncio
 import os
@@ -42,6 +42,19 @@ async def test_a_cancelled_read_loses_nothing(pipe):
     with pytest.raises(asyncio.CancelledError):
         await reading
     assert await source.read() == b"kept"
+
+
+@pytest.mark.parametrize("contents", [b"", b"one\n"])
+async def test_a_regular_file_is_read_without_waiting(tmp_path, monkeypatch, contents):
+    # Like kqueue at the end of a file, accept the descriptor and never report it.
+    monkeypatch.setattr(asyncio.get_running_loop(), "add_reader", lambda *_: None)
+    path = tmp_path / "events"
+    path.write_bytes(contents)
+    with path.open("rb") as file:
+        source = Readable(file.fileno())
+        async with asyncio.timeout(20):
+            assert await source.read() == contents
+            assert await source.read() == b""
 
 
 async def test_null_device_returns_eof():

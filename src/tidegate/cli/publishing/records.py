@@ -6,6 +6,7 @@ import asyncio
 import json
 import math
 import os
+import stat
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -241,12 +242,15 @@ class Readable:
         Raises:
             OSError: reading failed.
         """
+        # A regular file is always ready, but macOS's kqueue does not report it at its end.
+        if stat.S_ISREG(os.fstat(self._descriptor).st_mode):
+            return os.read(self._descriptor, _CHUNK)
         loop = asyncio.get_running_loop()
         ready = loop.create_future()
         try:
             loop.add_reader(self._descriptor, _set, ready)
         except PermissionError:
-            pass  # epoll rejects regular files, which are always ready
+            pass  # epoll rejects devices such as /dev/null, which are always ready
         else:
             try:
                 await ready
