@@ -1,6 +1,7 @@
 """Imitates Windows: Tidegate's modules see its platform name, and none of the POSIX names.
 
-The standard library and other packages still run as on the real system.
+The standard library and other packages still run as on the real system. This is the quick
+check; `make test-windows` runs tests/wine on Windows CPython.
 """
 
 import subprocess
@@ -19,6 +20,7 @@ import builtins, re, sys
 HIDDEN = {
     "os": "O_(CLOEXEC|NONBLOCK|NOFOLLOW|DIRECTORY)|.*fork|gete?[ug]id|killpg|f?statvfs|f?chown",
     "select": "(?i)e?poll.*",
+    "selectors": "(Poll|Epoll)Selector",
     "signal": "SIG(PIPE|HUP|QUIT|KILL|USR.|CHLD|STOP|CONT|ALRM)",
     "socket": "AF_UNIX|MSG_DONTWAIT|TCP_INFO|SOCK_NONBLOCK|SO_REUSEPORT",
     "sys": "abiflags",
@@ -66,6 +68,12 @@ publish("news", "headline")
 asyncio.run(ProjectService().flush())
 print(django.db.connection.cursor().execute("SELECT count(*) FROM tidegate_outbox").fetchone()[0])
 """
+PUBLISHER = """
+from tidegate.client import SyncPublisher
+
+with SyncPublisher(broker=sys.argv[1]) as publisher:
+    print(type(publisher.publish("room:7", "said", "hello")).__name__)
+"""
 ONLY_LIVE_EXTRA = f"sys.modules.update(dict.fromkeys({UNNEEDED.split()}))"
 COMMANDS = "from tidegate.cli.app import run; print(*(run(line.split()) for line in sys.argv[1:]))"
 
@@ -96,12 +104,20 @@ def test_database_commands_run(database_url):
     assert run_on_windows(COMMANDS, *commands, "db sql --dialect mysql").stdout.endswith("0 0 0\n")
 
 
+def test_sync_publisher_publishes(redis_url):
+    assert run_on_windows(PUBLISHER, redis_url).stdout == "Published\n"
+
+
+def test_the_default_history_stays_in_memory(tmp_path):
+    done = run_on_windows(FASTAPI, f"sqlite:///{tmp_path}/app.db")
+    assert "History stays in memory" in done.stderr
+    assert not list(tmp_path.glob("*-history"))
+
+
 def test_posix_commands_refuse(tmp_path):
     commands = [
-        "serve --port 0",
-        "demo --port 0",
-        "relay",
-        "worker shop:bus",
+        "serve --port 0 --workers 2",
+        f"serve --port 0 --pid-file {tmp_path}/pid",
         f"drain --pid-file {tmp_path}/pid",
         "pipe --url http://127.0.0.1:1 news -- true",
         "publish --url http://127.0.0.1:1 news --stdin",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 import threading
 from contextlib import contextmanager
 from http.server import ThreadingHTTPServer
@@ -64,6 +65,7 @@ def serve_probes(
 
     class Server(ThreadingHTTPServer):
         address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        allow_reuse_address = sys.platform != "win32"  # there, two servers could bind one port
 
     try:
         server = Server((host, port), Handler)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import signal
 import threading
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Annotated
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tidegate._internal.clock import monotonic
+from tidegate._internal.loop_signals import call_on_stop_signals
 from tidegate.backends.startup import start_when_reachable
 from tidegate.cli.console import CommandFailed, write_line
 
@@ -66,8 +66,7 @@ def run_service(
     async def run() -> None:
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - for the type checker
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+        call_on_stop_signals(task.cancel)
         tick()
         try:
             with suppress(asyncio.CancelledError):

@@ -132,7 +132,8 @@ class _IoThread(threading.Thread):
     def __init__(self, owner: SyncPublisher, create: Callable[[], Publisher]) -> None:
         super().__init__(name="tidegate-publisher", daemon=True)
         # A fork shares an epoll set, so an exiting child could unregister its parent's sockets.
-        self.loop = asyncio.SelectorEventLoop(selectors.PollSelector())
+        selector = getattr(selectors, "PollSelector", selectors.SelectSelector)  # Windows lacks it
+        self.loop = asyncio.SelectorEventLoop(selector())
         self._create = create
         self._connecting: asyncio.Task[Publisher] | None = None
         self._calls: set[asyncio.Task[Any]] = set()

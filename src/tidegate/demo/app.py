@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
@@ -18,6 +17,7 @@ from starlette.staticfiles import StaticFiles
 
 from tidegate.backends.sql.database import Database
 from tidegate.demo.orders import MAX_ORDERS, Order, Orders
+from tidegate.demo.supervisor import KILL_SIGNAL
 from tidegate.errors import DatabaseUnavailable
 from tidegate.gateway import Grant, Namespace
 from tidegate.live.live import Live
@@ -125,7 +125,7 @@ async def _kill_self(scope: Scope) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(_FLUSH_SECONDS):
                 await transport["flush"]()
-    os.kill(os.getpid(), signal.SIGKILL)
+    os.kill(os.getpid(), KILL_SIGNAL)
 
 
 async def _report_unavailable(_request: Request, _error: Exception) -> Response:

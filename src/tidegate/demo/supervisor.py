@@ -7,12 +7,14 @@ import contextlib
 import secrets
 import signal
 import socket
+import subprocess
 import sys
 from asyncio.subprocess import PIPE
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tidegate._internal.loop_signals import call_on_stop_signals
 from tidegate.demo.orders import create_tables
 
 if TYPE_CHECKING:
@@ -20,6 +22,11 @@ if TYPE_CHECKING:
 
 
 _START_TIMEOUT: Final = 120
+_EXIT_TIMEOUT: Final = 5
+
+KILL_SIGNAL: Final = 9
+"""SIGKILL. Windows lacks the name, and its `os.kill` makes the number the exit status."""
+_KILLED_STATUS: Final = KILL_SIGNAL if sys.platform == "win32" else -KILL_SIGNAL
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,7 +51,8 @@ def bind(host: str, port: int) -> socket.socket:
     """Reserve a port. Connections are refused until a node listens on the socket."""
     sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     try:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if sys.platform != "win32":  # there, two servers could bind one port
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind((host, port))
     except OSError:
         sock.close()
@@ -59,8 +67,9 @@ async def supervise(settings: Settings, url: str, report: Callable[[str], None])
         ChildProcessError: a node failed to start or exited by itself.
     """
     stop = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    call_on_stop_signals(stop.set)
+    if sys.platform != "win32":
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, stop.set)
     await create_tables(settings.database, settings.schema)
     starting = set(settings.nodes)
 
@@ -70,7 +79,7 @@ async def supervise(settings: Settings, url: str, report: Callable[[str], None])
         starting.discard(name)
 
     async def keep_running(name: str, port: int) -> None:
-        while (status := await _run_node(settings, name, port, announce)) == -signal.SIGKILL:
+        while (status := await _run_node(settings, name, port, announce)) == _KILLED_STATUS:
             report(f"{name} was killed with SIGKILL. Restarting it.")
         raise ChildProcessError(f"The demo's {name} exited with status {status}.")
 
@@ -85,17 +94,24 @@ async def supervise(settings: Settings, url: str, report: Callable[[str], None])
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def _start_node(name: str, host: str, port: int) -> asyncio.subprocess.Process:
+    """Start a node in its own process group, so that Ctrl-C goes to the supervisor only."""
+    command = [sys.executable, "-P", "-m", "tidegate.demo.node", name]
+    if sys.platform == "win32":  # it cannot pass a descriptor, so the node binds the port
+        return await asyncio.create_subprocess_exec(
+            *command, stdin=PIPE, stdout=PIPE, creationflags=subprocess.CREATE_NEW_PROCESS_GROUP
+        )
+    with bind(host, port) as sock:
+        command.append(str(sock.fileno()))
+        return await asyncio.create_subprocess_exec(
+            *command, stdin=PIPE, stdout=PIPE, pass_fds=[sock.fileno()], start_new_session=True
+        )
+
+
 async def _run_node(
     settings: Settings, name: str, port: int, on_ready: Callable[[str], None]
 ) -> int:
-    with bind(settings.host, port) as sock:
-        process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-P", "-m", "tidegate.demo.node", name, str(sock.fileno())),
-            stdin=PIPE,
-            stdout=PIPE,
-            pass_fds=[sock.fileno()],
-            start_new_session=True,  # Ctrl-C goes to the supervisor only
-        )
+    process = await _start_node(name, settings.host, port)
     assert process.stdin is not None  # noqa: S101
     assert process.stdout is not None  # noqa: S101
     try:
@@ -107,6 +123,12 @@ async def _run_node(
     except TimeoutError:
         raise ChildProcessError(f"{name} did not start within {_START_TIMEOUT} s.") from None
     finally:
+        if sys.platform == "win32":
+            # In a virtual environment, the process is a launcher. The node would briefly outlive
+            # a kill, and its open files could not be deleted. So ask the node to exit.
+            process.stdin.close()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(process.wait(), _EXIT_TIMEOUT)
         with contextlib.suppress(ProcessLookupError):
             process.kill()  # its data is about to be deleted
         await process.wait()

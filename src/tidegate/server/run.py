@@ -9,9 +9,11 @@ import logging
 import os
 import signal
 import socket
+import sys
 import threading
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import uvicorn
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("tidegate.server")
 
+_LOOP: Final[Literal["asyncio", "uvloop"]] = "asyncio" if sys.platform == "win32" else "uvloop"
 _BACKLOG: Final = 2048
 _GC_THRESHOLD: Final = 10_000
 _STOP_SECONDS: Final = 5
@@ -67,13 +70,17 @@ def serve(settings: ServerSettings, *, announce: Callable[[str], object] | None 
 
     Raises:
         BrokerUnavailable: the broker did not start.
-        ConfigError: the broker is unknown, or several workers cannot share it.
+        ConfigError: the broker is unknown, several workers cannot share it, or a setting needs
+            a POSIX system.
         ServeError: the address cannot be bound, or the PID file cannot be written.
         MissingExtra: uvloop or an HTTP/2 dependency is not installed.
     """
-    require_posix("The standalone server")
+    if settings.workers > 1:
+        require_posix("--workers")
+    if settings.pid_file is not None:
+        require_posix("--pid-file")
     with needs_extra("server"):
-        import uvloop  # noqa: F401, PLC0415 - fail with a clear error if it is missing
+        import_module(_LOOP)  # fail with a clear error if it is missing
     raise_limit()
     if _has_uvicorn_changed():  # workers inherit the cached result
         _log.warning(
@@ -171,7 +178,7 @@ def _run(
 def uvicorn_config(
     app: ASGIApp,
     *,
-    loop: Literal["uvloop", "none"] = "uvloop",
+    loop: Literal["asyncio", "uvloop", "none"] = _LOOP,
     http: type[asyncio.Protocol] | Literal["auto"] = DetachProtocol,
     trusted_proxies: Sequence[str] = LOOPBACK,
     **options: Any,
@@ -302,7 +309,8 @@ def _bind(settings: ServerSettings) -> socket.socket:
         raise ServeError(f"--host {host!a} cannot be resolved: {error}") from None
     listener = socket.socket(family, kind, protocol)
     try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if sys.platform != "win32":  # there, two servers could bind one port
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         # Connections inherit this limit. It bounds kernel memory per slow client and exposes such
         # clients sooner.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)

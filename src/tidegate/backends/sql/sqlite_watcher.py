@@ -11,6 +11,7 @@ import asyncio
 import logging
 import math
 import os
+import sys
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
@@ -47,6 +48,7 @@ class SqliteWatcher:
     It polls the file's metadata, which takes no lock and does not wake the event loop. A commit
     becomes visible some time after it has changed the file, so each change is reported again at
     doubling intervals. That ends after 5 s, unless a WAL remains: its writer may be suspended.
+    It never ends on Windows, which may update a file's timestamp only when the writer closes it.
 
     Args:
         path: the database.
@@ -65,7 +67,8 @@ class SqliteWatcher:
         polls_itself: bool,
         isolates: bool = False,
     ) -> None:
-        self._isolates = isolates  # cleared after `_MAX_FAILURES`
+        # Windows' locks belong to a handle, so a process cannot lose them and needs no child.
+        self._isolates = isolates and sys.platform != "win32"  # cleared after `_MAX_FAILURES`
         self._failures = 0  # children that have failed since the last response from any
         self._child: ReadingProcess | None = None  # from the first read that has found WAL mode
         self._interval = interval
@@ -177,7 +180,7 @@ class SqliteWatcher:
         if now < self._report_at:
             return
         age = now - self._changed_at
-        if age > _SLOWEST_SECONDS and wal is None:
+        if age > _SLOWEST_SECONDS and wal is None and sys.platform != "win32":
             self._report_at = math.inf
         else:
             self._report_at = now + min(age, _SLOWEST_SECONDS)

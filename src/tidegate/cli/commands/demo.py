@@ -11,7 +11,7 @@ from typing import Annotated, Final
 
 import typer
 
-from tidegate._internal.extras import require_modules, require_posix
+from tidegate._internal.extras import require_modules
 from tidegate.cli.console import CommandFailed, complain, write_line
 
 _DEFAULT_PORT: Final = 8700
@@ -41,7 +41,6 @@ def demo(
 
     It uses SQLite by default, and deletes its data on exit.
     """
-    require_posix("`tidegate demo`")
     require_modules("all", *_PACKAGES)
     if database is not None and not database.startswith("postgres"):
         raise CommandFailed(

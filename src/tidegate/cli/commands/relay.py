@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tidegate._internal.extras import require_posix
 from tidegate.cli.console import CommandFailed, as_usage_error
 from tidegate.cli.operations import ConfigOption, UrlOption, load_database_config
 from tidegate.cli.service import (
@@ -26,7 +25,6 @@ def relay(
 
     Several relays can run at once and share the work.
     """
-    require_posix("`tidegate relay`")
     from tidegate.events import EventBus, transports  # noqa: PLC0415 - needs extras
     from tidegate.events.standalone import mark_standalone  # noqa: PLC0415
 

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from tidegate._internal.extras import require_posix
 from tidegate.cli.console import CommandFailed
 from tidegate.cli.loading import load_object
 from tidegate.cli.service import (
@@ -48,7 +47,6 @@ def worker(
 
     Several workers can run at once and share the events of each consumer group.
     """
-    require_posix("`tidegate worker`")
     seconds = duration(zero=True).check(shutdown_timeout + "s" * shutdown_timeout[-1:].isdigit())
     if seconds is None:
         raise CommandFailed(f"--shutdown-timeout {shutdown_timeout!a} is not a duration (30s).", 2)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar, cast
 
+from tidegate._internal.loop_signals import create_background_loop
 from tidegate.backends.sql.database import TIMEOUT, Database
 from tidegate.backends.sql.sqlite_file import request_read_only
 
@@ -32,7 +33,7 @@ class BackgroundDatabase(Database):
         if self.dialect != "sqlite":
             return await work
         if self._loop is None:
-            self._loop = asyncio.new_event_loop()
+            self._loop = create_background_loop()
             name = "tidegate sqlite"
             threading.Thread(target=_run_loop, args=[self._loop], name=name, daemon=True).start()
         running = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))

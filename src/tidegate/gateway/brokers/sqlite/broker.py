@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import sys
 import time
 from contextlib import suppress
 from functools import partial
@@ -76,7 +77,7 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         random_bytes: returns the given number of random bytes. Called from the writer thread.
 
     Raises:
-        ConfigError: ``synchronous`` is invalid, or the platform is Windows.
+        ConfigError: ``synchronous`` is invalid.
     """
 
     capabilities = BrokerCapabilities(durable=True, shared=False)
@@ -93,7 +94,8 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         clock: Callable[[], float] = time.time,
         random_bytes: Callable[[int], bytes] = os.urandom,
     ) -> None:
-        require_posix()
+        if sys.platform != "win32":  # it has locks of its own
+            require_posix()
         # Resolve symlinks, so every path to the file uses the same lock.
         self.path = Path(path).resolve()
         self._subscribed: set[str] = set()

@@ -11,15 +11,14 @@ import threading
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final, Literal, get_args
 
+from tidegate._internal.extras import is_installed
+from tidegate._internal.file_locks import lock_file, unlock_file
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.base import SNAPSHOT_TTL
 
 if TYPE_CHECKING:
     from pathlib import Path
     from typing import Self
-
-with suppress(ImportError):  # see `require_posix`
-    import fcntl
 
 
 _logger = logging.getLogger(__name__)
@@ -147,8 +146,8 @@ def checked_synchronous(value: str) -> Synchronous:
 
 def require_posix() -> None:
     """Raise `ConfigError` on a platform without POSIX file locks."""
-    has_calls = all(hasattr(os, name) for name in ("O_CLOEXEC", "geteuid", "statvfs"))
-    if not has_calls or "fcntl" not in globals() or sys.platform == "win32":
+    has_calls = all(hasattr(os, name) for name in ("geteuid", "statvfs"))
+    if not has_calls or not is_installed("fcntl") or sys.platform == "win32":
         raise ConfigError(
             "the SQLite broker needs POSIX file locks, which Windows lacks; "
             "use memory:, PostgreSQL, Redis or NATS as the broker"
@@ -166,11 +165,11 @@ class FileLock:
     def __init__(self, path: Path, *, shared: bool = False) -> None:
         lock = path.with_name(path.name + ".lock")
         try:
-            descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            descriptor = os.open(lock, os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
             raise ConfigError(f"the file {lock} cannot be opened: {error.strerror}") from error
         try:
-            fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+            lock_file(descriptor, shared=shared)
             with suppress(OSError):  # the pid is only a diagnostic, and the disk may be full
                 os.ftruncate(descriptor, 0)
                 os.write(descriptor, f"{os.getpid()}\n".encode())
@@ -193,7 +192,7 @@ class FileLock:
             # Unlock explicitly, because a child process may have inherited the descriptor.
             # Deleting the file would let two processes lock different inodes.
             with suppress(OSError):
-                fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+                unlock_file(self._descriptor)
             os.close(self._descriptor)
             self._descriptor = -1
 
@@ -217,7 +216,7 @@ def create_file(path: Path) -> None:
         # locks that SQLite holds on it in this process.
         with _creating:
             if not (path.is_file() and os.access(path, os.R_OK | os.W_OK)):
-                os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
+                os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
     except OSError as error:
         raise ConfigError(f"the history file {path} cannot be opened: {error.strerror}") from error
 

@@ -10,13 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
+from tidegate._internal.file_locks import lock_file, unlock_file
 from tidegate.errors import BrokerUnavailable, ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-with suppress(ImportError):  # see `require_posix`
-    import fcntl
 
 
 _SETUP_SECONDS: Final = 10.0
@@ -61,7 +59,7 @@ def lock_for_setup(path: Path, database: Path | None) -> Iterator[None]:
                 _create(path, database)
                 yield
             finally:
-                fcntl.flock(file, fcntl.LOCK_UN)  # a child may have inherited the descriptor
+                unlock_file(file.fileno())  # a child may have inherited the descriptor
     except TimeoutError as error:
         raise BrokerUnavailable(f"another process is still opening the file {path}") from error
     except OSError as error:
@@ -72,7 +70,7 @@ def _wait_for_lock(descriptor: int) -> None:
     deadline = monotonic() + _SETUP_SECONDS
     while monotonic() < deadline:
         with suppress(BlockingIOError):
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(descriptor)
             return
         time.sleep(0.01)
     raise TimeoutError

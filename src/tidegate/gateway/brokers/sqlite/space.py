@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import math
 import os
+import shutil
 import sqlite3
+import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -85,6 +87,8 @@ class DiskSpace:
             self._available = math.inf  # the write itself will report what is wrong
 
     def _free_bytes(self) -> float:
+        if sys.platform == "win32":
+            return shutil.disk_usage(self._path.parent).free
         disk = os.statvfs(self._path.parent)
         if not disk.f_blocks:  # the file system does not report a size
             return math.inf
