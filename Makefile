@@ -112,6 +112,11 @@ test-long: venv-backends ## run the full-size randomized, load and soak tests
 	@scripts/bootstrap.sh mysql
 	$(SEEDED_PY) $(PYTEST) --dist worksteal -m "long or hypothesis" --hypothesis-profile=long --timeout=600 $(ARGS)
 
+.PHONY: test-windows
+test-windows: ## run the README's programs, the tutorials and the commands on Windows CPython under Wine
+	@scripts/bootstrap.sh test browser databases windows
+	$(SEEDED_PY) -m pytest $(SEED_OPTIONS) --timeout=600 tests/wine $(ARGS)
+
 .PHONY: test-minimum
 test-minimum: venv-databases
 	$(SEEDED_PY) scripts/check_minimum_versions.py $(SEED_OPTIONS) $(QUICK_AND_SLOW) $(ARGS)

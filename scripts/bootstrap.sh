@@ -39,9 +39,11 @@
 #   npm         the npm packages pinned in js/ and tests/interop/
 #   bench       taskset, wrk, and where available iproute2 and nginx with nchan
 #   centrifugo  Centrifugo, built into .tools with Go
+#   windows     Wine, and conda-forge's Windows CPython with Tidegate, as .venv/windows/run-python;
+#               needs x86-64 Debian
 #
 # On Debian and Ubuntu, apt installs missing system packages. Without apt or root, the script names
-# them and exits with 1. pip and npm use their own index, proxy and certificate settings.
+# them and exits with 1. pip, uv and npm use their own index, proxy and certificate settings.
 #
 #   PYTHON=/path/to/python3   the interpreter for .venv (CPython >= 3.11)
 #   TIDEGATE_NO_APT=1         report missing system packages without installing them
@@ -53,6 +55,9 @@ LOCK=requirements/dev.txt
 DOCS_VENV=$VENV/docs
 ORMS_VENV=$VENV/orms
 ORMS_LOCK=requirements/orms.txt
+WINDOWS_DIR=$VENV/windows
+WINDOWS_PYTHON_VERSION=3.12
+WINE=/usr/lib/wine/wine64
 STAMPS=$VENV/.tidegate-stamps # a file with the fingerprint for each installed group
 NATS_MODULE=github.com/nats-io/nats-server/v2@v2.14.7
 CENTRIFUGO_MODULE=github.com/centrifugal/centrifugo/v6@v6.9.1
@@ -428,6 +433,65 @@ install_orms() {
     orms_fingerprint >"$STAMPS/orms"
 }
 
+# --- Windows CPython under Wine ----------------------------------------------------------------
+
+need_wine() {
+    [ "$(uname -sm)" = "Linux x86_64" ] || die "the group windows needs Linux on x86-64"
+    [ -x "$WINE" ] || apt_install wine64 || note_missing "$WINE (Debian: wine64)"
+    command -v ld >/dev/null 2>&1 || apt_install binutils || note_missing "ld (binutils)"
+    find_conda >/dev/null || note_missing micromamba
+}
+
+windows_fresh() { [ -z "$WINDOWS" ] || { [ -x "$WINDOWS_DIR/run-python" ] && installed windows; }; }
+
+work_around_wine8() { # PYTHON_FOLDER
+    # Wheels written in Rust import ProcessPrng, which Wine 8 lacks. Forward it to RtlGenRandom.
+    printf 'EXPORTS\nProcessPrng = advapi32.SystemFunction036\n' >"$1/prng.def"
+    ld -m i386pep --shared -e 0 -o "$1/bcryptprimitives.dll" "$1/prng.def"
+    # It also crashes in platform.uname's WMI query, and rejects three socket options that Windows has.
+    rm -f "$1/DLLs/_wmi.pyd"
+    echo 'import _socket as s; del s.TCP_KEEPIDLE, s.TCP_KEEPINTVL, s.TCP_KEEPCNT' >"$1/Lib/sitecustomize.py"
+    # If two threads send on one socket at once, it reports a full buffer. Ctrl-C's wakeup can do that.
+    cat >>"$1/Lib/sitecustomize.py" <<END
+import functools, signal
+signal.set_wakeup_fd = functools.partial(signal.set_wakeup_fd, warn_on_full_buffer=False)
+END
+}
+
+install_windows() {
+    say "installing Windows CPython $WINDOWS_PYTHON_VERSION from conda-forge into $WINDOWS_DIR"
+    folder=$(pwd -P)/$WINDOWS_DIR
+    packages=$folder/python/Lib/site-packages
+    rm -rf "$folder" "$STAMPS/windows"
+    "$(find_conda)" create -q -y -p "$folder/python" --platform win-64 --override-channels -c conda-forge \
+        "python=$WINDOWS_PYTHON_VERSION" >&2 || die "conda could not install python (see above)"
+    rm -rf "$folder/python/lib" # laid out for Linux, and Wine would take it for Lib
+    work_around_wine8 "$folder/python"
+
+    # Unlike pip, uv evaluates the requirements' markers for another platform.
+    "$VENV/bin/python" -m pip --disable-pip-version-check --no-input install -q --target "$folder/uv" uv ||
+        die "pip could not install uv (see above)"
+    "$folder/uv/bin/uv" pip install -q --python "$VENV/bin/python" --target "$packages" \
+        --python-platform windows --python-version "$WINDOWS_PYTHON_VERSION" \
+        -c "$LOCK" -r pyproject.toml --all-extras flask-sqlalchemy 'psycopg[binary]' ||
+        die "uv could not install the packages for Windows (see above)"
+    echo "Z:$(pwd -P)/src" >"$packages/tidegate.pth"
+
+    # The overrides keep Wine from downloading Mono and Gecko, and from adding menus or a debugger.
+    cat >"$folder/run" <<END
+#!/bin/sh
+export WINEPREFIX="$folder/wine" WINEDEBUG=-all LC_ALL=C.UTF-8
+export WINEDLLOVERRIDES='mscoree=;mshtml=;winemenubuilder.exe=;winedbg.exe='
+unset PYTHONDONTWRITEBYTECODE
+exec $WINE "\$@"
+END
+    printf '#!/bin/sh\nexec "%s/run" "%s/python/python.exe" "$@"\n' "$folder" "$folder" >"$folder/run-python"
+    chmod +x "$folder/run" "$folder/run-python"
+    # Wine's server outlives the command, so it must not inherit the bootstrap's lock.
+    "$folder/run" winecfg -v win10 </dev/null >&2 9>&- || die "Wine could not create $folder/wine"
+    fingerprint >"$STAMPS/windows"
+}
+
 # --- the manual --------------------------------------------------------------------------------
 
 docs_fingerprint() {
@@ -478,6 +542,7 @@ FLASKS=
 NPM=
 ORMS=
 UWSGI=
+WINDOWS=
 PYTHON_GROUPS=
 for need in "$@"; do
     case "$need" in
@@ -507,6 +572,10 @@ for need in "$@"; do
         npm) NPM=1 ;;
         bench) need_bench ;;
         centrifugo) need_centrifugo ;;
+        windows)
+            need_wine
+            WINDOWS=1
+            ;;
         *) die "unknown group: $need" ;;
     esac
 done
@@ -517,7 +586,7 @@ case "$NPM$PYTHON_GROUPS" in
     1*) die "the group npm needs Node, which the groups test and dev install; add one of them" ;;
 esac
 
-fresh && uwsgi_fresh && old_flasks_fresh && orms_fresh && docs_fresh &&
+fresh && uwsgi_fresh && old_flasks_fresh && orms_fresh && windows_fresh && docs_fresh &&
     npm_fresh js && npm_fresh tests/interop && exit 0
 if command -v flock >/dev/null 2>&1; then
     exec 9>.bootstrap.lock
@@ -527,6 +596,7 @@ fresh || install_python_side
 uwsgi_fresh || install_uwsgi
 old_flasks_fresh || install_old_flasks
 orms_fresh || install_orms
+windows_fresh || install_windows
 docs_fresh || install_docs
 for folder in js tests/interop; do
     npm_fresh "$folder" || install_npm "$folder"
