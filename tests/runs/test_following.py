@@ -156,3 +156,11 @@ async def test_a_loop_that_blocks_while_the_reader_joins_interrupts_nothing(brok
 
     async with node(broker) as runs:
         assert await read(await runs.start(key, blocking(), user=1)) == (["before", "after"], None)
+
+
+async def test_runs_do_not_queue_behind_other_joins(monkeypatch):
+    monkeypatch.setattr("tidegate.gateway.node.joins.MAX_JOINS", 0)
+    async with node() as runs, aclosing(runs.follow("k", user=1)) as follower:
+        waiting = asyncio.create_task(take(follower))
+        await runs.start("k", script("a", 0.05, "b"), user=1)
+        assert await read(await waiting) == (["a", "b"], None)

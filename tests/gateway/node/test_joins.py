@@ -212,16 +212,6 @@ async def test_queued_joins_count_towards_the_subscriber_limit():
         await first.joined()
 
 
-async def test_snapshot_callback_holds_no_slot():
-    async def never(_channel):
-        await asyncio.Event().wait()
-
-    async with wave(0, Namespace(name="doc", snapshot=never)) as (h, _):
-        streams = [h.stream(f"doc:{number}", cursor="invalid") for number in range(3 * RATE)]
-        await asyncio.sleep(3.1)
-        assert all(Reader(stream).take().resyncs for stream in streams)
-
-
 async def test_closed_joins_start_no_call_and_leave_no_channel():
     async with wave(100) as (h, streams):
         for stream in streams:
@@ -302,3 +292,40 @@ async def test_joins_are_admitted_no_faster_than_the_engine_writes(monkeypatch):
         await asyncio.sleep(1)
         assert len(queue_lengths) == 200
         assert max(queue_lengths) <= 2 * SLOTS
+
+
+async def test_new_join_does_not_take_a_slot_that_was_just_freed():
+    async with wave(30) as (h, streams):
+        late = []
+        loop = asyncio.get_running_loop()
+        streams[0].on_ready = lambda: loop.call_soon(lambda: late.append(h.stream("late")))
+        await asyncio.sleep(1)
+        streams[0].on_ready = None
+        assert late[0].undecided
+
+
+async def test_join_shares_a_call_in_progress_without_queueing():
+    async with wave(100) as (h, _):
+        await asyncio.sleep(0.01)
+        stream = h.stream("user-7", tail=1)
+        assert not stream.is_queued
+        await stream.joined(2)
+
+
+async def test_urgent_joins_take_no_slots():
+    async with wave(0) as (h, _):
+        for number in range(5 * SLOTS):
+            await resume(h, f"run-{number}", urgent=True)
+        stream = h.stream("next")
+        await asyncio.sleep(0.01)
+        assert list_joined([stream])
+
+
+async def test_snapshot_callback_holds_no_slot():
+    async def load(_channel):
+        await asyncio.sleep(5)
+
+    async with wave(0, Namespace(name="doc", snapshot=load)) as (h, _):
+        streams = [h.stream(f"doc:{number}", cursor="invalid") for number in range(15 * RATE)]
+        await asyncio.sleep(15.1)
+        assert all(Reader(stream).take().resyncs for stream in streams)
