@@ -329,3 +329,14 @@ async def test_snapshot_callback_holds_no_slot():
         streams = [h.stream(f"doc:{number}", cursor="invalid") for number in range(15 * RATE)]
         await asyncio.sleep(15.1)
         assert all(Reader(stream).take().resyncs for stream in streams)
+
+
+async def test_slot_stays_in_use_through_two_slow_calls():
+    async with wave(3 * SLOTS) as (h, _):
+        gate = h.broker.gates["subscribe"] = asyncio.Event()
+        h.broker.gates["history"] = asyncio.Event()
+        await asyncio.sleep(6)
+        gate.set()
+        await resume(h, "late")
+        await asyncio.sleep(6)
+        assert h.broker.count("history") == SLOTS
