@@ -224,3 +224,33 @@ async def test_eviction_on_leaving_group_wakes_reader(engine):
     assert readers[1].read().events[-1].type == "client_evicted"
     for reader in readers:
         reader.feed.abort()
+
+
+async def test_a_reader_that_stalls_after_waiting_counts_towards_the_total_backlog(engine):
+    channel = filled()
+    reader = Reader(engine, channel).read()
+    for _ in range(5):
+        channel.publish("n")
+    reader.feed.disarm()
+    engine.pressure.max_backlog_bytes = 1
+    engine.pressure.enforce()
+    await eventually(lambda: reader.feed.evicted)
+    reader.feed.abort()
+
+
+async def test_only_busy_readers_are_sampled_for_the_total_backlog(engine, monkeypatch):
+    sampled = []
+
+    def sample(feed):
+        sampled.append(feed)
+        return 0
+
+    monkeypatch.setattr(SharedFeed, "waiting_bytes", property(sample))
+    waiting, busy, closed = (Reader(engine, filled()).read().feed for _ in range(3))
+    busy.disarm()
+    closed.abort()
+    closed.disarm()
+    engine.pressure.enforce()
+    assert sampled == [busy]
+    waiting.abort()
+    busy.abort()

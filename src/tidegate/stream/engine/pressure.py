@@ -38,7 +38,7 @@ W = TypeVar("W", bound=Waiter)
 class Pressure:
     """Enforces the limit on the combined backlog of an engine's streams.
 
-    Blocked sockets and ASGI streams are sampled once per second, so there is no per-event
+    Blocked sockets and busy ASGI streams are sampled once per second, so there is no per-event
     accounting. Growth between samples is bounded: streams share event bytes, and each has its own
     limit.
 

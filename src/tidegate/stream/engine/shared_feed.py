@@ -115,15 +115,19 @@ class SharedFeed:
             return False
         if self.feed is None:
             self.waits = self.group is not None
-            return self.waits
-        self.waits = self.feed.arm()
-        if self.waits and self.engine.now() >= self._alone_until:
-            self.engine.share(self)
+        else:
+            self.waits = self.feed.arm()
+        if self.waits:
+            self.engine.pressure.discard(self)  # a new frame wakes the reader, which calls `disarm`
+            if self.feed is not None and self.engine.now() >= self._alone_until:
+                self.engine.share(self)
         return self.waits
 
     def disarm(self) -> None:
         """See `ReadFeed.disarm`."""
         self.waits = False
+        if not self.over:  # the reader also calls this after `abort`
+            self.engine.pressure.add(self)
         if self.feed is not None:
             self.feed.disarm()
 
