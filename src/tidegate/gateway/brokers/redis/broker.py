@@ -7,6 +7,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tidegate._internal.tasks import is_periodic
 from tidegate.backends.redis.client import RedisUrl, check_server, is_permission_error
 from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError, SnapshotAhead
@@ -50,6 +51,8 @@ _log = logging.getLogger("tidegate.gateway")
 
 _NOT_RUNNING: Final = "the broker is not running"
 _CHECKPOINT_TIMEOUT: Final = 1.8
+_HEADS_PER_CALL: Final = 64
+_HEADS_INTERVAL: Final = 0.001  # about as long as Redis needs for one such call
 _CONCURRENT_SNAPSHOTS: Final = 64
 """Bounds the replies that Redis buffers for one node when many clients resync at once."""
 
@@ -219,7 +222,9 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         router = self._running.router
         heads: dict[str, Head] = {}
 
-        async def read(partition: Partition, names: list[str]) -> None:
+        async def read(partition: Partition, names: list[str], delay: float) -> None:
+            if delay:
+                await asyncio.sleep(delay)
             keys = [key for name in names for key in partition.channel_keys(name)]
             rows = await router.run_script("heads", keys)
             for name, (epoch, head) in zip(names, rows, strict=True):
@@ -228,7 +233,14 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         groups = router.layout.group(channels)
         if not groups:  # Some services refuse a script without keys.
             await router.run_script("checkpoint", [router.layout.partitions[0].checkpoints], "")
-        await gather_all(read(partition, names) for partition, names in groups.items())
+        # Redis serves nobody else during a script, so a periodic check spaces out small calls.
+        # They do not wait for each other's replies, which would multiply a slow round trip.
+        calls = []
+        for partition, names in groups.items():
+            size = _HEADS_PER_CALL if is_periodic.get() else len(names)
+            for index, start in enumerate(range(0, len(names), size)):
+                calls.append(read(partition, names[start : start + size], index * _HEADS_INTERVAL))
+        await gather_all(calls)
         return heads
 
     async def history(

@@ -8,6 +8,7 @@ import secrets
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.brokers.redis.layout import decode_message
@@ -30,6 +31,8 @@ _PROBE_INTERVAL: Final = 2.0
 _RETRY_PAUSE: Final = 0.25
 _TOPICS_PER_COMMAND: Final = 512
 _MAX_CHANGES: Final = 20_000
+_CHANGES_PER_CALL: Final = 256  # Redis serves nobody else during a script
+_SLOW_ROUND_TRIP: Final = 0.005
 
 
 class Subscriber:
@@ -82,27 +85,45 @@ class Subscriber:
 
     async def read_changes(self) -> list[str]:
         """Return the subscribed channels that may have changed since the last successful call."""
-        changed: list[str] = []
+        changed: set[str] = set()
         cursors: dict[Partition, list[Any]] = {}
 
-        async def read(partition: Partition, names: set[str]) -> None:
-            keys = [partition.changes, partition.checkpoints]
-            cursor = self._change_cursors.get(partition, ["", 0, ""])
-            # With more entries than channels, it is cheaper to check them all.
-            limit = min(len(names) + 1, _MAX_CHANGES)
-            reply = await self._router.run_script("changes", keys, *cursor, limit)
-            cursors[partition] = reply[:3]
-            # The reply has no names if the log cannot tell. Then any channel may have changed.
-            logged = reply[3:]
-            changed.extend(names.intersection(logged[0].decode().split(" ")) if logged else names)
+        async def read(partition: Partition) -> None:
+            cursors[partition] = await self._read_change_log(partition, changed)
 
-        await gather_all(read(*item) for item in self._channels.items() if item[1])
+        await gather_all(read(partition) for partition, names in self._channels.items() if names)
         self._change_cursors = cursors
         if self._generation != self._router.generation:
             # A new connection may lead to a server that has lost its latest writes.
             self._generation = self._router.generation
             return [name for names in self._channels.values() for name in names]
-        return changed
+        return list(changed)
+
+    async def _read_change_log(self, partition: Partition, changed: set[str]) -> list[Any]:
+        """Add a partition's changed channels to ``changed``, and return its new cursor."""
+        names = self._channels[partition]
+        keys = [partition.changes, partition.checkpoints]
+        cursor = self._change_cursors.get(partition, ["", 0, ""])
+        # With more entries than channels, it is cheaper to check them all.
+        remaining = min(len(names) + 1, _MAX_CHANGES)
+        page_size = _CHANGES_PER_CALL
+        is_distant = True  # until a reply is fast
+        while True:
+            limit = min(remaining, page_size)
+            remaining -= limit
+            started = monotonic()
+            reply: list[Any] = await self._router.run_script("changes", keys, *cursor, limit)
+            is_distant = is_distant and monotonic() - started > _SLOW_ROUND_TRIP
+            cursor = reply[:3]
+            if not reply[3:]:  # the log cannot tell, so any channel may have changed
+                changed.update(names)
+                return cursor
+            logged, entries = reply[3:]
+            changed.update(names.intersection(logged.decode().split(" ")))
+            if entries < limit:
+                return cursor
+            if is_distant:
+                page_size *= 4  # many slow round trips would delay the repair of a lost event
 
     async def supervise(self) -> None:
         """Probe the connections and restore lost subscriptions, until cancelled."""
