@@ -118,7 +118,7 @@ def create_app(settings: ServerSettings) -> Starlette:
         allow_unauthenticated=True,
     )
     token = None if settings.token is None else TokenCheck(settings.token)
-    digest = EvictionDigest(lambda: gateway.node.statistics().evictions, sessions.evictions)
+    digest = EvictionDigest(lambda: gateway.node.counts.evictions, sessions.evictions)
     events.connect(gateway)
     local_metrics = gateway.metrics(sessions.readings, *events.readings)
     local_metrics.registry.register(events.registry)

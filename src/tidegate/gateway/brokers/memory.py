@@ -154,6 +154,7 @@ class _Channel:
     def clear(self) -> None:
         self.entries = _NO_ENTRIES
         self.first = self.retained_bytes = 0
+        history_budget.update(self)
 
     def add(self, publication: Publication, size: int) -> None:
         if not size:
@@ -162,12 +163,11 @@ class _Channel:
         if self.entries is _NO_ENTRIES:
             self.entries = []
             history_budget.track(self)
-        before = self.retained_bytes
         self.entries.append(publication)
         self.retained_bytes += _memory_size(publication)
         if len(self.entries) - self.first > size:
             self.keep_newest(size)
-        history_budget.charge(self.retained_bytes - before)
+        history_budget.update(self)
 
     def keep_newest(self, count: int) -> None:
         while len(self.entries) - self.first > count:
@@ -323,6 +323,7 @@ class MemoryStore:
         found.position = found.prev = NONE
         found.version = None
         self._drop_snapshot(found)
+        history_budget.update(self)
         return found.head
 
     def put_snapshot(
@@ -356,7 +357,7 @@ class MemoryStore:
                 f"({history_budget.max_bytes}); raise it, or use a SQLite or Redis broker"
             )
         self._snapshot_bytes += growth
-        history_budget.charge(growth)
+        history_budget.update(self)
         if policy is not None:
             found.snapshot_ttl = policy.snapshot_ttl
         found.snapshot = Snapshot(state=state, position=position, epoch=found.epoch)
@@ -392,6 +393,7 @@ class MemoryStore:
                 and name not in keep
             ):
                 self._drop_snapshot(self._channels.pop(name))
+        history_budget.update(self)
         return not self._to_sweep and forgotten
 
     def _drop_snapshot(self, channel: _Channel) -> None:
@@ -428,12 +430,11 @@ class MemoryStore:
         if seconds not in self._key_queues:
             self._key_queues[seconds] = deque()
         self._key_queues[seconds].append((expires, result.channel, key))
-        before = self._key_bytes
         self._key_bytes += len(key) + _KEY_OVERHEAD
         self._forget_keys(now, 2)
         while self._key_bytes > history_budget.max_bytes // 2:
             self._evict_key(now)
-        history_budget.charge(self._key_bytes - before)
+        history_budget.update(self)
 
     def _evict_key(self, now: float) -> None:
         """Drop the oldest key of any TTL, which is the least likely to be retried."""

@@ -298,7 +298,7 @@ class Coordinator(Sleeper):
             name=self._node.name,
             since=round(self._since, 3),
             streams=len(self._streams),
-            channels=len(self._node.channels()),
+            channels=self._node.statistics().channels,
             draining=self._drain.draining,
             relay=bool(self._node.activity.relays),
         )

@@ -25,6 +25,7 @@ _IDLE_SECONDS: Final = 6.0
 _JITTER_SECONDS: Final = 3.0
 _CHANGES_SECONDS: Final = 2.0
 _SAMPLE: Final = 64
+_CHANNELS_PER_TURN: Final = 512
 _ROTATION_TICKS: Final = 3 * 3600
 
 
@@ -44,14 +45,23 @@ class IdleChannels:
         self._rotation: list[str] = []  # the channels that this round has not sampled yet
         self._next_read = float("-inf")
 
-    def select(self, now: float) -> list[LocalChannel]:
+    async def select(self, now: float) -> list[LocalChannel]:
         """Return the channels to poll. They stay candidates until `mark_checked`."""
-        channels: Iterable[LocalChannel] = self._hub
-        if self._changes is not None:
+        if self._changes is None:
+            channels = list(self._hub)
+        else:
             self._add_sample()
-            self._drop_removed_channels()
-            channels = self._candidates
-        return [channel for channel in channels if self._is_due(channel, now)]
+            channels = list(self._candidates)
+        due = []
+        for start in range(0, len(channels), _CHANNELS_PER_TURN):
+            if start:
+                await asyncio.sleep(0)
+            for channel in channels[start : start + _CHANNELS_PER_TURN]:
+                if self._hub.get(channel.name) is not channel:  # removed or replaced
+                    self._candidates.discard(channel)
+                elif self._is_due(channel, now):
+                    due.append(channel)
+        return due
 
     def mark_checked(self, channels: Iterable[LocalChannel]) -> None:
         """Note that selected channels were compared with the broker's heads."""
@@ -79,12 +89,6 @@ class IdleChannels:
         count = max(_SAMPLE, len(self._hub) // _ROTATION_TICKS)
         self._add(self._rotation[-count:])
         del self._rotation[-count:]
-
-    def _drop_removed_channels(self) -> None:
-        """Forget the candidates that the hub has removed, or replaced under the same name."""
-        self._candidates = {
-            channel for channel in self._candidates if self._hub.get(channel.name) is channel
-        }
 
     def _is_due(self, channel: LocalChannel, now: float) -> bool:
         overdue = now - channel.verified - _IDLE_SECONDS

@@ -18,6 +18,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
+from tidegate.channel.budget import history_budget
 from tidegate.gateway.node.reader import ChannelReader, ReaderHost
 from tidegate.gateway.node.ring import ChannelRing, Phase
 from tidegate.gateway.wire.audience import AudienceFrame, round_audience
@@ -83,6 +84,7 @@ class LocalChannel(ChannelRing):
 
     def add(self, follower: ChannelFollower) -> None:
         """Register a follower without resolving its start position."""
+        self.counts.subscriptions += 1
         if not self._followers:
             self._followers = (follower,)
             return
@@ -94,6 +96,7 @@ class LocalChannel(ChannelRing):
     def _remove(self, follower: ChannelFollower) -> bool:
         if follower not in self._followers:
             return False
+        self.counts.subscriptions -= 1
         if isinstance(self._followers, dict):
             del self._followers[follower]
         if isinstance(self._followers, tuple) or not self._followers:
@@ -104,6 +107,7 @@ class LocalChannel(ChannelRing):
     def share(self, streams: int) -> None:
         """Adjust `sharing` by a signed amount."""
         self.sharing += streams
+        self.counts.subscriptions += streams
         self._check_audience()
 
     def _check_audience(self) -> None:
@@ -159,6 +163,7 @@ class LocalChannel(ChannelRing):
         """Release the buffers and cancel the tasks of an unsubscribed channel."""
         self.unlinked = ()
         self.trim(0)
+        history_budget.update(self)
         if self._reader is not None:
             self._reader.cancel()
 

@@ -119,7 +119,7 @@ class Node:
         self._has_moved = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._housekeeper: asyncio.Task[None] | None = None
-        # Whether `_check_in_batches` is running, and when it last started.
+        # Whether `_check_in_batches` is running, and when it last called the broker.
         self._checking = False
         self._probed = 0.0
         # Cleared by a disconnect or a failed check, set by a reconnect or a successful one.
@@ -294,20 +294,23 @@ class Node:
 
     def statistics(self) -> NodeStatistics:
         """Return the current counters. Thread-safe."""
-        # Without iter(), list() calls Hub.__len__, which allows a thread switch mid-copy.
-        channels = list(iter(self._hub))
         return self.counts.statistics(
             streams=len(self._streams) + self._sharing,
-            channels=len(channels),
-            subscriptions=sum([channel.streams for channel in channels]),
+            channels=len(self._hub),
+            subscriptions=self.counts.subscriptions,
         )
 
     def backlogs(self) -> list[tuple[int, int, int]]:
-        """Return queued frames, queued bytes and stream count per subscription. Thread-safe."""
-        return [
+        """Return frames, bytes and stream count per backlog, the empty ones as one. Thread-safe."""
+        backlogs = [
             (stream.backlog.live_count, stream.backlog.live_bytes, stream.weight)
             for stream in list(self._streams)
+            if stream.backlog.live_count
         ]
+        idle = len(self._streams) + self._sharing - sum(streams for _, _, streams in backlogs)
+        if idle > 0:
+            backlogs.append((0, 0, idle))
+        return backlogs
 
     def channels(self) -> list[LocalChannel]:
         """Return the channels with a confirmed broker subscription."""
@@ -574,23 +577,23 @@ class Node:
     def _check_idle(self) -> None:
         now = self._monotonic()
         self._caching = [ring for ring in self._caching if not ring.expire_pages(now)]
-        if self._checking:
-            return
-        due = self._idle.select(now)
-        # Probe an unavailable broker at most once per second.
-        elapsed = now - self._probed
-        wanted = due or self._idle.needs_changes(now)
-        if (wanted and (self._available or elapsed >= 1)) or elapsed >= _PROBE_SECONDS:
-            self._probed = now
+        has_work = len(self._hub) > 0 or now - self._probed >= _PROBE_SECONDS
+        if has_work and not self._checking:
             self._checking = True
-            self.start_task(partial(self._check_in_batches, due), "check")
+            self.start_task(partial(self._check_in_batches, now), "check")
 
-    async def _check_in_batches(self, due: list[LocalChannel]) -> None:
+    async def _check_in_batches(self, now: float) -> None:
         is_periodic.set(True)
         try:
-            if await self._check(due):
-                self._idle.mark_checked(due)
-            await self._idle.read_changes(self._monotonic())
+            due = await self._idle.select(now)
+            # Probe an unavailable broker at most once per second.
+            elapsed = now - self._probed
+            wanted = due or self._idle.needs_changes(now)
+            if (wanted and (self._available or elapsed >= 1)) or elapsed >= _PROBE_SECONDS:
+                self._probed = now
+                if await self._check(due):
+                    self._idle.mark_checked(due)
+                await self._idle.read_changes(self._monotonic())
         finally:
             self._checking = False
 
@@ -600,6 +603,8 @@ class Node:
         An empty list is a health check.
         """
         for start in range(0, max(len(due), 1), BATCH):
+            if start:
+                await asyncio.sleep(0)  # the memory broker never suspends
             batch = due[start : start + BATCH]
             sent = {channel.name: (channel.chain.epoch, channel.chain.head) for channel in batch}
             try:

@@ -199,17 +199,17 @@ class ChannelRing:
 
     def cache_page(self, frames: Sequence[EventFrame]) -> None:
         """Keep a page of the current epoch for followers that catch up more slowly."""
-        before = self.retained_bytes
         if self._pages is None:
             self._pages = PageCache()
             history_budget.track(self)
         self._pages.add(frames)
-        history_budget.charge(self.retained_bytes - before)
+        history_budget.update(self)
 
     def expire_pages(self, now: float) -> bool:
         """Drop the cached pages unless a read was needed recently. Return whether none remain."""
         if now - self.last_read > _CACHE_SECONDS:
             self._pages = None
+            history_budget.update(self)
         return self._pages is None
 
     # -- live messages ---------------------------------------------------------------------
@@ -237,7 +237,7 @@ class ChannelRing:
             self._reauthorize()
         if bytes_before == 0:  # the budget tracks only rings that hold something
             history_budget.track(self)
-        history_budget.charge(_COPIES * (self.chain.bytes - bytes_before))
+        history_budget.update(self)
         return link
 
     def retry_unlinked(self) -> None:
@@ -316,6 +316,7 @@ class ChannelRing:
         """Drop all events, and continue at ``head``."""
         self.chain.reset(head)
         self._pages = None
+        history_budget.update(self)
 
     def resync(
         self, reason: ResyncReason, head: Head, new_events: Sequence[Publication] = ()

@@ -57,6 +57,7 @@ class NodeCounts:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.deliveries = Deliveries()
+        self.subscriptions = 0  # the sum of `LocalChannel.streams`, so that no scrape visits them
         self.publications = 0
         self.history_reads = 0
         self.ring_reads = 0
