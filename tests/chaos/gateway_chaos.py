@@ -14,6 +14,7 @@ import logging
 import random
 from dataclasses import dataclass, field
 
+from tidegate._internal.tasks import wait_for_event
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import PublishRequest, PublishResult
 from tidegate.gateway.namespaces import Namespace, Namespaces
@@ -170,8 +171,12 @@ class Chaos:
         faults: the faults to inject.
         publishes: the number of events.
         clients: the number of clients.
+        late_clients: how many of them connect only after the last publish.
         names: the channels.
+        channels_per_client: how many of them each client reads.
+        paddings: the numbers of bytes that may be added to an event.
         restarts: whether nodes are stopped and replaced.
+        joins_may_fail: whether a client retries a failed join without reporting it.
         random_bytes: see `FaultyStore`.
         settle_seconds: how long clients may take to reach the heads after the faults stop.
 
@@ -182,8 +187,12 @@ class Chaos:
     faults: StoreFaults = field(default_factory=bad_day)
     publishes: int = 2000
     clients: int = 8
+    late_clients: int = 0
     names: tuple[str, ...] = NAMES
+    channels_per_client: int = 3
+    paddings: tuple[int, ...] = (0,)
     restarts: bool = True
+    joins_may_fail: bool = True
     random_bytes: object = None
     settle_seconds: float = 120.0
 
@@ -225,13 +234,15 @@ class Chaos:
             await self._start_node(index)
         watches = [Client(f"client {n}", self.truth, self.digest) for n in range(self.clients)]
         async with asyncio.TaskGroup() as tasks:
-            clients = [tasks.create_task(self._client(watch)) for watch in watches]
+            early = self.clients - self.late_clients
+            clients = [tasks.create_task(self._client(watch)) for watch in watches[:early]]
             restarter = tasks.create_task(self._restart_nodes())
             numbers = itertools.count()
             await asyncio.gather(*(self._publish(which, numbers) for which in range(3)))
             self.faults.stop()
             self.settling = True
             await restarter
+            clients += [tasks.create_task(self._client(watch)) for watch in watches[early:]]
             await self._settle(watches)
             self.over = True
             await asyncio.gather(*clients)
@@ -279,6 +290,8 @@ class Chaos:
             self.message_counts[kind] = self.message_counts.get(kind, 0) + count
         self.healed += node.statistics().gaps_healed
         await node.stop()
+        if leaked := node.statistics().subscriptions:
+            self.problems.append(f"a stopped node counts {leaked} subscriptions")
         await node.broker.stop()
 
     async def _restart_nodes(self):
@@ -298,10 +311,11 @@ class Chaos:
             n = next(numbers)
             channel = rng.choice(self.names)
             key = f"key {n}" if rng.random() < 0.5 else None
+            padding = b" " * self.paddings[n % len(self.paddings)]
             request = PublishRequest(
                 channel=channel,
                 type="event",
-                payload=b'{"data":%d,"_meta":{}}' % n,
+                payload=b'{"data":%d,%s"_meta":{}}' % (n, padding),
                 idempotency_key=key,
                 policy=NAMESPACES.policy_of(channel),
             )
@@ -337,18 +351,19 @@ class Chaos:
 
     async def _client(self, watch):
         rng = self._random(watch.name)
-        mine = rng.sample(self.names, 3)
+        mine = rng.sample(self.names, self.channels_per_client)
         patience = rng.choice((0.3, 1.0, 4.0))
         while not self.over:
             node = rng.choice(self.nodes)
             if node is None:
                 await asyncio.sleep(rng.uniform(0.0, 0.2))
                 continue
-            channels = rng.sample(mine, 3 if self.settling or rng.random() < 0.9 else 2)
+            whole = self.settling or rng.random() < 0.9
+            channels = rng.sample(mine, len(mine) if whole else len(mine) - 1)
             cursor = watch.reopen()
             watch.streams += 1
             start = {} if cursor is None else {"cursor": cursor}
-            if cursor is None and rng.random() < 0.4:
+            if cursor is None and (self.settling or rng.random() < 0.4):
                 start = rng.choice(({"tail": 5}, {"from_beginning": True}))
             stream = node.subscribe(
                 StreamRequest(
@@ -357,9 +372,10 @@ class Chaos:
             )
             try:
                 await stream.joined()
-                await self._read(stream, watch, rng, patience, whole=len(channels) == len(mine))
-            except (BrokerUnavailable, TimeoutError):
-                pass
+                await self._read(stream, watch, rng, patience, whole=whole)
+            except (BrokerUnavailable, TimeoutError) as error:
+                if not self.joins_may_fail:
+                    watch.problem(f"a join failed without a fault: {error!r}")
             finally:
                 stream.abort()
             # A client that comes back at once, and one that was away for a while.
@@ -391,6 +407,9 @@ class Chaos:
                     async with asyncio.timeout(min(max(end - loop.time(), 0.01), 1.0)):
                         await ready.wait()
                 except TimeoutError:
+                    # At the end, a read that the stream has not asked for would hide a stall.
+                    while self.settling and whole and not (ready.is_set() or self.over):
+                        await wait_for_event(ready, 1.0)
                     stream.disarm()
 
     # -- the end ---------------------------------------------------------------------------
@@ -406,7 +425,7 @@ class Chaos:
             await asyncio.sleep(0.25)
 
     def _behind(self, watch):
-        if len(watch.held) < 3:
+        if len(watch.held) < self.channels_per_client:
             yield f"{watch.name} is not connected to all of its channels: {watch.held}"
         for channel, at in watch.held.items():
             head = self.store.head(channel)
