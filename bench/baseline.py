@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from bench.harness import Benchmark, Figures, Options, Report, compare
 from bench.streams.competitors import Competitor, competitors
-from bench.streams.measure import MeasureFailed, measure
+from bench.streams.measure import MeasureFailed, Record, measure
 from bench.streams.place import raise_open_files
 from bench.streams.plan import Load, Run, steady
 from bench.streams.programs import HERE, build
@@ -49,6 +49,14 @@ def at_commit(server: Competitor, commit: str) -> Competitor:
     return replace(server, name=commit, environment={"PYTHONPATH": str(folder / "built")})
 
 
+def measure_phases(server: Competitor, load: Load) -> dict[str, Record]:
+    """Run a load on a new server, check its deliveries, and return each phase's last record."""
+    records = measure(server, load, client=build(with_go=False).load, cores=select_cores())
+    if any(record.get(fault) for record in records for fault in _FAULTS):
+        raise MeasureFailed(f"{server.name} lost streams or events: {records}")
+    return {record["phase"]: record for record in records}
+
+
 def measure_streams(
     server: Competitor, streams: int, rate: int, shape: str, *, warm_up: bool = False
 ) -> Figures:
@@ -57,10 +65,7 @@ def measure_streams(
     first = Run("warm-up", f"window=8,events={streams if private else 1}")
     runs = (*[first] * warm_up, steady(streams, rate, 2, each=private))
     load = Load(shape, streams, {server.name: runs}, shape, idle=0.2 if private else 2)
-    records = measure(server, load, client=build(with_go=False).load, cores=select_cores())
-    if any(record.get(fault) for record in records for fault in _FAULTS):
-        raise MeasureFailed(f"{server.name} lost streams or events: {records}")
-    phases = {record["phase"]: record for record in records}
+    phases = measure_phases(server, load)
     return {name: phases[phase][key] for name, (phase, key) in _FIGURES.items()}
 
 

@@ -150,22 +150,24 @@ def compare(
     scenarios: Sequence[Callable[[T], Figures]],
     targets: Mapping[str, float],
 ) -> Report:
-    """Run each scenario for two sides, and tabulate the ratios of the first to the second.
+    """Run each scenario for all sides, and tabulate the ratios of the first to the second.
 
     A target is a minimum for a figure whose name ends in ``/s``, and otherwise a maximum.
     """
-    rows, goals = [], []
+    rows: list[Sequence[str | float | Summary]] = []
+    goals = []
     for scenario in scenarios:
         cases = {name: partial(scenario, side) for name, side in sides.items()}
         samples = interleave(cases, passes=options.passes, warm_up=False).values()
         for name in next(iter(samples))[0]:
-            first, second = (Summary.of([one[name] for one in passes]) for passes in samples)
+            summaries = [Summary.of([one[name] for one in passes]) for passes in samples]
+            first, second = summaries[:2]
             ratio, bound = first.median / max(second.median, 1e-3), ""
             if name in targets:
                 kind = "at_least" if name.endswith("/s") else "at_most"
                 goals.append(Goal(f"{name}, ratio", ratio, **{kind: targets[name]}))
                 bound = goals[-1].bound
-            rows.append((name, first, second, ratio, bound))
+            rows.append([name, *summaries, ratio, bound])
     return Report([Table(" / ".join(sides), ["", *sides, "ratio", "target"], rows)], goals)
 
 

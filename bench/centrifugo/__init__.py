@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from bench.baseline import measure_streams
+from bench.baseline import at_commit, measure_phases, measure_streams
 from bench.centrifugo.clients import Resume, measure_resume
 from bench.centrifugo.outbox import (
     measure_after_silence,
@@ -17,6 +17,7 @@ from bench.centrifugo.outbox import (
 from bench.centrifugo.servers import build_jwt_settings, on_client_core, prepare, serve
 from bench.harness import Benchmark, Figures, Options, Report, compare, read_cpu_seconds
 from bench.publish import publish
+from bench.streams.plan import Load, Run, steady
 from tests.support.databases import postgres_server
 
 if TYPE_CHECKING:
@@ -69,6 +70,32 @@ def _run_unicast(options: Options) -> Report:
     scenarios = [partial(deliver, broker) for broker in _BROKERS]
     targets = {"redis, µs CPU per event": 1.1, "memory, µs CPU per event": 1}
     return compare(options, _SIDES, scenarios, targets)
+
+
+def _run_tail(options: Options) -> Report:
+    def deliver(streams: int, rate: int, seconds: int, name: str) -> Figures:
+        # The one publisher waits for each response, so a higher rate would measure its queue.
+        warm_up = Run("warm-up", "window=8,events=1000")
+        runs = warm_up, steady(streams, rate, options.size(seconds, 1), each=True)
+        is_baseline = name == options.baseline
+        with prepare("tidegate" if is_baseline else name, "redis") as (program, _):
+            server = at_commit(program, name) if is_baseline else program
+            load = Load("tail", streams, {server.name: runs}, "private", idle=options.size(4, 1))
+            result = measure_phases(server, load)["run"]
+        return {
+            f"{streams:,} streams, p50 in ms": result["lat_ms"]["p50"],
+            f"{streams:,} streams, p99 in ms": result["lat_ms"]["p99"],
+            f"{streams:,} streams, µs CPU per event": result["cpu_s_per_million"],
+        }
+
+    sides = dict(_SIDES)
+    if options.baseline:
+        sides[options.baseline] = options.baseline
+    scenarios = [
+        partial(deliver, options.size(10_000, 500), 500, 30),
+        partial(deliver, options.size(1000, 50), 400, 8),
+    ]
+    return compare(options, sides, scenarios, {"10,000 streams, p99 in ms": 5})
 
 
 def _run_fanout(options: Options) -> Report:
@@ -124,6 +151,7 @@ def _run_hot_key(options: Options) -> Report:
 
 PUBLISH = Benchmark("centrifugo_publish", "single and batched HTTP publishes", _run_publish)
 UNICAST = Benchmark("centrifugo_unicast", "CPU per event with one subscriber", _run_unicast)
+TAIL = Benchmark("centrifugo_tail", "p99 delay with 1,000 and 10,000 streams on Redis", _run_tail)
 FANOUT = Benchmark("centrifugo_fanout", "CPU per delivery and memory per stream", _run_fanout)
 RESUME = Benchmark("centrifugo_resume", "CPU to resume a client, also with a JWT", _run_resume)
 OUTBOX = Benchmark(
