@@ -148,6 +148,14 @@ async def test_the_successor_may_belong_to_another_process(url):
     assert await list_successors(url, "a.mail") == ["b.mail"]
 
 
+async def test_an_old_handler_whose_process_started_later_is_no_successor(url):
+    await register_beside(url, ["a.mail"], ["a.ship"])
+    await deploy(url, "b.ship")
+    await deploy(url, "b.mail")
+    assert await list_successors(url, "a.mail") == ["b.mail"]
+    assert await list_successors(url, "a.ship") == ["b.ship"]
+
+
 async def test_a_forgotten_handler_is_no_successor(url):
     await register_beside(url, ["a.mail"], ["b.send", "b.mail"])
     async with make_bus(url, relay=False) as bus:

@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 _CHUNK: Final = 200
 _HEARTBEAT: Final = 60.0
+"""The age in seconds at which a process renews the ``seen_at`` of its subscriptions."""
+
 _compile: Final = lru_cache(4096)(Pattern)
 
 
@@ -329,7 +331,7 @@ class Registry:
         await self._update(connection, [old.id], newest_peer_at=newest)
         if old.state == "active":
             _LOG.warning(
-                "Handler %s is not running, and has no successor: the new handlers (%s) match "
+                "Handler %s is not running, and has no successor: the newer ones (%s) match "
                 "other names better. Its jobs wait until it or a successor is deployed. If it was "
                 "removed, run `tidegate outbox forget %s`.",
                 *(old.name, ", ".join(sorted(new.name for new in candidates)), old.id),

@@ -39,7 +39,7 @@ def is_candidate(new: HandlerRow, old: HandlerRow) -> bool:
 def choose_heirs(
     old: HandlerRow, handlers: Mapping[str, HandlerRow], local: Collection[str]
 ) -> list[HandlerRow]:
-    """Return the candidates whose names match ``old`` best, and no other predecessor better.
+    """Return the candidates whose names match ``old`` best, and no other handler better.
 
     Args:
         old: a subscription that no process runs.
@@ -50,7 +50,10 @@ def choose_heirs(
     for new in handlers.values():
         if is_candidate(new, old):
             score = _compare_names(new, old)
-            rivals = _find_other_predecessors(new, old, handlers, local)
+            rivals = list(_find_other_predecessors(new, old, handlers, local))
+            # A handler of the old release is a candidate too, if its process started later. Its
+            # own next version reveals that.
+            rivals += _find_next_versions(new, handlers)
             if all(_compare_names(new, rival) <= score for rival in rivals):
                 scores[new.id] = score
     best = max(scores.values(), default=0)
@@ -80,6 +83,14 @@ def _find_other_predecessors(
             continue
         is_version_of_old = old.id in add_successors([other.id], handlers)
         if not is_version_of_old and not _shares_process(new, other, local):
+            yield other
+
+
+def _find_next_versions(
+    handler: HandlerRow, handlers: Mapping[str, HandlerRow]
+) -> Iterator[HandlerRow]:
+    for other in handlers.values():
+        if other.id in handler.successors.split() or is_candidate(other, handler):
             yield other
 
 
