@@ -83,7 +83,7 @@ def test_async_sink_is_rejected(sink):
 
 async def test_retries_are_logged_without_secrets_at_most_twice_a_minute(caplog, monkeypatch):
     now = [1000.0]
-    monkeypatch.setattr("tidegate.events.consume.reporting.monotonic", lambda: now[0])
+    monkeypatch.setattr("tidegate._internal.throttle.monotonic", lambda: now[0])
     bus = EventBus(error_sink=lambda *_: None)
 
     @bus.on("mail", retry=Retry(attempts=6, base=0))

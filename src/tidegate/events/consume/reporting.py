@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Raw
 from msgspec.structs import replace
 
-from tidegate._internal.clock import monotonic
+from tidegate._internal.throttle import Throttle
 from tidegate.events.consume.handler_subscription import decode_event
 from tidegate.events.consume.handlers import is_async
 from tidegate.events.dlq import describe_error
@@ -72,18 +72,17 @@ class RetryLog:
 
     def __init__(self, handler: str) -> None:
         self._handler = handler
-        self._warn_at = 0.0
+        self._warnings = Throttle(_WARNING_INTERVAL)
         self._suppressed = 0  # the failures since the last warning
 
     def __call__(self, error: BaseException, frame: Frame, attempt: int, delay: float) -> None:
         """Log or count a failed attempt."""
-        if monotonic() < self._warn_at:
+        if not self._warnings.allow():
             self._suppressed += 1
             return
         problem = describe_error(error)
         if self._suppressed:
             problem += f" ({self._suppressed} earlier failures were not logged)"
-        self._warn_at = monotonic() + _WARNING_INTERVAL
         self._suppressed = 0
         _LOG.warning(
             "Handler %s failed on %s %s (attempt %d), and retries in %.1f s: %s",
