@@ -108,27 +108,34 @@ class StreamCore:
         if not 0 <= retry < math.inf:
             raise ValueError(f"retry must be 0 s or more, not {retry}")
         bearer(token)
+
+        # The kind of stream, which decides how its cursors and frames are read.
+        self._plain = plain  # the server is not Tidegate
         self._target = target = _target(url, selection, plain)
         # Channel cursors are opaque; session cursors can be parsed and compared.
         self._opaque = target.channels is not None and not plain
         self._read_cursor = Cursor.opaque if self._opaque else Cursor.read
         if plain:
             self._read_cursor = Cursor.foreign
-        self._chains = None if plain else Chains()
+
+        # What a request sends. The preflight clears `_max_queued` if the server lacks that option.
         if max_queued is not None:
             target.preflight(token=None, headers={})
-        self._token = token
-        self._refreshable = refreshable
-        self._refreshed = False
         self._max_queued = max_queued
         self._needs_preflight = max_queued is not None
         self._headers = dict(headers or {})
-        self._plain = plain
+        self._token = token
+        self._refreshable = refreshable
+        self._refreshed = False  # this attempt has replaced a rejected token, which it may do once
+
+        # The caller's limits and callbacks, which never change.
         self._max_attempts = max_attempts
         self._max_event_bytes = max_event_bytes
         self._on_state = on_state
         self._random = random
         self._now = now
+
+        # What outlasts a response: the cursor, the backoff and each channel's last position.
         cursor = self.given(last_event_id, epoch)
         if cursor is not None and cursor.number is None and not plain and target.load is not None:
             raise ValueError(
@@ -136,20 +143,28 @@ class StreamCore:
                 f"{cursor.text[:_PREVIEW_CHARS]!r}"
             )
         self._reconnect = Reconnect(cursor, retry)
+        self._chains = None if plain else Chains()
+        self._failures = 0  # attempts since the last admission, for `max_attempts`
+
+        # The current response. `_opened` resets these from its headers.
         self._decoder = Decoder()
-        # State of the current response:
         self._epoch: str | None = None
-        self._start: Cursor | None = None
-        self._finite = False
+        self._start: Cursor | None = None  # the cursor before its first event
+        self._finite = False  # it has a Content-Length
         self._admitted = False  # true once the response is known not to be a rejection
+
+        # Frames for the consumer. The next `take` acknowledges a frame, and moves the cursor.
         self._pending: deque[ServerSentEvent] = deque()
         self._unacked_cursor: Cursor | None = None  # cursor of the frame being handled
         self._unacked_resync = False
-        self._session_closed = False
-        self._failures = 0
+        self._session_closed = False  # the response's end then finishes the stream
+
+        # What `statistics` reports.
         self._connects = self._retries = self._events = self._malformed = self._bytes = 0
         self._status = 0
         self._problem = ""
+
+        # What the I/O layer reads; see the class's attributes.
         self.delay = 0.0
         self.end_reason: EndReason | None = None
         self.step = Step.DONE

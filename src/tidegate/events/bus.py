@@ -1,4 +1,30 @@
-"""`EventBus`: publishes domain events through transports and calls handlers."""
+"""`EventBus`: publishes domain events through transports and calls handlers.
+
+A bus is in one of these states::
+
+    new --> starting --> running --> stopping --> stopped
+
+Only a running bus accepts every publish. A stopping bus still accepts those of its own handlers,
+and `publish_sync` with a transaction needs no start. A failed start returns to ``new``, a `stop`
+during the start skips ``running``, and a stopped bus can start again.
+
+The path of an event, with files relative to this folder:
+
+1. `_prepare` validates and encodes it, and ``publish/router.py`` selects its route.
+2. `Senders` (``publish/publisher.py``) passes it to the route's transports. A route with an outbox
+   only inserts a row (``outbox/writer.py``), in the caller's transaction if ``tx`` is given.
+3. After the commit, a relay in any process (``outbox/relay/``) sends that row to the route's other
+   transports.
+4. A *durable handler* subscribes on ``memory`` behind an outbox. The relay writes its job, not
+   `publish`: `JobBatch` (``outbox/handlers/batch.py``) inserts one job per subscription into the
+   outbox's job table, in the transaction that completes the row. A process with that subscription
+   runs the job, and then deletes it (``outbox/handlers/worker.py``).
+5. On every transport, ``consume/pipelines.py`` wraps the handler in the middleware and the inbox.
+
+The ordering rule (``consume/dispatch.py``): a subscription handles the events of one key one at a
+time, in the order in which its transport delivers them. Other keys can overtake them, and
+subscriptions are independent. ``shutdown.py`` has the order in which the parts stop.
+"""
 
 from __future__ import annotations
 
@@ -188,9 +214,10 @@ class EventBus:
             self._transports, self._router, self._pipelines, self._report
         )
         self._state: _State = "new"
+        # The event loop of the last start, and the id of its thread.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
-        self._ended = asyncio.Event()
+        self._ended = asyncio.Event()  # set at "stopped", for a `stop` that has to wait
 
     @classmethod
     def from_config(

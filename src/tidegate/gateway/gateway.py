@@ -1,4 +1,34 @@
-"""`Gateway`: the gateway service as an ASGI application."""
+"""`Gateway`: the gateway service as an ASGI application.
+
+This file adds the options and the HTTP routes. ``publish``, ``subscribe`` and the lifecycle are in
+the base class, in ``service.py``. Files are relative to this folder.
+
+A gateway is *stopped* until it is entered, and then *running*. At a shutdown it is *draining*: it
+refuses new streams and closes the open ones, whose clients reconnect. After its exit it is stopped.
+
+The ordering rule: the broker alone orders a channel. It gives each event a position, and links it
+to the previous one. A stream sends a channel's events in that order, and reports a gap that it
+cannot fill with ``state_resync_required``. There is no order between channels.
+
+The path of an event:
+
+1. ``publish/`` validates it. The broker (``brokers/``) appends it to the channel's history, and
+   notifies the nodes. A *node* is one running gateway.
+2. ``node/hub.py`` holds one broker subscription per channel. ``node/local.py`` checks the event's
+   link, fills a gap from the history, and caches the event in a ring buffer.
+3. Each stream has one follower per channel. ``subscription/delivery.py`` merges their events, and
+   evicts a slow client instead of waiting for it. Each event carries the stream's *cursor*, which
+   has a position for every channel.
+
+The path of a resume, on any node, because the cursor is all that it needs:
+
+1. The client sends its cursor as ``Last-Event-ID``, and ``http/admission.py`` admits the request.
+   `Node.subscribe` (``node/node.py``) decodes the cursor and creates the followers.
+2. `ChannelFollower._resume` (``subscription/follower.py``) looks for its position in the ring, and
+   otherwise in the broker's history. If the position is gone, the client receives a resync.
+3. The follower replays the later events, sends ``replay_complete``, and goes live. The node has
+   subscribed before it read the history, so no event falls between replay and live delivery.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +91,9 @@ class Gateway(GatewayService):
     Args:
         broker: a URL or an unstarted `Broker`. The gateway starts and stops it.
         namespaces: channel options. If any are given, unknown namespaces are rejected.
-        node: the node's name; random by default.
+        open_to_all: serve unknown namespaces with the default options.
+        max_history_bytes: sets the process-wide budget for in-memory history on start.
+        unsubscribe_delay: seconds to stay subscribed after a channel's last stream closes.
         heartbeat: see `EventStream`, also for ``retry_ms``, ``write_timeout``, ``max_age`` and
             ``refusal``.
         drain: closes streams at shutdown. By default the gateway manages its own. Await
@@ -75,9 +107,6 @@ class Gateway(GatewayService):
         trusted_proxies: networks or addresses whose ``X-Forwarded-For`` is trusted.
         max_backlog_bytes: the total backlog limit of the event loop. Above it, the clients with the
             largest backlogs are disconnected.
-        max_history_bytes: sets the process-wide budget for in-memory history on start.
-        unsubscribe_delay: seconds to stay subscribed after a channel's last stream closes.
-        open_to_all: serve unknown namespaces with the default options.
         authorize: a callback that receives the request and its channel names, and returns a
             `Grant`, or ``None`` if unauthenticated. It may raise ``HTTPException``. A plain
             function runs in a thread. Without this or ``access``, the routes are unprotected.
@@ -86,13 +115,14 @@ class Gateway(GatewayService):
         allow_origins: other origins, such as ``https://app.example``, that may send
             cookie-authenticated writes.
         access: authentication by JWT, API key or webhook, as built by `from_config`.
-        stream_inspector: exposes an `EventBus`'s durable streams to admins.
         presence_ttl: seconds within which a dead node's streams leave presence. Heartbeats are sent
             every tenth of it, and a node is considered dead after a third.
         on_channel_occupied: called with a channel's name when it gets its first stream.
         on_channel_vacated: called with a channel's name when its last stream closes.
         on_user_offline: called with a user id when the user's last stream closes. All three may be
             async, count the streams of all nodes, and run on one node.
+        node: the node's name; random by default.
+        stream_inspector: exposes an `EventBus`'s durable streams to admins.
         clock: returns Unix time.
         rng: returns a random number in [0, 1), for jitter.
 
@@ -105,33 +135,41 @@ class Gateway(GatewayService):
         self,
         broker: str | Broker = "memory:",
         *,
+        # Channels and their history
         namespaces: Iterable[Namespace] = (),
-        node: str | None = None,
+        open_to_all: bool = False,
+        max_history_bytes: int | None = None,
+        unsubscribe_delay: float = 1.0,
+        # Stream responses
         heartbeat: float = 15.0,
         retry_ms: int = 3000,
         write_timeout: float = 30.0,
         max_age: float | None = None,
         refusal: RefusalForm = "auto",
+        # Shutdown
         drain: Drain | None = None,
         drain_seconds: float | None = None,
+        # Limits
         max_body_bytes: int = _MIB,
         max_event_bytes: int = _MIB,
         max_channels: int = 100,
         limits: StreamLimits = _LIMITS,
         trusted_proxies: Iterable[str] = LOOPBACK,
         max_backlog_bytes: int = MAX_BACKLOG_BYTES,
-        max_history_bytes: int | None = None,
-        unsubscribe_delay: float = 1.0,
-        open_to_all: bool = False,
+        # Access
         authorize: Authorize | None = None,
         allow_unauthenticated: bool = False,
         allow_origins: Iterable[str] = (),
         access: Access | None = None,
-        stream_inspector: StreamInspector | None = None,
+        # Presence
         presence_ttl: float = 30.0,
         on_channel_occupied: Callback | None = None,
         on_channel_vacated: Callback | None = None,
         on_user_offline: Callback | None = None,
+        # Administration
+        node: str | None = None,
+        stream_inspector: StreamInspector | None = None,
+        # For tests
         clock: Callable[[], float] = time.time,
         rng: Callable[[], float] = random.random,
     ) -> None:

@@ -23,6 +23,8 @@ INTERRUPTED: Final = "interrupted"
 
 _CURSOR: Final = re.compile(r"([0-9]{1,16})_(.+)")
 _PROBE_SECONDS: Final = 3.0
+"""The timeout for reading a silent run's state from the broker."""
+
 _BLOCKED_SECONDS: Final = 1.0
 
 

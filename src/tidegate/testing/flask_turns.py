@@ -1,4 +1,4 @@
-"""Keeps a test and its plain handlers from using one Flask ``db.session`` at the same time."""
+"""Keeps a test and its synchronous handlers from using one Flask ``db.session`` at once."""
 
 from __future__ import annotations
 

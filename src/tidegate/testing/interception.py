@@ -327,7 +327,7 @@ class InterceptedBus:
 
 
 class _TestThreads(DaemonThreads):
-    """Under Django, runs plain handlers in the test's thread, and so in its transaction."""
+    """Under Django, runs synchronous handlers in the test's thread, and so in its transaction."""
 
     async def run(self, call: Callable[[], Any], on_end: Sequence[Callable[[], None]] = ()) -> Any:
         if not _uses_django():

@@ -69,9 +69,10 @@ class RecordingBus(EventBus):
     events are retried as often as their `Retry` allows, without delay. A handler that takes ``tx``
     or deduplicates writes to the database in ``config``.
 
-    Under a pushed Flask context, plain handlers share that context and its ``db.session``, so they
-    take turns. A call loses its turn at its own timeout, or after half of the bus's ``timeout``.
-    A publish in that context waits for running calls, for at most a twentieth of ``timeout``.
+    Under a pushed Flask context, synchronous handlers share that context and its ``db.session``, so
+    they take turns. A call loses its turn at its own timeout, or after half of the bus's
+    ``timeout``. A publish in that context waits for running calls, for at most a twentieth of
+    ``timeout``.
 
     Args:
         middlewares: see `EventBus`.

@@ -1,4 +1,4 @@
-"""Gives each call of a plain handler its own Flask application context.
+"""Gives each call of a synchronous handler its own Flask application context.
 
 Handlers inherit the context in which their bus started. Flask-SQLAlchemy has one session for each
 context, which concurrent calls must not share.

@@ -1,4 +1,4 @@
-"""The cleanup around each call of a plain handler, in the handler's thread."""
+"""The cleanup around each call of a synchronous handler, in the handler's thread."""
 
 from __future__ import annotations
 

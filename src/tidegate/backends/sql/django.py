@@ -37,7 +37,7 @@ _pooled_watches: Final[WeakKeyDictionary[Any, ConnectionWatch]] = WeakKeyDiction
 
 @contextmanager
 def guard_handler() -> Iterator[None]:
-    """Replace this thread's broken connections, and watch those that a plain handler uses."""
+    """Replace this thread's broken connections, and watch those that a synchronous handler uses."""
     with _track(_replace_broken()):
         yield
 

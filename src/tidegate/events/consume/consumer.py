@@ -39,11 +39,16 @@ _MAX_BYTES: Final = 16 * 1024 * 1024
 _MIN_PREFETCH: Final = 8
 _MAX_PREFETCH: Final = 512
 _PREFETCH_SECONDS: Final = 0.25
+"""A consumer reads ahead about as many messages as it handles in this time."""
+
 _MIN_CRASHES: Final = 3
 _YIELD_INTERVAL: Final = 0.01
+"""How often handlers that never suspend yield to acknowledgements and heartbeats."""
+
 _MAX_PAUSE: Final = 2.0
 _RECORD_TIMEOUT: Final = 30.0
 _UNDO_TIMEOUT: Final = 0.5
+"""How long a shutdown tries to uncount an attempt that it has interrupted."""
 
 
 @runtime_checkable

@@ -1,4 +1,4 @@
-"""Runs one subscription's plain handler in threads, with the cleanup and the time limit."""
+"""Runs one subscription's synchronous handler in threads, with the cleanup and the time limit."""
 
 from __future__ import annotations
 

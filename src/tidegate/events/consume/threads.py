@@ -71,7 +71,7 @@ def call_in_loop(
 
 @dataclass(frozen=True)
 class RunnerOptions:
-    """How `ThreadRunner` calls a bus's plain handlers. The buses for tests change the defaults."""
+    """How `ThreadRunner` calls a bus's synchronous handlers. Test buses change the defaults."""
 
     shares_flask_context: bool = False
     """Whether calls use the Flask context that they inherit, and leave its session open."""

@@ -1,4 +1,4 @@
-"""Ends the transaction of a plain handler that has exceeded its ``timeout``."""
+"""Ends the transaction of a synchronous handler that has exceeded its ``timeout``."""
 
 from __future__ import annotations
 

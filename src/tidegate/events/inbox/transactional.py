@@ -295,7 +295,7 @@ async def await_handler(call: Handler, envelope: Envelope, session: AsyncSession
 
 
 def call_handler(call: Handler, envelope: Envelope, session: Session) -> None:
-    """Run a plain handler, which must not end the session's transaction."""
+    """Run a synchronous handler, which must not end the session's transaction."""
     with _forbid_commit_and_rollback(session):
         result = call(envelope, session)
     if inspect.iscoroutine(result) or inspect.isgenerator(result):

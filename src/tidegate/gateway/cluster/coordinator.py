@@ -53,10 +53,19 @@ if TYPE_CHECKING:
 _log = logging.getLogger("tidegate.gateway")
 
 _REPLY_SECONDS: Final = 2.0
+"""How long a request waits for the other nodes' replies."""
+
 _LEAVE_SECONDS: Final = 5.0
+"""How long leaving the cluster may delay a shutdown, while the broker is available."""
+
 _BATCH_SECONDS: Final = 0.02
+"""Changes of presence and of user counts collect for this long, to share one broker call."""
+
 _RETRY_SECONDS: Final = 0.5
+"""The pause before a failed background job runs again."""
+
 _MAX_TASKS: Final = 256
+"""With this many tasks running, further control requests are handled one at a time."""
 
 
 def open_stores(broker: Broker) -> AbstractAsyncContextManager[ClusterStores]:

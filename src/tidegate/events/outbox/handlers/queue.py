@@ -38,8 +38,14 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _POLL: Final = 0.1
+"""The seconds between queries for new jobs, if a relay may add them without a notification."""
+
 _LISTENING_POLL: Final = 1.0
+"""The same while all relays notify. It limits the delay after a lost notification."""
+
 _MAINTENANCE_INTERVAL: Final = 2.0
+"""How often a process checks its registrations, and looks for a stopped predecessor's jobs."""
+
 _WARNING_INTERVAL: Final = 60.0
 
 

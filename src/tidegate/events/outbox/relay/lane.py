@@ -68,6 +68,8 @@ __all__ = ["BASE_ROWS", "MAX_APPEND_ROWS", "Lane"]
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _MIN_POLL: Final = 0.005
+"""The first delay between quick polls. It doubles while they find nothing."""
+
 _ACTIVE_SECONDS: Final = 10.0
 """How long a lane polls quickly after a row that came without a notification."""
 
@@ -75,6 +77,8 @@ _NOTIFICATION_LAG: Final = 0.1
 """A poll can find a row this long before its notification arrives."""
 
 _RETRY_POLL: Final = 0.1
+"""The seconds between reads while a lane waits for a retry or for its lease."""
+
 _FLOOR_POLL: Final = 1.0
 _READ_COST_FACTOR: Final = 20
 """An unhurried poll also waits this many times the duration of the last step."""
@@ -84,6 +88,8 @@ _SLOW_POLL: Final = 15.0
 
 _NEVER: Final = 3600.0
 _MAX_PAUSE: Final = 2.0
+"""The longest pause between attempts while the target is unavailable."""
+
 _STUCK_SECONDS: Final = 60.0
 _LONG_OUTAGE: Final = 10.0
 """After this many seconds, other rows and other relays get a turn."""

@@ -39,8 +39,14 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _LISTENING_POLL: Final = 1.0
+"""The seconds between safety polls while notifications arrive. They find rows that sent none."""
+
 _ONLY_POLL: Final = 0.5
+"""The same without notifications, when only a poll finds the rows of other processes."""
+
 _WATCHED_POLL: Final = 5.0
+"""The same while a watcher reports SQLite's commits, and no delayed row waits."""
+
 _WATCH: Final = 0.07
 _FALLBACK_TURN: Final = 15
 """Polls between the reads of fallback lanes, if nothing else would show a row of theirs."""
