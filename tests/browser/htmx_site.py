@@ -1,4 +1,4 @@
-"""A Django help desk with real htmx, for test_guesses.py. Usage: PORT
+"""A Django help desk with real htmx, for htmx_desk.py. Usage: PORT
 
 The working directory has its templates, and the manual's view in ``load_more.py``. Each first
 segment of a path has tickets of its own.

@@ -126,3 +126,30 @@ def test_a_change_in_functools_stops_only_the_method(monkeypatch, update_wrapper
     with pytest.raises(ConfigError, match="this version of Python"):
         public.bind(1)
     assert bind(public, 1).call() == ANN
+
+
+@pytest.mark.slow
+def test_a_decorator_above_a_cache_is_not_taken_for_one():
+    def cached(function):
+        """Like that of cachetools, which sets attributes on a plain function."""
+
+        def read_cache(key):
+            return {"name": "outdated"}
+
+        read_cache.cache_info = None
+        read_cache.cache_clear = lambda: None
+        return functools.update_wrapper(read_cache, function)
+
+    def redact(function):
+        @functools.wraps(function)
+        def remove_email(key):
+            return {"name": function(key)["name"]}
+
+        return remove_email
+
+    def read_user(key):
+        return {"name": "Ann", "email": "ann@example.com"}
+
+    query = Live.query("user:{key}")
+    assert cached(query(read_user)).bind(1).call()["name"] == "Ann"
+    assert "email" not in redact(cached(query(read_user))).bind(1).call()
