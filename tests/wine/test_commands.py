@@ -88,7 +88,8 @@ def test_a_second_ctrl_c_cancels_the_handler(stopping_worker):
 
 @pytest.fixture
 def demo(tidegate, port, tmp_path, monkeypatch):
-    monkeypatch.setenv("TMPDIR", f"Z:{tmp_path}")
+    # Windows ignores the name's case. In upper case, Wine would look for its server there.
+    monkeypatch.setenv("tmpdir", f"Z:{tmp_path}")
     program = tidegate("demo", "--port", port)
     program.expect("Tidegate demo:")
     return program
