@@ -26,7 +26,7 @@ QUICK_AND_SLOW := -m "not backends and not long"
 # The quick tests in these paths need no system package.
 CORE_TESTS := tests/sse tests/channel tests/sessions
 CORE_TESTS += $(addprefix tests/gateway/,test_gateway.py publish streams subscription wire)
-CORE_TESTS += $(addprefix tests/events/,test_bus.py test_codec.py test_dlq.py consume middleware model publish)
+CORE_TESTS += $(addprefix tests/events/,test_bus*.py test_codec.py test_dlq.py consume middleware model publish)
 
 # `make cover` requires 100 % branch coverage of these modules.
 EVENTS := src/tidegate/events
@@ -38,6 +38,8 @@ GATED_TESTS := tests/sse tests/channel tests/events
 # On the other versions of Django and SQLAlchemy, `make test-orms` runs the plain twins and the
 # tests of their private names, and `make test-matrix` the other write tests.
 ORMS_PYTEST = PYTHONHASHSEED=$(SEED_NUMBER) .venv/orms/bin/python $(PYTEST) $(QUICK_AND_SLOW)
+DJANGO_TESTS := tests/django_live/test_project.py tests/browser/test_django_handlers.py
+DJANGO_TESTS += tests/live/test_examples.py::test_tutorial tests/recovery/test_worker_recipes.py
 ORMS_IN_CI := (twins_agree and plain) or test_library_changes
 WRITE_TESTS := watch statements unusual_writes unseen_writes event_order write_properties concurrent_moves deferred_transactions
 WRITE_TESTS := $(WRITE_TESTS:%=tests/live/writes/test_%.py) tests/django_live/test_writes.py tests/capture
@@ -90,9 +92,10 @@ test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster
 	$(SEEDED_PY) $(PYTEST) -m "backends and not matrix and not long" $(ARGS)
 
 .PHONY: test-orms
-test-orms: ## run the main write tests on Python 3.14, the newest Django and SQLAlchemy 2.0
-	@scripts/bootstrap.sh databases orms
+test-orms: ## run the main write and Django tests on Python 3.14, the newest Django and SQLAlchemy 2.0
+	@scripts/bootstrap.sh databases browser orms
 	$(ORMS_PYTEST) tests/capture -k "$(ORMS_IN_CI)" $(ARGS)
+	$(ORMS_PYTEST) $(DJANGO_TESTS) -k django $(ARGS)
 
 .PHONY: test-annotations
 test-annotations: ## run the tests about annotations on Python 3.14
