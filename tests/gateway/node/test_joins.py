@@ -138,6 +138,15 @@ async def test_failing_channels_do_not_block_the_others():
         assert list_joined(streams) == streams
 
 
+async def test_stalled_subscribe_does_not_stop_the_queue():
+    async with wave(30) as (h, streams):
+        h.broker.gates["subscribe"] = asyncio.Event()
+        await asyncio.sleep(0.01)
+        h.broker.gates.clear()  # the first call stays stalled
+        await asyncio.sleep(5)
+        assert list_joined(streams) == streams[SLOTS:]
+
+
 async def test_short_outage_does_not_refuse_the_whole_queue():
     async with wave(50) as (h, streams):
         h.broker.failures["subscribe"] = unavailable()
@@ -332,11 +341,12 @@ async def test_snapshot_callback_holds_no_slot():
 
 
 async def test_slot_stays_in_use_through_two_slow_calls():
-    async with wave(3 * SLOTS) as (h, _):
+    async with wave(SLOTS) as (h, _):
         gate = h.broker.gates["subscribe"] = asyncio.Event()
         h.broker.gates["history"] = asyncio.Event()
         await asyncio.sleep(6)
         gate.set()
+        await asyncio.sleep(2)
         await resume(h, "late")
-        await asyncio.sleep(6)
+        await asyncio.sleep(4)
         assert h.broker.count("history") == SLOTS

@@ -46,6 +46,8 @@ MAX_JOINS: Final = 128
 MAX_WAIT: Final = 39.0
 """The seconds after which a queued join fails. The node checks each second, so none exceeds 40."""
 
+_STALLED_SECONDS: Final = 1.0
+
 _SILENT: Final = "the broker did not respond in time"
 _OVERLOADED: Final = "too many clients are connecting to this node; retry later"
 _DRAINING: Final = "the server is shutting down; retry later"
@@ -78,6 +80,7 @@ class JoinQueue:
         self._joining: dict[Subscription, _Join] = {}
         self._waiting: OrderedDict[Subscription, _Join] = OrderedDict()
         self._slots: dict[ChannelRing, _Slot] = {}  # those in use
+        self._spare = 0  # further slots while a subscribe is stalled; see `_count_spare_slots`
         # When the broker last completed a slot's work, and how long that slot was in use.
         self._answered_at = -math.inf
         self._slot_seconds = 0.0
@@ -86,7 +89,7 @@ class JoinQueue:
     @property
     def is_full(self) -> bool:
         """Whether a new join that needs a slot has to wait."""
-        return bool(self._waiting) or len(self._slots) >= MAX_JOINS
+        return bool(self._waiting) or len(self._slots) >= MAX_JOINS + self._spare
 
     def add(
         self, stream: Subscription, *, urgent: bool, timeout: float, drain: Drain | None
@@ -163,7 +166,7 @@ class JoinQueue:
     def work(self, _until: float) -> bool:
         """Admit the oldest joins, now that the engine has written the earlier replays."""
         now = self._monotonic()
-        while self._waiting and len(self._slots) < MAX_JOINS:
+        while self._waiting and len(self._slots) < MAX_JOINS + self._spare:
             stream, join = self._waiting.popitem(last=False)
             # Under a lasting overload, the oldest join is always close to its deadline. Starting
             # such joins would keep the broker busy without completing any.
@@ -195,6 +198,21 @@ class JoinQueue:
         for channel, slot in list(self._slots.items()):
             if now >= slot.expires_at:
                 self.release(channel)
+        self._spare = self._count_spare_slots(now)
+        if self._spare:
+            engine_of_loop().enqueue(self)
+
+    def _count_spare_slots(self, now: float) -> int:
+        """Replace some of the slots whose subscribe is stalled.
+
+        One call can cover every slot, and waits for its slowest channel, as for a locked row.
+        That channel would otherwise stop the whole queue.
+        """
+        stalled = 0
+        for channel, slot in self._slots.items():
+            if channel.phase is Phase.SUBSCRIBING and now >= slot.taken_at + _STALLED_SECONDS:
+                stalled += 1
+        return min(stalled, MAX_JOINS // 2)
 
 
 def _needs_broker(channel: ChannelRing, follower: ChannelFollower) -> bool:
