@@ -403,7 +403,6 @@ class Channel:
     ) -> ChannelEvent | None:
         self._busy = True
         done = False
-        retained = self._ring.retained_bytes
         try:
             event = self._append(type, data, meta, originator_client_id, reserved)
             if event is not None:
@@ -420,7 +419,7 @@ class Channel:
             if self._failed:
                 self._close_failed()
             if self._budget is not None:
-                self._budget.charge(self._ring.retained_bytes - retained)
+                self._budget.update(self._ring)
             self._queue_report(event)
             if not self._handoff.in_batch:
                 self._diagnostics.flush()
