@@ -1,5 +1,6 @@
 import asyncio
 import errno
+import gc
 import os
 import signal
 import socket
@@ -62,6 +63,17 @@ def test_signal_stops_server_with_status_0(number):
     assert visitor.line.startswith("Tidegate serves http://127.0.0.1:")
     assert answers[0].json() == {"status": "ready"}
     assert signal.getsignal(number) is before
+
+
+@pytest.mark.slow
+def test_the_collector_is_tuned_only_while_serving():
+    before = gc.get_threshold()
+    is_incremental = before[2] == 0
+    expected = (10_000, *before[1:]) if is_incremental else (10_000, 1, 43)
+    seen = []
+    Visitor(lambda _: seen.append(gc.get_threshold())).serve()
+    assert seen == [expected]
+    assert gc.get_threshold() == before
 
 
 @pytest.mark.slow

@@ -48,6 +48,8 @@ _log = logging.getLogger("tidegate.server")
 _LOOP: Final[Literal["asyncio", "uvloop"]] = "asyncio" if sys.platform == "win32" else "uvloop"
 _BACKLOG: Final = 2048
 _GC_THRESHOLD: Final = 10_000
+_OLDER_GC_THRESHOLDS: Final = (1, 43)
+"""A middle collection scans 30,000 objects instead of 120,000. Full ones are no more frequent."""
 _STOP_SECONDS: Final = 5
 _SPARE_SECONDS: Final = 5
 _NOT_STARTED: Final = 3
@@ -160,7 +162,12 @@ def _run(
         stack.callback(gc.unfreeze)
         # By default, a burst of connections would trigger a collection every few streams.
         stack.callback(gc.set_threshold, *gc.get_threshold())
-        gc.set_threshold(_GC_THRESHOLD)
+        # The incremental collector of early 3.14 releases reports no third threshold, and reads
+        # the second as its speed.
+        if gc.get_threshold()[2]:
+            gc.set_threshold(_GC_THRESHOLD, *_OLDER_GC_THRESHOLDS)
+        else:
+            gc.set_threshold(_GC_THRESHOLD)
         try:
             server.run([listener])
         except SystemExit:
