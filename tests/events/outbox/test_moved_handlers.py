@@ -1,5 +1,7 @@
 """Which handler inherits the jobs of a moved one, when several share a group and a pattern."""
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 
 from tests.events.outbox.durable import make_bus
@@ -10,7 +12,7 @@ UNDECIDED = "which handler replaces which"
 NO_HEIR = "has no successor"
 
 
-def build_release(url, *names, failing=()):
+def build_release(url, *names, failing=(), pattern="item", group=None):
     """Return a bus with handlers of these dotted names. Its `calls` has their events by name."""
     bus = make_bus(url)
     bus.calls = {name: [] for name in names}
@@ -22,7 +24,7 @@ def build_release(url, *names, failing=()):
             bus.calls[name].append(data)
 
         handler.__module__, _, handler.__qualname__ = name.rpartition(".")
-        bus.subscribe("item", handler)
+        bus.subscribe(pattern, handler, group=group)
 
     for name in names:
         subscribe(name)
@@ -183,3 +185,27 @@ async def test_a_name_may_resemble_the_version_before_the_last(url):
     await deploy(url, "a.tasks.mail")
     await leave_jobs(url, "a.handlers.mail")
     assert await deploy(url, "b.tasks.mail") == {"b.tasks.mail": ["a.handlers.mail"]}
+
+
+async def test_a_version_that_was_rolled_back_is_no_successor(url):
+    async with build_release(url, "a.mail") as old:
+        await collect(old)
+        async with build_release(url, "a.mail", group="mail") as canary:
+            await collect(canary)
+    await until_stopped(url)
+    earlier = f"{datetime.now(UTC) - timedelta(days=1):%Y-%m-%d %H:%M:%S}"
+    table = "tidegate_outbox_handler"
+    await sql(url, f"UPDATE {table} SET seen_at = '{earlier}' WHERE group_name = 'mail'")
+    await deploy(url, "b.mail")
+    rows = await sql(url, f"SELECT id, name, successors FROM {table}")
+    heirs = [row.successors for row in rows if row.successors]
+    assert heirs == [row.id for row in rows if row.name == "b.mail"]
+
+
+@pytest.mark.parametrize(("patterns", "warns"), [(["item", "it*"], False), (["it*", "item"], True)])
+async def test_a_narrower_pattern_warns_about_the_other_jobs(url, patterns, warns, caplog):
+    for pattern in patterns:
+        async with build_release(url, "a.mail", pattern=pattern) as bus:
+            await collect(bus)
+        await until_stopped(url)
+    assert ("narrower pattern" in caplog.text) == warns

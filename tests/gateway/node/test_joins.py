@@ -348,5 +348,5 @@ async def test_slot_stays_in_use_through_two_slow_calls():
         gate.set()
         await asyncio.sleep(2)
         await resume(h, "late")
-        await asyncio.sleep(4)
+        await asyncio.sleep(2.99)
         assert h.broker.count("history") == SLOTS

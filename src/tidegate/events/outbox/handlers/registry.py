@@ -436,6 +436,12 @@ def _report_succession(
             "handler its own group before you rename it.",
             *(" and ".join(sorted(old_names)), " and ".join(new_names)),
         )
+    if not any(_compile(heir.pattern).covers(_compile(old.pattern)) for heir in heirs):
+        _LOG.warning(
+            "Handler %s has a narrower pattern than before (%s), so it inherits only the jobs that "
+            "match. To run any others, deploy the old pattern until they are done.",
+            *(old.name, old.pattern),
+        )
     if old.state == "active":
         _LOG.warning(
             "Handler %s is not running, and %s seems to replace it. Its events are kept as "

@@ -33,6 +33,8 @@ def is_candidate(new: HandlerRow, old: HandlerRow) -> bool:
         return False
     if new.name != old.name and old.seen_at > new.created_at + _MAX_OVERLAP:
         return False
+    if not new.successors and old.seen_at > new.seen_at + _MAX_OVERLAP:
+        return False  # its deploy was rolled back
     return _resembles(new, old)
 
 
