@@ -16,8 +16,8 @@ def decode(frames):
     return [json.loads(line[6:]) for line in lines if line.startswith("data: ")], cursor
 
 
-async def poll(h, *channels, **options):
-    deadline = asyncio.get_running_loop().time() + 2
+async def poll(h, *channels, seconds=2, **options):
+    deadline = asyncio.get_running_loop().time() + seconds
     request = StreamRequest(channels=channels, **options)
     async with asyncio.timeout(3):
         return await poll_channels(h.node, request, deadline=deadline)

@@ -10,11 +10,12 @@ import httpx
 import pytest
 
 from tests.support.leaks import ANCESTOR
-from tests.support.manual import ROOT, TIMEOUT
+from tests.support.manual import ROOT
 from tests.support.redis_servers import free_port
 from tests.support.servers import wait_until
 
 WINDOWS = ROOT / ".venv/windows"
+TIMEOUT = 300  # the first program compiles its imports, which takes minutes on a busy machine
 
 
 def build_environment():

@@ -102,11 +102,14 @@ async def test_a_wide_poll_does_not_repeat_its_cursor_for_each_channel(kind, tag
         assert cursor == (await poll(h, *names)).end
 
 
-async def test_an_incomplete_poll_moves_the_cursor_past_filtered_events():
+@pytest.mark.parametrize("seconds", [0.2, 2], ids=["before a cursor frame", "after it"])
+async def test_an_incomplete_poll_moves_the_cursor_past_filtered_events(seconds):
     slow = Namespace(name="state", snapshot=lambda _: asyncio.sleep(5))
     async with hub(slow, Namespace(name="default")) as h:
         await h.publish("a", 1, 2)
-        polled = await poll(h, "state:1", "a", cursor="damaged", tags={"for": "ada"})
+        polled = await poll(
+            h, "state:1", "a", cursor="damaged", tags={"for": "ada"}, seconds=seconds
+        )
         assert not polled.complete
         assert decode(polled.frames)[1] == polled.end
 
