@@ -14,7 +14,7 @@ from tests.support.servers import eventually
 from tidegate.backends.postgres.session import Session
 from tidegate.errors import BrokerUnavailable
 from tidegate.events.sql import schema_sql
-from tidegate.gateway.brokers.base import PAGE_BYTES
+from tidegate.gateway.brokers.base import PAGE_BYTES, PublishError, PublishResult
 from tidegate.testing.broker_harness import requests_for, stored
 
 pytestmark = pytest.mark.slow
@@ -235,3 +235,18 @@ async def test_reads_work_with_the_page_function_of_an_early_release(url):
         await publish(broker, "abc")
         pages = await asyncio.gather(*map(broker.history, "abc"))
     assert [len(page.publications) for page in pages] == [1, 1, 1]
+
+
+async def test_publishes_work_as_soon_as_a_read_does(url, monkeypatch):
+    async def time_out(*_):
+        raise TimeoutError
+
+    monkeypatch.setattr("tidegate.gateway.brokers.postgres.pool._FAIL_FAST_SECONDS", 3600)
+    async with running(url, timeout=60) as broker:
+        with monkeypatch.context() as outage:
+            outage.setattr(Session, "borrow", time_out)
+            (refused,) = await broker.publish(requests_for("a", [1]))
+        assert isinstance(refused, PublishError)
+        await broker.heads([])
+        (accepted,) = await broker.publish(requests_for("a", [1]))
+        assert isinstance(accepted, PublishResult)

@@ -50,6 +50,7 @@ class SharedPostgres(Database):
     def __init__(self, url: str, limit: int) -> None:
         super().__init__(url, pool_use_lifo=True)
         self.max_connections = limit
+        self.responded_at = 0.0  # when a broker's statement last succeeded; its pools set this
         self._reserved_slot = asyncio.Semaphore()
         self._slots = asyncio.Semaphore(limit - 1)
         self._keepable = asyncio.Semaphore(limit - 2)

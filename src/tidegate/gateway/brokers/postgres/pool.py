@@ -54,7 +54,7 @@ class Pool:
         self._prefers_listener = prefers_listener
         self._free = asyncio.Semaphore(size)
         self._calls: set[asyncio.Task[Any]] = set()
-        self._fail_until = 0.0
+        self._timed_out_at = float("-inf")  # when a statement last got no connection in time
         self._closed = False
 
     @property
@@ -90,6 +90,7 @@ class Pool:
         if check and (combine or self._prefers_listener):
             rows = await self._database.listener.fetch(statement, arguments, combine=combine)
             if rows is not None:
+                self._database.responded_at = monotonic()
                 return rows
         try:
             async with asyncio.timeout(self.timeout):
@@ -106,7 +107,9 @@ class Pool:
         await asyncio.wait([call])
         if call.cancelled():
             raise BrokerUnavailable(NOT_RUNNING)
-        return call.result()
+        rows = call.result()
+        self._database.responded_at = monotonic()
+        return rows
 
     async def aclose(self) -> None:
         """Fail all calls."""
@@ -120,8 +123,15 @@ class Pool:
         if not call.cancelled():
             call.exception()  # its caller may be gone
 
+    @property
+    def _is_unreachable(self) -> bool:
+        # A response in any pool can make the node ready, so it must then accept publishes too.
+        if self._database.responded_at > self._timed_out_at:
+            return False
+        return monotonic() < self._timed_out_at + _FAIL_FAST_SECONDS
+
     async def _run(self, statement: str, arguments: tuple[object, ...], *, reuse: bool) -> Any:
-        if monotonic() < self._fail_until:  # or each chunk of a batch would wait for the timeout
+        if self._is_unreachable:  # or each chunk of a batch would wait for the timeout
             raise self.translate(TimeoutError(), sent=False)
         sent = False
         try:
@@ -130,7 +140,7 @@ class Pool:
                 return await session.fetch(statement, arguments, reuse=reuse)
         except Exception as error:
             if isinstance(error, TimeoutError) and not sent:
-                self._fail_until = monotonic() + _FAIL_FAST_SECONDS
+                self._timed_out_at = monotonic()
             raise self.translate(error, sent=sent) from error
 
     def translate(self, error: Exception, *, sent: bool) -> BrokerUnavailable:
