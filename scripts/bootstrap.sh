@@ -57,6 +57,7 @@ ORMS_VENV=$VENV/orms
 ORMS_LOCK=requirements/orms.txt
 WINDOWS_DIR=$VENV/windows
 WINDOWS_PYTHON_VERSION=3.12
+UV_VERSION=0.14.0
 WINE=/usr/lib/wine/wine64
 STAMPS=$VENV/.tidegate-stamps # a file with the fingerprint for each installed group
 NATS_MODULE=github.com/nats-io/nats-server/v2@v2.14.7
@@ -469,7 +470,7 @@ install_windows() {
     work_around_wine8 "$folder/python"
 
     # Unlike pip, uv evaluates the requirements' markers for another platform.
-    "$VENV/bin/python" -m pip --disable-pip-version-check --no-input install -q --target "$folder/uv" uv ||
+    "$VENV/bin/python" -m pip --disable-pip-version-check --no-input install -q --target "$folder/uv" "uv==$UV_VERSION" ||
         die "pip could not install uv (see above)"
     "$folder/uv/bin/uv" pip install -q --python "$VENV/bin/python" --target "$packages" \
         --python-platform windows --python-version "$WINDOWS_PYTHON_VERSION" \
