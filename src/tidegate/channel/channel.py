@@ -9,15 +9,15 @@ loop
 thread
     `publish_threadsafe` only queues the event in the `Handoff`, so it has no id yet. The loop takes
     that queue in batches: a slice per turn, or all of it in a flush. `_publish_handed_over` passes
-    each event to `publish`, which sees that it is this event's turn. While the channel has no loop,
-    the calling thread does this itself, under a lock.
+    each event to `publish`, which then goes straight to `_publish_now`. While the channel has no
+    loop, the calling thread does this itself, under a lock.
 re-entrant
     A signal handler, finalizer or serializer calls `publish` during another call or a batch. Its
     event waits in ``_deferred`` until the outer call, and then the threads' events, are done.
 
-The ordering rule: once `publish` or `publish_threadsafe` has accepted an event, no later publish or
-close overtakes it, except that a thread's event may pass a deferred event. Every subscriber sees
-the order of the ids.
+The ordering rule: once `publish` or `publish_threadsafe` has returned on an open channel, no later
+publish or close overtakes its event. Only a deferred event can be passed: by a thread's event, or
+by a call from ``on_diagnostic``, whose `close` drops it. Every subscriber sees the ids in order.
 
 A channel passes through three states:
 
@@ -26,7 +26,7 @@ open
 closing
     `close` has set ``_closing``, so `closed` is true and new events are dropped. The events that it
     has accepted are still published, and then a session's final event (`_publish_reserved`). This
-    state outlasts `close` only if they must wait, as after a call from another thread.
+    state outlasts `close` only if they must wait, as when `close` itself is re-entrant.
 closed
     `_finish_close` has set ``_closed``. Subscribers read what they have queued, and then stop.
 
@@ -700,7 +700,8 @@ class Channel:
         if was_open and self._on_close is not None:
             self._on_close()
         if self._overrides("close") and self._handoff.will_run_calls():
-            return  # they arrived after the override started; `_finish_batch` completes the close
+            # Threads queued events after the override started. `_finish_batch` completes the close.
+            return
         self._finish_close()
 
     def _finish_close(self) -> None:

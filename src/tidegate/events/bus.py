@@ -15,10 +15,10 @@ The path of an event, with files relative to this folder:
    only inserts a row (``outbox/writer.py``), in the caller's transaction if ``tx`` is given.
 3. After the commit, a relay in any process (``outbox/relay/``) sends that row to the route's other
    transports.
-4. A *durable handler* subscribes on ``memory`` behind an outbox. The relay writes its job, not
-   `publish`: `JobBatch` (``outbox/handlers/batch.py``) inserts one job per subscription into the
-   outbox's job table, in the transaction that completes the row. A process with that subscription
-   runs the job, and then deletes it (``outbox/handlers/worker.py``).
+4. A *durable handler* subscribes on ``memory`` on a route that also has an outbox. `publish` writes
+   no job for it; the relay does. `JobBatch` (``outbox/handlers/batch.py``) inserts one job per
+   subscription into the outbox's job table, in the transaction that completes the row. A process
+   with that subscription runs the job, and then deletes it (``outbox/handlers/worker.py``).
 5. On every transport, ``consume/pipelines.py`` wraps the handler in the middleware and the inbox.
 
 The ordering rule (``consume/dispatch.py``): a subscription handles the events of one key one at a

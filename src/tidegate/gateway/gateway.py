@@ -20,7 +20,7 @@ The path of an event:
    evicts a slow client instead of waiting for it. Each event carries the stream's *cursor*, which
    has a position for every channel.
 
-The path of a resume, on any node, because the cursor is all that it needs:
+The path of a resume, on any node of the same broker, because the cursor is all that it needs:
 
 1. The client sends its cursor as ``Last-Event-ID``, and ``http/admission.py`` admits the request.
    `Node.subscribe` (``node/node.py``) decodes the cursor and creates the followers.
