@@ -38,6 +38,26 @@ async def test_a_burst_beyond_the_ring_precedes_a_publish_and_the_close():
     assert await read_data(reader) == [*range(1000), "after"] * 2 + [*range(500)]
 
 
+async def test_flushes_in_one_turn_are_one_burst():
+    channel = Channel()
+    reader = channel.subscribe()
+    for _ in range(150):
+        channel.publish_threadsafe("log", "thread")
+        channel.publish("row", "loop")
+    channel.close()
+    assert await read_data(reader) == ["thread", "loop"] * 150
+
+
+async def test_flushes_in_separate_turns_count_towards_the_limit():
+    channel = Channel(max_queued=16)
+    async with channel.subscribe() as reader:
+        for _ in range(10):
+            channel.publish_threadsafe("log")
+            channel.publish("row")
+            await asyncio.sleep(0)
+        assert reader.evicted
+
+
 async def test_a_reader_that_needs_several_turns_per_event_survives_a_burst():
     channel = Channel()
     async with channel.subscribe() as reader:

@@ -59,6 +59,7 @@ class Handoff:
         "_after_batch",
         "_ahead",
         "_batch_size",
+        "_flushed_after_slice",
         "_is_mid_burst",
         "_pending",
         "_ran_at",
@@ -90,7 +91,8 @@ class Handoff:
         self._batch_size = 0  # the calls that the running batch has started
         self._ahead = 0  # how many flushed calls would still be waiting for a slice
         self._ran_at = 0.0  # when the last batch ended
-        self._is_mid_burst = False  # the last batch left calls waiting
+        self._is_mid_burst = False  # the next batch continues the burst of the last one
+        self._flushed_after_slice = -1  # `slices` at the last flush
 
     @property
     def starts_burst(self) -> bool:
@@ -156,6 +158,9 @@ class Handoff:
         if self.loop.is_running() and _get_running_loop() is not self.loop:
             return False
         self._ahead = min(self._ahead + count, _MAX_PENDING)
+        if self._flushed_after_slice == self.slices:
+            self._is_mid_burst = True  # the loop has had no turn since that flush
+        self._flushed_after_slice = self.slices
         self._run_batch(count, is_flush=True)
         return True
 
