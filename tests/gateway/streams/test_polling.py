@@ -71,6 +71,17 @@ async def test_a_quiet_poll_reads_only_the_heads():
         assert (h.node.statistics().streams, h.node.statistics().channels) == (0, 0)
 
 
+async def test_a_poll_is_not_counted_as_a_subscription():
+    async with hub() as h:
+        first = await poll(h, "a", "b")
+        await h.publish("a", 1)
+        second = asyncio.create_task(poll(h, "a", "b", cursor=first.start))
+        while not second.done():
+            await asyncio.sleep(0)
+            assert h.node.statistics().subscriptions == 0
+        assert second.result().complete
+
+
 async def read_poll(h, kind, names, **options):
     """Return a poll's frames, from a WSGI route or a stream with ``tidegate_poll=1``."""
     if kind == "wsgi":

@@ -84,7 +84,8 @@ class LocalChannel(ChannelRing):
 
     def add(self, follower: ChannelFollower) -> None:
         """Register a follower without resolving its start position."""
-        self.counts.subscriptions += 1
+        if not self.is_private:
+            self.counts.subscriptions += 1
         if not self._followers:
             self._followers = (follower,)
             return
@@ -96,7 +97,8 @@ class LocalChannel(ChannelRing):
     def _remove(self, follower: ChannelFollower) -> bool:
         if follower not in self._followers:
             return False
-        self.counts.subscriptions -= 1
+        if not self.is_private:
+            self.counts.subscriptions -= 1
         if isinstance(self._followers, dict):
             del self._followers[follower]
         if isinstance(self._followers, tuple) or not self._followers:
