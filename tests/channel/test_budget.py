@@ -119,6 +119,21 @@ def test_a_channel_that_fills_new_room_is_trimmed_first(room):
     assert count_dropped(quiet) == before
 
 
+def test_small_histories_are_not_trimmed_at_every_publish():
+    budget = MemoryBudget(4_000_000)
+    channels = [Channel(budget=budget) for _ in range(1000)]
+    while channels[0].first_event_id == 1:
+        for channel in channels:
+            channel.publish("note", "x" * 300)
+    trims = 0
+    for channel in channels[:100]:
+        before = budget.used_bytes
+        channel.publish("note", "x" * 300)
+        if budget.used_bytes <= before:
+            trims += 1
+    assert 0 < trims < 40
+
+
 def test_a_lower_limit_holds_after_the_next_event():
     budget = MemoryBudget(1_000_000)
     channels = [Channel(budget=budget) for _ in range(10)]

@@ -162,11 +162,13 @@ class MemoryBudget:
         self._planned_bytes = self._total - self._target
 
     def _follow_plan(self) -> None:
-        spare = min(self._max_bytes // 1000, _SPARE_BYTES)
-        while self._planned and self._planned_bytes > 0 and self._total > self._max_bytes:
+        if self._total <= self._max_bytes:
+            return
+        goal = self._max_bytes - min(self._max_bytes // 1000, _SPARE_BYTES)
+        while self._planned and self._planned_bytes > 0 and self._total > goal:
             account = self._planned[-1]
             size = account.size
-            keep = size - (self._total - self._max_bytes) - spare
+            keep = size - (self._total - goal)
             if keep <= self._share:
                 keep = self._share
                 self._planned.pop()
