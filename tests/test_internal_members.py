@@ -16,7 +16,7 @@ RELEASED = {
     """,
     "EventStream": "open_now write_to",
     "Gateway": "appender stream_now subscription_of",
-    "Session": "add_run can_make_room end expect_drops load_snapshot",
+    "Session": "add_run can_make_room end expect_drops load_snapshot note_reuse",
 }
 
 

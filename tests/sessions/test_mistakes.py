@@ -70,6 +70,17 @@ async def test_a_channel_that_the_application_closed_drops_silently(caplog):
     assert caplog.messages == []
 
 
+@pytest.mark.parametrize(("publishes", "warnings"), [(False, 0), (True, 1)])
+async def test_a_task_that_reuses_a_closed_name_is_warned_once(caplog, publishes, warnings):
+    async with Sessions() as sessions:
+        sessions.create("job").channel.close(keep_history=True)
+        for _ in range(3):
+            session = sessions.create("job")  # a route that only reads may do this too
+            if publishes:
+                session.publish("step")
+    assert len(caplog.messages) == caplog.text.count("Use a new name") == warnings
+
+
 async def test_a_threads_event_that_coincides_with_the_close_is_reported(caplog):
     async with Sessions() as sessions:
         await sessions.run("chat", answer(), close=True)

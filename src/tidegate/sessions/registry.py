@@ -167,6 +167,8 @@ class SessionRegistry:
             if isinstance(self.drain, SessionsDrain):
                 self.drain.add_session(session)
             self._sessions[session_id] = session
+        elif session.channel.closed:
+            session.note_reuse()
         session.touch(self._clock())
         return session
 

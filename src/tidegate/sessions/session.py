@@ -63,7 +63,9 @@ class Session:
         self._closing_runs: set[Run] = set()
         # The run with `close` that started last, even if it has ended. It gives the reason.
         self._deciding_run: Run | None = None
-        self._warns_of_drops = True  # until a deletion or a shutdown, whose drops are expected
+        self._was_closed_by_run = False
+        # Until the first warning, or a deletion or a shutdown, whose drops are expected.
+        self._warns_of_drops = True
         self._active_at = now
         self._seen_head = channel.last_event_id
         self._was_occupied = False
@@ -91,6 +93,7 @@ class Session:
             return
         self._deciding_run = None
         if not self.channel.closed:
+            self._was_closed_by_run = True
             lifecycle.call_on_drop(self.channel, self._warn_of_drop)
         self.end(_describe_outcome(deciding_run), keep_history=True)
 
@@ -104,11 +107,24 @@ class Session:
         """Stop warning about events that are published after the session has closed."""
         self._warns_of_drops = False
 
+    def note_reuse(self) -> None:
+        """Warn about the next event: the caller may take this closed session for a new one."""
+        lifecycle.call_on_drop(self.channel, self._warn_of_drop)
+
     def _warn_of_drop(self) -> None:
-        if self._warns_of_drops:
+        if not self._warns_of_drops:
+            return
+        self._warns_of_drops = False
+        if self._was_closed_by_run:
             _log.warning(
                 "session %s dropped an event, because a run with close=True has closed it. Call "
                 "start first and then publish to sessions.get(name), or leave out close=True.",
+                self.id,
+            )
+        else:
+            _log.warning(
+                "session %s dropped an event, because create does not reopen a closed session. "
+                "Use a new name for each task.",
                 self.id,
             )
 
