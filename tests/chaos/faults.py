@@ -5,6 +5,7 @@ import sqlite3
 import tempfile
 import time
 from contextlib import ExitStack, closing, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -275,10 +276,12 @@ class RedisFaults(SharedBrokerFaults):
     @contextmanager
     def _deleting_streams(self):
         """Act as the operator afterwards: the relay does not refill emptied consumer streams."""
+        # A fixed time, because the backlog can take minutes on a busy machine.
+        since = f"{datetime.now(UTC) - timedelta(seconds=30):%Y-%m-%dT%H:%M:%SZ}"
         yield
         self._wait_for_backlog()
         self.deployment.run_command(
-            "outbox", "replay", "--since", "30s", "--transport", "redis_stream"
+            "outbox", "replay", "--since", since, "--transport", "redis_stream"
         )
 
     @fault(3)
