@@ -98,6 +98,7 @@ async def test_a_record_deleted_from_the_middle_is_a_gap(nats, broker):
 @pytest.fixture
 def reads(monkeypatch):
     """The requests for records of the channel "a"."""
+    monkeypatch.setattr(history, "_NEAR_SECONDS", 0.019)  # a busy machine is not a distant one
     reads = []
     send = Connection.send
 
@@ -140,6 +141,27 @@ async def test_a_replay_limits_its_links(
     reads.clear()
     assert len((await broker.history("a")).publications) == count
     assert ["batch" in read for read in reads[1:]].index(True) == links
+
+
+async def test_a_replay_from_a_distant_server_follows_no_links(nats, broker, reads, monkeypatch):
+    for _ in range(4):
+        stored(await broker.publish([requests_for(f"other:{n}", [1])[0] for n in range(700)]))
+        await publish(broker)
+    send = Connection.send
+
+    async def send_slowly(self, message, reply=""):
+        await asyncio.sleep(0.02)
+        await send(self, message, reply)
+
+    monkeypatch.setattr(Connection, "send", send_slowly)
+    distant = NatsBroker(nats.url, timeout=20)
+    await distant.start(RecordingSink())
+    try:
+        reads.clear()
+        assert len((await distant.history("a")).publications) == 4
+    finally:
+        await distant.stop()
+    assert ["batch" in read for read in reads] == [False, True]
 
 
 @pytest.mark.parametrize("damaged", [False, True])

@@ -8,6 +8,7 @@ import logging
 import math
 import re
 import secrets
+import time
 from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -139,6 +140,8 @@ class Stream:
         max_batch: the most messages in one write, leaving room for a checkpoint.
         max_message: the stream's limit in bytes for one message, as of the last rejection. An
             operator can change it, so call `read_size_limit` before refusing an event.
+        round_trip: the seconds of the fastest request in this `generation`. That is the server's
+            distance without any load.
     """
 
     def __init__(
@@ -149,6 +152,8 @@ class Stream:
         self.root = root
         self.max_batch = _MAX_BATCH - 1
         self.max_message = math.inf
+        self.round_trip = math.inf
+        self._timed_generation = -1  # the one that ``round_trip`` describes
         self._config: dict[str, Any] = {
             "name": name,
             "subjects": [f"{root}.>"],
@@ -475,8 +480,10 @@ class Stream:
     async def _call_once(self, messages: Sequence[Outgoing], deadline: float) -> Any:
         send = self._send_batch if len(messages) > 1 else self.connection.request
         known_limit = self.max_message
+        started = time.perf_counter()
         response = await send(messages, deadline)
         if response.data:
+            self._note_round_trip(time.perf_counter() - started)
             result = msgspec.json.decode(response.data)
             if "error" not in result:
                 self._retry_until = math.inf
@@ -504,6 +511,11 @@ class Stream:
         error = (MessageTooLarge if number == _LARGE_MESSAGE else ApiError)(problem)
         error.number = number
         raise error
+
+    def _note_round_trip(self, seconds: float) -> None:
+        if seconds < self.round_trip or self._timed_generation != self.generation:
+            self.round_trip = seconds
+            self._timed_generation = self.generation
 
     async def _create(self, deadline: float) -> None:
         now = asyncio.get_running_loop().time()

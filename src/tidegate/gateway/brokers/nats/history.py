@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 _MAX_LINKS: Final = 32  # per page, because each is a round trip
 _LINK_COST: Final = 500  # a request costs the server as much as a scan of this many messages
+_NEAR_SECONDS: Final = 0.002  # a shorter round trip matters less than a request's cost
+_SCAN_SECONDS: Final = 1e-6  # a low estimate of the time to scan one message
 _READ_RECORDS: Final = 256
 _READ_BYTES: Final = 256 * 1024
 
@@ -69,10 +71,13 @@ async def _walk_forward(
     """Read the newest records by their links, and search only for older records.
 
     A search returns many records at once, but the server scans the other channels' messages between
-    them. So the more messages there are to scan, the more links are worth their requests.
+    them. So the more messages there are to scan, the more links are worth their requests. But
+    each link is a round trip, so those to a distant server may take no longer than that scan.
     """
     distance = last.seq - first_sequence(after or last.state.first)
     max_links = min(distance // _LINK_COST, _MAX_LINKS)
+    if store.stream.round_trip > _NEAR_SECONDS:
+        max_links = min(max_links, int(distance * _SCAN_SECONDS / store.stream.round_trip))
     linked: list[Record] = []  # newest first
     size = 0
     reached_start = False
