@@ -250,3 +250,52 @@ async def test_publishes_work_as_soon_as_a_read_does(url, monkeypatch):
         await broker.heads([])
         (accepted,) = await broker.publish(requests_for("a", [1]))
         assert isinstance(accepted, PublishResult)
+
+
+async def test_reads_wait_for_a_connection_if_the_server_refuses_another(
+    url, postgres, read_head, monkeypatch
+):
+    refusals = []
+    borrow = Session.borrow
+
+    async def record(database):
+        try:
+            return await borrow(database)
+        except Exception as error:
+            refusals.append(error)
+            raise
+
+    monkeypatch.setattr(Session, "borrow", record)
+    # The lock takes one connection, and the listener another.
+    postgres.execute(f"ALTER ROLE {url.rpartition('/')[2]} CONNECTION LIMIT 3")
+    async with running(url, timeout=60) as broker:
+        async with transaction(url, "LOCK tidegate_broker_channel"):
+            reads = [asyncio.create_task(read_head(broker, f"a:{n}")) for n in range(20)]
+            reads.append(asyncio.create_task(publish(broker, ["b"])))
+            await eventually(lambda: refusals)
+        await asyncio.gather(*reads)
+
+
+async def test_a_read_fails_at_once_if_the_server_refuses_every_connection(url, postgres):
+    name = url.rpartition("/")[2]
+    async with running(url, timeout=600) as broker:
+        postgres.execute(f"ALTER ROLE {name} CONNECTION LIMIT 0")
+        postgres.execute(
+            f"SELECT pg_terminate_backend(pid, 9000) FROM pg_stat_activity WHERE usename = '{name}'"
+        )
+        for _ in range(3):
+            reads = broker.heads(["a"]), broker.heads(["b"]), broker.history("a")
+            results = await asyncio.gather(*reads, return_exceptions=True)
+        assert all("too many connections" in str(error) for error in results)
+
+
+async def test_reads_leave_one_of_four_connections_for_publishes(url):
+    async with running(url, timeout=60, max_connections=4) as broker:
+        relay = broker._running.shared.keep_session()
+        async with relay, transaction(url, "LOCK tidegate_broker_snapshot"):
+            reads = [asyncio.create_task(broker.get_snapshot(name)) for name in "ab"]
+            await eventually(lambda: query(url, LOCK_WAITS))
+            await asyncio.sleep(0.5)  # the pool would have grown for the second read
+            await asyncio.wait_for(publish(broker, ["c"]), 20)
+            assert not any(read.done() for read in reads)
+        await asyncio.gather(*reads)

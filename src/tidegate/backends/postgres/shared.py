@@ -31,6 +31,7 @@ _DEFAULT_LIMIT: Final = 20
 _URGENT_RETRY: Final = 0.05
 _GROW_AFTER: Final = 0.25
 _IDLE_SECONDS: Final = 5.0
+_TOO_MANY_CONNECTIONS: Final = "53300"
 
 _open: Final[dict[tuple[asyncio.AbstractEventLoop, str, int], SharedPostgres]] = {}
 
@@ -45,6 +46,9 @@ class SharedPostgres(Database):
     Each connection in use takes one of ``limit`` slots. One slot is reserved for the listener and
     `fetch_urgently`. Lanes may keep all but one of the others. That one serves everything else in
     turn, so nobody may wait for a second connection while holding it.
+
+    The server's own limit may be lower. If it refuses a further connection, `session` waits for one
+    that this pool has.
     """
 
     def __init__(self, url: str, limit: int) -> None:
@@ -59,6 +63,11 @@ class SharedPostgres(Database):
         self._users: dict[object, bool] = {}  # whether each is awake
         self._turns = asyncio.Semaphore(_USUAL_SIZE)
         self._idle: dict[ConnectionPoolEntry, float] = {}  # since when; the oldest first
+        self._kept = 0  # the sessions of `keep_session`
+        self._reads = 0  # the callers of `limit_reads` that are admitted
+        self._in_turn = 0  # the callers of `take_turn` that have a slot
+        self._refused = 0  # those of them that wait because the server has refused a connection
+        self._freed = asyncio.Event()  # set whenever a read or a turn ends
         self._jobs = Jobs(_LOG)
         self._jobs.repeat("Closing idle connections", self._close_idle, 1.0, periodic=True)
 
@@ -110,8 +119,56 @@ class SharedPostgres(Database):
     @asynccontextmanager
     async def session(self) -> AsyncIterator[Session]:
         """Borrow a connection for single statements. The caller sets the timeout."""
-        async with self.take_turn(), self._borrow_session() as session:
+        async with self.take_turn(), _using(await self._borrow_or_wait()) as session:
             yield session
+
+    async def _borrow_or_wait(self) -> Session:
+        while True:
+            try:
+                return await Session.borrow(self)
+            except Exception as error:
+                sqlstate = getattr(getattr(error, "orig", error), "sqlstate", None)
+                if sqlstate != _TOO_MANY_CONNECTIONS or not await self._wait_for_return():
+                    raise
+
+    async def _wait_for_return(self) -> bool:
+        """Wait until a connection is idle or none is in use. Return false if none was in use."""
+        self._refused += 1  # first, so that this caller does not wait for itself
+        try:
+            if not (self._idle or self._is_lending):
+                return False
+            while self._is_lending and not self._idle:
+                await self._wait_until_freed()
+            return True
+        finally:
+            self._refused -= 1
+
+    @property
+    def _is_lending(self) -> bool:
+        """Whether some caller may be about to return a connection."""
+        return self._in_turn > self._refused
+
+    async def _wait_until_freed(self) -> None:
+        self._freed.clear()
+        await self._freed.wait()
+
+    @property
+    def max_reads(self) -> int:
+        """How many connections reads may use, so that one is left for writes if there are two."""
+        unkept = self.max_connections - 1 - self._kept
+        return max(unkept - 1, 1)
+
+    @asynccontextmanager
+    async def limit_reads(self) -> AsyncIterator[None]:
+        """Wait until fewer than `max_reads` reads are running. The caller sets the timeout."""
+        while self._reads >= self.max_reads:
+            await self._wait_until_freed()
+        self._reads += 1
+        try:
+            yield
+        finally:
+            self._reads -= 1
+            self._freed.set()
 
     @property
     def can_keep_session(self) -> bool:
@@ -123,9 +180,11 @@ class SharedPostgres(Database):
         """Borrow a connection for long. It is closed afterwards, so its settings may be changed."""
         async with self._keepable, self._slots:
             session = await Session.borrow(self)
+            self._kept += 1
             try:
                 yield session
             finally:
+                self._kept -= 1
                 await session.discard()
 
     async def fetch_urgently(self, sql: str, arguments: Sequence[object]) -> Any:
@@ -133,24 +192,12 @@ class SharedPostgres(Database):
         while True:
             for slot in self._slots, self._reserved_slot:
                 if not slot.locked():
-                    async with slot, self._borrow_session() as session:
+                    async with slot, _using(await Session.borrow(self)) as session:
                         return await session.fetch(sql, arguments)
             rows = await self.listener.fetch(sql, arguments, combine=False, wait=TIMEOUT)
             if rows is not None:
                 return rows
             await asyncio.sleep(_URGENT_RETRY)
-
-    @asynccontextmanager
-    async def _borrow_session(self) -> AsyncIterator[Session]:
-        session = await Session.borrow(self)
-        try:
-            yield session
-        except BaseException as error:
-            if not session.survives(error):
-                await session.discard(error)
-            raise
-        finally:
-            await session.release()
 
     @asynccontextmanager
     async def take_turn(self) -> AsyncIterator[None]:
@@ -164,7 +211,12 @@ class SharedPostgres(Database):
                     has_turn = await self._turns.acquire()
         try:
             async with self._slots:
-                yield
+                self._in_turn += 1
+                try:
+                    yield
+                finally:
+                    self._in_turn -= 1
+                    self._freed.set()
         finally:
             if has_turn:
                 self._turns.release()
@@ -196,3 +248,16 @@ class SharedPostgres(Database):
                 return
             del self._idle[entry]
             await greenlet_spawn(entry.close)  # it does not wait for the server
+
+
+@asynccontextmanager
+async def _using(session: Session) -> AsyncIterator[Session]:
+    """Release a borrowed session at the end, or discard it if an error has left it unusable."""
+    try:
+        yield session
+    except BaseException as error:
+        if not session.survives(error):
+            await session.discard(error)
+        raise
+    finally:
+        await session.release()

@@ -176,8 +176,8 @@ class PostgresBroker(
         # Its own allowance, so that delivery never waits for history reads or blocked appends.
         tail_pool = Pool(shared, 1, self._timeout, prefers_listener=True)
         # Reads have theirs too, so that a publish never queues behind a wave of reconnects.
-        read_pool = Pool(shared, 2, self._timeout)
-        direct_pool = Pool(shared, 1, self._timeout)
+        read_pool = Pool(shared, 2, self._timeout, reads=True)
+        direct_pool = Pool(shared, 1, self._timeout, reads=True)
         self._state = state = _Running(
             sink,
             shared,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate._internal.clock import monotonic
@@ -34,7 +35,8 @@ def read_sqlstate(error: Exception) -> str:
 class Pool:
     """Uses at most ``size`` connections at a time. Every failure raises `BrokerUnavailable`.
 
-    With ``prefers_listener``, every ``check`` runs on the listening connection if it can.
+    With ``prefers_listener``, every ``check`` runs on the listening connection if it can. With
+    ``reads``, its statements also count towards `SharedPostgres.max_reads`.
 
     Attributes:
         schema: the quoted schema of the broker's tables.
@@ -47,11 +49,13 @@ class Pool:
         timeout: float,
         *,
         prefers_listener: bool = False,
+        reads: bool = False,
     ) -> None:
         self.schema = ""
         self._database = database
         self.timeout = timeout
         self._prefers_listener = prefers_listener
+        self._reads = reads
         self._free = asyncio.Semaphore(size)
         self._calls: set[asyncio.Task[Any]] = set()
         self._timed_out_at = float("-inf")  # when a statement last got no connection in time
@@ -61,6 +65,11 @@ class Pool:
     def is_busy(self) -> bool:
         """Whether a statement would have to wait, if only for that of a cancelled caller."""
         return self._free.locked()
+
+    @property
+    def has_one_reader(self) -> bool:
+        """Whether a read that waits for a lock would hold up all other reads."""
+        return self._database.max_reads == 1
 
     def owns(self, connection: AsyncConnection) -> bool:
         """Return whether a connection is one of those that the broker shares."""
@@ -134,12 +143,16 @@ class Pool:
         if self._is_unreachable:  # or each chunk of a batch would wait for the timeout
             raise self.translate(TimeoutError(), sent=False)
         sent = False
+        is_admitted = False
+        admission = self._database.limit_reads() if self._reads else nullcontext()
         try:
-            async with asyncio.timeout(self.timeout), self._database.session() as session:
-                sent = True
-                return await session.fetch(statement, arguments, reuse=reuse)
+            async with asyncio.timeout(self.timeout), admission:
+                is_admitted = True
+                async with self._database.session() as session:
+                    sent = True
+                    return await session.fetch(statement, arguments, reuse=reuse)
         except Exception as error:
-            if isinstance(error, TimeoutError) and not sent:
+            if isinstance(error, TimeoutError) and is_admitted and not sent:
                 self._timed_out_at = monotonic()
             raise self.translate(error, sent=sent) from error
 

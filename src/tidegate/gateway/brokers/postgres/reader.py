@@ -7,7 +7,8 @@ rows, but creation waits for any transaction that is creating the same channel. 
   direct call runs at a time, on a connection of its own.
 - Concurrent reads are combined in statements that write nothing, and so wait for no row.
 - The channels that these find missing or old are opened together, with a short lock timeout.
-- A read whose channel is locked then makes a direct call, or polls while another read does.
+- A read whose channel is locked then makes a direct call. It polls instead while another read makes
+  one, or if all reads share one connection.
 """
 
 from __future__ import annotations
@@ -177,7 +178,7 @@ class BatchReader:
             except BrokerUnavailable as error:
                 if read_sqlstate(error) != LOCK_TIMEOUT:
                     raise
-            if not self._direct_pool.is_busy:
+            if not (self._direct_pool.is_busy or self._direct_pool.has_one_reader):
                 return await self._call_heads(names)
             queue = self._locked  # so that it fails no further batch of other channels
             await asyncio.sleep(_LOCK_POLL_SECONDS)
