@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from tests.chaos.crowded_node import CrowdedNode
 from tests.chaos.gateway_chaos import KEPT, NAMES, Chaos, bad_day, bad_relay
 from tidegate.gateway.node.reader import ChannelReader
 from tidegate.testing import StoreFaults
@@ -39,6 +40,15 @@ def shrink_budgets(patch, rng):
                 patch.setattr(f"tidegate.gateway.{name}", value)
     if rng.random() < 2 / 3:  # READ_LIMIT is a default argument
         patch.setitem(ChannelReader._fetch_page.__kwdefaults__, "limit", rng.randint(*SOME))
+
+
+def run_crowded_node(seed):
+    """Return a finished `CrowdedNode`, whose budgets depend on the seed."""
+    rng = random.Random(f"budgets {seed}")
+    with pytest.MonkeyPatch.context() as patch:
+        shrink_budgets(patch, rng)
+        patch.setattr("tidegate.gateway.node.joins.MAX_JOINS", rng.randint(1, 2))
+        return CrowdedNode(seed).run()
 
 
 def run_with_tiny_budgets(seed):

@@ -9,6 +9,7 @@ from tests.gateway.access.support import SECRET, rights, token
 from tests.server.two_ways import answer_of, request, serving
 from tests.support.servers import eventually
 from tidegate.config import AccessConfig
+from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.http.payloads import channel_cursor
 from tidegate.gateway.namespaces import Namespace
 
@@ -269,3 +270,38 @@ async def test_concurrent_joins_receive_events_exactly_once(served):
         writer.close()
     assert served.fast_path.begun
     holding.close()
+
+
+async def test_a_refusal_by_the_broker_is_not_awaited_twice(served, monkeypatch):
+    attempts = []
+
+    async def fail(channels):
+        attempts.append(list(channels))
+        raise BrokerUnavailable("the broker is away")
+
+    with monkeypatch.context() as outage:
+        outage.setattr(served.gateway.node.broker, "subscribe", fail)
+        ours = answer_of(await served.ask(request(STREAM)))
+    assert ours.startswith("HTTP/1.1 503")
+    assert "the broker is away" in ours
+    assert attempts == [["room"]]
+    assert b"stream_open" in await served.ask(request(STREAM))
+
+
+@pytest.mark.parametrize("plain", [False, True])
+async def test_a_user_who_is_disconnected_while_subscribing_gets_no_event(monkeypatch, plain):
+    async with serving(dev=False, access=AccessConfig(jwt_key=SECRET)) as served:
+        broker = served.gateway.node.broker
+        subscribe = broker.subscribe
+
+        async def subscribe_late(channels):
+            await served.gateway.disconnect(user="ann")
+            await served.gateway.publish("room", "secret")
+            return await subscribe(channels)
+
+        monkeypatch.setattr(broker, "subscribe", subscribe_late)
+        login = f"Authorization: Bearer {signed('room', sub='ann')}"
+        data = request(f"{STREAM}&tail=1", login, "Connection: close")
+        response = await served.ask(data, plain=plain, frames=99)
+    assert response.startswith(b"HTTP/1.1 200")
+    assert b"secret" not in response

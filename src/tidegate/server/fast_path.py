@@ -23,7 +23,7 @@ from starlette.datastructures import Headers
 from starlette.requests import Request
 
 from tidegate.gateway.access.access import AUTHORIZATION
-from tidegate.stream.requests import BODY, FIRST, REUSED
+from tidegate.stream.requests import BODY, FIRST, REFUSAL, REUSED
 from tidegate.stream.responses import INTERNAL, error_response
 
 if TYPE_CHECKING:
@@ -61,12 +61,14 @@ class PendingStream:
 
     Attributes:
         headers: the server's default headers and the CORS headers.
+        carried: scope entries for the fallback path.
     """
 
     response: EventStream
     scope: Scope
     headers: list[tuple[bytes, bytes]]
     opened: Opened | None
+    carried: dict[str, Any]
 
     async def open(self) -> bool:
         """Wait for the subscription. Return false, without side effects, if it is refused."""
@@ -74,6 +76,8 @@ class PendingStream:
             self.opened = await self.response.open_later(self.scope)
         except Exception:  # noqa: BLE001 - the fallback path raises and logs it
             _log.debug("the fast path failed to open a stream", exc_info=True)
+        if REFUSAL in self.scope:
+            self.carried[REFUSAL] = self.scope.pop(REFUSAL)
         return self.opened is not None
 
     def write_to(self, taken: DetachedSocket) -> None:
@@ -211,7 +215,7 @@ class FastPath:
             return None
         scope["client"], scope["server"], scope["state"] = client, server, dict(state)
         try:
-            stream = self._begin(scope, default_headers)
+            stream = self._begin(scope, default_headers, carried)
         except Exception:  # noqa: BLE001 - the fallback path raises and logs it
             _log.debug("the fast path failed to open a stream", exc_info=True)
             return None
@@ -224,7 +228,7 @@ class FastPath:
         return None
 
     def _begin(
-        self, scope: Scope, default_headers: Sequence[tuple[bytes, bytes]]
+        self, scope: Scope, default_headers: Sequence[tuple[bytes, bytes]], carried: dict[str, Any]
     ) -> PendingStream | None:
         make = self._streams.get(scope["path"])
         if make is None or self._guard.refusal(scope) is not None:
@@ -234,7 +238,8 @@ class FastPath:
             return None
         # This can fail, so compute it before subscribing.
         headers = [*default_headers, *self._allowed(scope)]
-        return PendingStream(response, scope, headers, response.open_now(scope, stay_admitted=True))
+        opened = response.open_now(scope, stay_admitted=True)
+        return PendingStream(response, scope, headers, opened, carried)
 
     def is_call(self, data: bytes) -> bool:
         """Cheaply check whether the bytes look like a publish request."""

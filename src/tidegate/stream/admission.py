@@ -19,6 +19,9 @@ class AdmissionSlot(Protocol):
     """One stream's slot within a server's stream limits.
 
     Methods run on the event loop, must be fast and may raise only the documented errors.
+
+    A slot may also have the attribute ``is_withdrawn``. It is read when the stream has subscribed,
+    which can be seconds after `take`. If it is true, the stream ends without an event.
     """
 
     def take(self) -> None:
@@ -34,3 +37,8 @@ class AdmissionSlot(Protocol):
 
     def ended(self) -> None:
         """Release the slot. Called once per successful `take`, even if the stream never opened."""
+
+
+def is_withdrawn(slot: AdmissionSlot | None) -> bool:
+    """Read a slot's optional attribute of this name."""
+    return getattr(slot, "is_withdrawn", False) is True

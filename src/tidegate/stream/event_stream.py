@@ -17,6 +17,7 @@ from starlette.responses import Response
 
 from tidegate.channel import Channel
 from tidegate.sse.raw import Format, parse_format
+from tidegate.stream.admission import is_withdrawn
 from tidegate.stream.asgi_writer import AsgiWriter
 from tidegate.stream.cursor import (
     Cursor,
@@ -33,7 +34,7 @@ from tidegate.stream.engine import Engine, SharedFeed, engine_of_loop
 from tidegate.stream.frames import HEARTBEAT, jittered, retry_bytes, token_expired_bytes
 from tidegate.stream.opening import ChannelOpener, OpeningDenied, OpeningRefused, WireOpener
 from tidegate.stream.options import intern_options
-from tidegate.stream.requests import raw_header
+from tidegate.stream.requests import REFUSAL, raw_header
 from tidegate.stream.responses import SSE_HEADERS, RefusalForm, deny, refuse
 from tidegate.stream.transport import transport_of
 
@@ -264,7 +265,7 @@ class EventStream(Response):
             return False
         try:
             # Subscribe only now, so that an unsent response holds no subscription.
-            opened = await self._opener.open()
+            opened = await self._open(scope)
         except OpeningRefused as refused:
             await self._refuse(scope, refused.kind, refused.error)(scope, receive, send)
             return False
@@ -305,6 +306,21 @@ class EventStream(Response):
         )
         return False
 
+    async def _open(self, scope: Scope) -> Opened:
+        """Subscribe the client, but give it no event if it loses its access during the wait."""
+        if REFUSAL in scope:
+            raise scope.pop(REFUSAL)
+        had_expired = self._has_expired()
+        opened = await self._opener.open()
+        if is_withdrawn(self._slot) or self._has_expired() != had_expired:
+            # A graceful close would first write the backlog, which may have later events.
+            end = opened.end or opened.abort
+            end()
+        return opened
+
+    def _has_expired(self) -> bool:
+        return self._expires is not None and self._expires <= self._clock()
+
     def open_now(self, scope: Scope, *, stay_admitted: bool = False) -> Opened | None:
         """Admit and subscribe the client synchronously, for a server that bypasses ASGI.
 
@@ -326,15 +342,20 @@ class EventStream(Response):
         return opened
 
     async def open_later(self, scope: Scope) -> Opened | None:
-        """Like `open_now`, but wait for the source. Return ``None`` if the client is refused."""
+        """Like `open_now`, but wait for the source. Return ``None`` if the client is refused.
+
+        The source's refusal is left in ``scope``; see `REFUSAL`.
+        """
         admitted = self._admitted
         self._admitted = False
         if not (admitted or self._admit(scope)):
             return None
         opened = None
         try:
-            opened = await self._opener.open()
-        except (OpeningRefused, OpeningDenied):
+            opened = await self._open(scope)
+        except OpeningRefused as refused:
+            scope[REFUSAL] = refused
+        except OpeningDenied:
             pass
         finally:
             self._settle(opened)

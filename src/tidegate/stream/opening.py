@@ -10,7 +10,7 @@ from tidegate.stream.cursor import is_epoch
 from tidegate.stream.feed import ChannelFeed
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from tidegate.channel import Channel
     from tidegate.channel.frames import StreamErrorKind
@@ -60,6 +60,7 @@ class Opened:
         group: a group to join instead of reading `feed`. Valid only until the next ``await``.
         first: the stream's own opening frames, used with `group`.
         retry: start the stream with a ``retry:`` frame, which some clients cannot parse.
+        end: ends the stream before its first event, but leaves the client a cursor.
     """
 
     feed: WireFeed | None = None
@@ -68,6 +69,7 @@ class Opened:
     group: SocketGroup | None = None
     first: Sequence[bytes] = ()
     retry: bool = True
+    end: Callable[[], None] | None = None
 
     def abort(self) -> None:
         """Release a subscription that was never streamed."""

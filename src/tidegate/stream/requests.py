@@ -29,6 +29,10 @@ GRANT: Final = "tidegate.grant"
 RECHECK: Final = "tidegate.recheck"
 """Optional scope key for a callable that raises if the credentials are no longer valid."""
 
+REFUSAL: Final = "tidegate.refusal"
+"""Optional scope key for the `OpeningRefused` of the server's fast path. That attempt may have
+waited for the broker, so the fallback path sends its refusal and does not wait again."""
+
 REUSED: Final = "tidegate.reused"
 """Marks a scope that also serves its connection's next requests, if they have the same headers."""
 

@@ -7,6 +7,7 @@ import pytest
 
 from tests.gateway.support import HeldBroker, Namespace, Reader, hub, simulated, unavailable
 from tests.stream.driver import Exchange
+from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.node import joins
 from tidegate.gateway.streams.source import StreamSubscription
@@ -139,21 +140,22 @@ async def test_failing_channels_do_not_block_the_others():
 
 
 async def test_stalled_subscribe_does_not_stop_the_queue():
-    async with wave(30) as (h, streams):
+    async with wave(10 * SLOTS) as (h, _):
         h.broker.gates["subscribe"] = asyncio.Event()
         await asyncio.sleep(0.01)
         h.broker.gates.clear()  # the first call stays stalled
+        streams = await start_wave(h, 30, "later")
         await asyncio.sleep(5)
-        assert list_joined(streams) == streams[SLOTS:]
+        assert list_joined(streams) == streams
 
 
 async def test_short_outage_does_not_refuse_the_whole_queue():
     async with wave(50) as (h, streams):
-        h.broker.failures["subscribe"] = unavailable()
-        await asyncio.sleep(0.5)
+        h.broker.failures["history"] = unavailable()
+        await asyncio.sleep(1.5)
         h.broker.failures.clear()
-        await asyncio.sleep(7)
-        assert len(list_joined(streams)) >= 50 - 2 * SLOTS
+        await asyncio.sleep(9)
+        assert list_joined(streams) == streams
 
 
 async def test_urgent_joins_and_polls_bypass_the_queue():
@@ -207,8 +209,10 @@ async def test_queued_joins_of_one_channel_share_its_read():
 async def test_channels_of_a_stream_are_admitted_together():
     async with wave(20) as (h, _):
         names = [f"room-{number}" for number in range(3 * SLOTS)]
-        await h.joined(*names, tail=1)
-        assert ("subscribe", names) in h.broker.calls
+        stream = h.stream(*names, tail=1)
+        await eventually(lambda: not stream.is_queued)
+        assert len(h.node.joins) == 0
+        await stream.joined(len(names) / RATE + 1)
 
 
 async def test_queued_joins_count_towards_the_subscriber_limit():
@@ -236,8 +240,8 @@ async def test_join_that_closes_before_its_read_frees_its_slot():
         names = [f"room-{number}" for number in range(SLOTS)]
         await h.joined(*names)
         h.stream(*names, tail=1).abort()
-        await h.stream("next").joined(0.01)
-        assert h.broker.count("history") == 0
+        await h.stream("next", tail=1).joined(1.5 / RATE)
+        assert h.broker.count("history") == 1
 
 
 async def test_join_that_closes_during_an_unsubscribe_frees_its_slot():
@@ -248,7 +252,7 @@ async def test_join_that_closes_during_an_unsubscribe_frees_its_slot():
         await asyncio.sleep(3)
         h.stream(*names).abort()
         gate.set()
-        await h.stream("next").joined(0.01)
+        await h.stream("next", tail=1).joined(1.5 / RATE)
         assert h.node.statistics().channels == 1
 
 
@@ -262,7 +266,8 @@ async def test_standby_ends_queued_joins():
 async def test_queued_client_gets_its_head_and_heartbeats_until_a_drain():
     async with wave(30 * RATE) as (h, _):
         drain = Drain()
-        source = StreamSubscription(h.node, StreamRequest(channels=("late",)), drain=drain)
+        request = StreamRequest(channels=("late",), cursor=await miss_events(h, "late"))
+        source = StreamSubscription(h.node, request, drain=drain)
         exchange = Exchange()
         task = exchange.start(EventStream(source, exchange.request, heartbeat=5))
         await asyncio.sleep(1.1)
@@ -307,10 +312,10 @@ async def test_new_join_does_not_take_a_slot_that_was_just_freed():
     async with wave(30) as (h, streams):
         late = []
         loop = asyncio.get_running_loop()
-        streams[0].on_ready = lambda: loop.call_soon(lambda: late.append(h.stream("late")))
+        streams[0].on_ready = lambda: loop.call_soon(lambda: late.append(h.stream("late", tail=1)))
         await asyncio.sleep(1)
         streams[0].on_ready = None
-        assert late[0].undecided
+        assert late[0].is_queued
 
 
 async def test_join_shares_a_call_in_progress_without_queueing():
@@ -325,9 +330,9 @@ async def test_urgent_joins_take_no_slots():
     async with wave(0) as (h, _):
         for number in range(5 * SLOTS):
             await resume(h, f"run-{number}", urgent=True)
-        stream = h.stream("next")
+        stream = h.stream("next", tail=1)
         await asyncio.sleep(0.01)
-        assert list_joined([stream])
+        assert not stream.is_queued
 
 
 async def test_snapshot_callback_holds_no_slot():
@@ -340,7 +345,7 @@ async def test_snapshot_callback_holds_no_slot():
         assert all(Reader(stream).take().resyncs for stream in streams)
 
 
-async def test_slot_stays_in_use_through_two_slow_calls():
+async def test_slot_stays_in_use_after_its_join_has_failed():
     async with wave(SLOTS) as (h, _):
         gate = h.broker.gates["subscribe"] = asyncio.Event()
         h.broker.gates["history"] = asyncio.Event()
@@ -350,3 +355,17 @@ async def test_slot_stays_in_use_through_two_slow_calls():
         await resume(h, "late")
         await asyncio.sleep(2.99)
         assert h.broker.count("history") == SLOTS
+
+
+async def test_queued_streams_subscribe_at_once_in_one_call():
+    async with wave(100) as (h, streams):
+        await asyncio.sleep(0.01)
+        assert all(stream.is_subscribed for stream in streams)
+        assert h.broker.count("subscribe") == 1
+
+
+async def test_stream_that_has_missed_nothing_does_not_wait_for_the_queue():
+    async with wave(100) as (h, _):
+        (newest,) = await h.publish("room", 1)
+        await h.stream("room", cursor=await h.cursor("room", newest)).joined(0.01)
+        await h.stream("other").joined(0.01)

@@ -123,19 +123,19 @@ async def test_headers_wait_for_the_broker():
         assert wire.exchange.headers["last-event-id"] == opened.id
 
 
-async def test_headers_are_sent_after_broker_timeout(monkeypatch):
+async def test_headers_do_not_wait_for_a_slow_read(monkeypatch):
     monkeypatch.setattr("tidegate.gateway.streams.source._HEAD_SECONDS", 0.01)
     broker = HeldBroker()
-    gate = broker.gates["subscribe"] = asyncio.Event()
-    async with hub(broker=broker) as h, Wire(h, "a") as wire:
+    gate = broker.gates["history"] = asyncio.Event()
+    async with hub(broker=broker) as h, Wire(h, "a", request={"tail": 1}) as wire:
         await eventually(lambda: len(wire.exchange.sent) > 1)
         assert wire.exchange.status == 200
         assert "last-event-id" not in wire.exchange.headers
         assert wire.types == []
         gate.set()
-        await wire.until("stream_open")
+        await wire.until("stream_open", "replay_complete")
         await h.publish("a", 1)
-        await wire.until("stream_open", "m")
+        await wire.until("stream_open", "replay_complete", "m")
 
 
 async def test_response_sets_max_queued():
@@ -183,11 +183,10 @@ async def test_unavailable_broker_is_a_retryable_error(accept, status):
 async def test_broker_failure_after_headers_ends_stream(monkeypatch):
     monkeypatch.setattr("tidegate.gateway.streams.source._HEAD_SECONDS", 0.01)
     broker = HeldBroker()
-    gate = broker.gates["subscribe"] = asyncio.Event()
-    broker.failures["subscribe"] = unavailable()
-    async with hub(broker=broker) as h, Wire(h, "a") as wire:
+    broker.gates["history"] = asyncio.Event()
+    async with hub(broker=broker) as h, Wire(h, "a", request={"tail": 1}) as wire:
         await eventually(lambda: len(wire.exchange.sent) > 1)
-        gate.set()
+        h.node.stand_by("another gateway has the outbox")
         await wire.done()
         (error,) = wire.events
         assert error.type == "stream_error"

@@ -436,7 +436,7 @@ class Coordinator(Sleeper):
                 return Reply(stats=stats)
             case Disconnect():
                 if request.user is not None:
-                    return Reply(await streams.disconnect(streams.of_user(request.user)))
+                    return Reply(await streams.disconnect_user(request.user))
                 found = streams.get(request.stream_id or "")
                 return Reply(await streams.disconnect([found] if found else []))
             case Revoke():

@@ -132,7 +132,6 @@ class Hub:
             return
         for name, channel in batch.items():
             channel.ready(heads[name])
-            self._host.joins.on_response(channel)
             if not channel.followers:
                 self.vacated(channel)
 
@@ -143,7 +142,6 @@ class Hub:
         for channel in batch.values():
             channel.abandon()
             channel.failed(error)
-            self._host.joins.on_failure(channel)
             self._vacated.pop(channel, None)
         # The subscribe may have partly succeeded.
         self._host.start_task(partial(self._roll_back_subscribe, list(batch)), "unsubscribe")
@@ -193,6 +191,6 @@ class Hub:
                 del self._channels[channel.name]
                 self._vacated.pop(channel, None)
                 channel.abandon()
-                self._host.joins.release(channel)  # a stream may have come and gone meanwhile
+                self._host.joins.release(channel)  # its cancelled reader cannot
             else:
                 self.vacated(channel)

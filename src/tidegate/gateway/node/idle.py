@@ -94,6 +94,9 @@ class IdleChannels:
         overdue = now - channel.verified - _IDLE_SECONDS
         if overdue < 0 or channel.phase is not Phase.READY:
             return False
+        followers = channel.followers
+        if followers and all(follower.subscription.is_queued for follower in followers):
+            return False  # no stream could receive a missed event yet, and a check slows the queue
         # The jitter spreads the polls of channels that became quiet together.
         return overdue >= _JITTER_SECONDS * self._rng()
 

@@ -1,12 +1,16 @@
-"""Bounds the joins that use the broker at once, and enforces the deadlines of all joins.
+"""Bounds the joins that read history at once, and enforces the deadlines of all joins.
 
-When a node is lost, its clients reconnect together. If all their joins shared the broker, most
-would time out half done. So a channel needs a slot for its subscribe and its first reads, and joins
-wait for slots in order of arrival.
+When a node is lost, its clients reconnect together. If all their reads shared the broker, most
+would time out half done. So a channel needs a slot for its first reads. A join has these steps:
 
-A queued stream has already joined its channels, and counts towards their limits. Only its broker
-calls are held back: it starts no subscribe and no history read. A call that another stream starts
-on the same channel serves it too, so it may leave the queue early.
+subscribing
+    Every stream subscribes at once, because the node must see each event and reauthorization that
+    follows the response's head. Subscribes are batched, and need no slot.
+waiting
+    If it needs history and no slot is free, it waits behind the streams that subscribed earlier.
+    It counts towards its channels' limits. Another stream's read may serve it meanwhile.
+reading
+    It has a slot for each channel that needs a read, or shares that channel's slot.
 
 A slot is in use until the broker has responded to the follower that took it. A snapshot does not
 count, and neither do later pages, which depend on how fast the client reads.
@@ -20,11 +24,10 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.node.reader import CALL_SECONDS
-from tidegate.gateway.node.ring import Phase
 from tidegate.gateway.subscription.follower import PendingRead
 from tidegate.stream.engine import engine_of_loop
 from tidegate.stream.opening import OpeningRefused
@@ -46,16 +49,17 @@ MAX_JOINS: Final = 128
 MAX_WAIT: Final = 39.0
 """The seconds after which a queued join fails. The node checks each second, so none exceeds 40."""
 
-_STALLED_SECONDS: Final = 1.0
-
 _SILENT: Final = "the broker did not respond in time"
 _OVERLOADED: Final = "too many clients are connecting to this node; retry later"
 _DRAINING: Final = "the server is shutting down; retry later"
 
 
-class _Join(NamedTuple):
+@dataclass(slots=True)
+class _Join:
     arrived_at: float
     timeout: float
+    queue_timeout: float
+    """Replaces ``timeout`` if the stream has to wait for slots."""
     drain: Drain | None
 
 
@@ -80,42 +84,51 @@ class JoinQueue:
         self._joining: dict[Subscription, _Join] = {}
         self._waiting: OrderedDict[Subscription, _Join] = OrderedDict()
         self._slots: dict[ChannelRing, _Slot] = {}  # those in use
-        self._spare = 0  # further slots while a subscribe is stalled; see `_count_spare_slots`
         # When the broker last completed a slot's work, and how long that slot was in use.
         self._answered_at = -math.inf
         self._slot_seconds = 0.0
         self.queued = False  # it is in the engine's queue; the engine sets and clears this
 
-    @property
-    def is_full(self) -> bool:
-        """Whether a new join that needs a slot has to wait."""
-        return bool(self._waiting) or len(self._slots) >= MAX_JOINS + self._spare
+    def __len__(self) -> int:
+        """Count the streams that wait for slots. Thread-safe."""
+        return len(self._waiting)
 
-    def add(
-        self, stream: Subscription, *, urgent: bool, timeout: float, drain: Drain | None
-    ) -> None:
-        """Start or queue a stream that has joined its channels; see `Node.subscribe`."""
+    def add(self, stream: Subscription, *, timeout: float, drain: Drain | None) -> None:
+        """Subscribe a stream that has joined its channels; see `Node.subscribe`."""
         if not stream.undecided:
+            self.start(stream)
             return
-        now = self._monotonic()
-        if stream.is_queued and self._list_missing_slots(stream):
-            self._joining[stream] = self._waiting[stream] = _Join(now, timeout, drain)
-            return
-        self._joining[stream] = _Join(now, CALL_SECONDS, drain)
-        if not urgent:
-            self._take_slots(stream, now)
-        self.start(stream)
+        self._joining[stream] = _Join(self._monotonic(), CALL_SECONDS, timeout, drain)
+        if not stream.is_subscribed:
+            self.subscribe(stream)
+        elif stream.is_queued:
+            self.admit(stream)
+
+    def subscribe(self, stream: Subscription) -> None:
+        """Subscribe to those of a stream's channels that the node does not receive yet."""
+        for follower in stream.followers:
+            self._hub.subscribe(cast("LocalChannel", follower.channel))
+
+    def admit(self, stream: Subscription) -> None:
+        """Start the reads of a stream that has subscribed, or make it wait for slots."""
+        join = self._joining.get(stream)
+        if join is None:
+            return  # its channels were all subscribed, and `add` follows
+        is_full = self._waiting or len(self._slots) >= MAX_JOINS
+        if is_full and self._list_missing_slots(stream):
+            join.timeout = join.queue_timeout
+            self._waiting[stream] = join
+        else:
+            self._take_slots(stream, self._monotonic())
+            self.start(stream)
 
     def start(self, stream: Subscription) -> None:
-        """Start a stream's broker calls, whether or not it has slots."""
+        """Start a stream's reads, whether or not it has slots."""
         self._waiting.pop(stream, None)
         stream.is_queued = False
         for follower in stream.followers:
-            channel = cast("LocalChannel", follower.channel)
-            if channel.phase is not Phase.READY:
-                self._hub.subscribe(channel)
-            elif follower.pending_read is not None:
-                channel.wait(follower)
+            if follower.pending_read is not None:
+                follower.channel.wait(follower)
 
     def remove(self, stream: Subscription) -> None:
         """Forget a closed stream. Its slots stay in use, because the broker still works on them."""
@@ -128,7 +141,7 @@ class JoinQueue:
         missing: dict[ChannelRing, ChannelFollower] = {}
         for follower in stream.followers:
             channel = cast("LocalChannel", follower.channel)
-            if channel not in self._slots and _needs_broker(channel, follower):
+            if channel not in self._slots and _needs_slot(follower):
                 missing[channel] = follower
         return missing
 
@@ -138,12 +151,12 @@ class JoinQueue:
             self._slots[channel] = _Slot(follower, now, now + CALL_SECONDS)
 
     def on_response(self, channel: ChannelRing) -> None:
-        """Note that a subscribe or read has succeeded, and its followers have the result."""
+        """Note that a read has succeeded, and its followers have the result."""
         slot = self._slots.get(channel)
         if slot is None:
             return
         now = self._monotonic()
-        if _needs_broker(channel, slot.follower):
+        if _needs_slot(slot.follower):
             slot.expires_at = now + CALL_SECONDS
             return
         self._answered_at = now
@@ -166,7 +179,7 @@ class JoinQueue:
     def work(self, _until: float) -> bool:
         """Admit the oldest joins, now that the engine has written the earlier replays."""
         now = self._monotonic()
-        while self._waiting and len(self._slots) < MAX_JOINS + self._spare:
+        while self._waiting and len(self._slots) < MAX_JOINS:
             stream, join = self._waiting.popitem(last=False)
             # Under a lasting overload, the oldest join is always close to its deadline. Starting
             # such joins would keep the broker busy without completing any.
@@ -184,38 +197,24 @@ class JoinQueue:
     # -- deadlines -------------------------------------------------------------------------
 
     def expire(self) -> None:
-        """Fail overdue joins, refuse queued joins at a drain, and free failed slots."""
+        """Fail overdue joins, refuse waiting joins at a drain, and free failed slots."""
         now = self._monotonic()
         for stream, join in list(self._joining.items()):
-            if not stream.undecided:
+            is_waiting = stream.is_queued or not stream.is_subscribed
+            # A stream with an invalid cursor knows its start, although its read is still queued.
+            if not (stream.undecided or is_waiting):
                 self.remove(stream)
-            elif stream.is_queued and join.drain is not None and join.drain.draining:
+            elif is_waiting and join.drain is not None and join.drain.draining:
                 stream.refuse(OpeningRefused("draining", _DRAINING))
             elif now >= max(join.arrived_at, self._answered_at) + CALL_SECONDS:
                 stream.fail_join(BrokerUnavailable(_SILENT))
             elif now >= join.arrived_at + join.timeout:
-                stream.fail_join(BrokerUnavailable(_OVERLOADED if stream.is_queued else _SILENT))
+                cause = _OVERLOADED if stream in self._waiting else _SILENT
+                stream.fail_join(BrokerUnavailable(cause))
         for channel, slot in list(self._slots.items()):
             if now >= slot.expires_at:
                 self.release(channel)
-        self._spare = self._count_spare_slots(now)
-        if self._spare:
-            engine_of_loop().enqueue(self)
-
-    def _count_spare_slots(self, now: float) -> int:
-        """Replace some of the slots whose subscribe is stalled.
-
-        One call can cover every slot, and waits for its slowest channel, as for a locked row.
-        That channel would otherwise stop the whole queue.
-        """
-        stalled = 0
-        for channel, slot in self._slots.items():
-            if channel.phase is Phase.SUBSCRIBING and now >= slot.taken_at + _STALLED_SECONDS:
-                stalled += 1
-        return min(stalled, MAX_JOINS // 2)
 
 
-def _needs_broker(channel: ChannelRing, follower: ChannelFollower) -> bool:
-    if channel.phase is not Phase.READY:
-        return True
+def _needs_slot(follower: ChannelFollower) -> bool:
     return follower.pending_read not in (None, PendingRead.SNAPSHOT)

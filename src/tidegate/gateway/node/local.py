@@ -216,6 +216,10 @@ class LocalChannel(ChannelRing):
         if self.phase is Phase.READY:
             self._get_reader().start()
 
+    def read_now(self) -> None:
+        """Serve the pending reads, even if their streams are all in the `JoinQueue`."""
+        self._get_reader().start()
+
     def wait(self, follower: ChannelFollower) -> None:
         """Queue a follower's pending read."""
         self._get_reader().wait(follower)

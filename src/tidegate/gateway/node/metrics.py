@@ -33,6 +33,7 @@ class GatewayMetrics:
             "streams": now.streams,
             "channels": now.channels,
             "subscriptions": now.subscriptions,
+            "queued_streams": len(self._node.joins),
             "publications": now.publications,
             "deliveries": self._node.counts.deliveries.events,
             "delivery_seconds": self._node.counts.deliveries.seconds,

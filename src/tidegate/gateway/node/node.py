@@ -351,7 +351,7 @@ class Node:
             request: the channels and options.
             urgent: bypass the `JoinQueue`, as a poll always does.
             timeout: the seconds after which a join that had to queue fails.
-            drain: refuses the join while it is queued.
+            drain: refuses the join while it is queued or subscribing.
 
         Raises:
             RuntimeError: the node has been stopped.
@@ -385,11 +385,10 @@ class Node:
         honoured = cursor is not None and with_slot == len(followers) == cursor.count
         self._streams[stream] = None
         stream.begin(followers, honoured=honoured)
-        urgent = urgent or request.replay_only
-        stream.is_queued = self.joins.is_full and not urgent
+        stream.is_queued = not (urgent or request.replay_only)
         for follower in followers:
             follower.channel.join(follower)
-        self.joins.add(stream, urgent=urgent, timeout=timeout, drain=drain)
+        self.joins.add(stream, timeout=timeout, drain=drain)
         return stream
 
     def _admit_channel(self, name: str, stream: Subscription) -> LocalChannel | None:
@@ -461,8 +460,12 @@ class Node:
         clone.begin(followers, honoured=True)
         for follower in followers:
             follower.channel.join(follower)
-        self.joins.start(clone)
+        self.joins.subscribe(clone)
         return clone
+
+    def admit(self, stream: Subscription) -> None:
+        """Start or queue the reads of a stream that has subscribed to all its channels."""
+        self.joins.admit(stream)
 
     def dequeue(self, stream: Subscription) -> None:
         """Stop holding back the reads of a queued stream that has joined without a slot."""

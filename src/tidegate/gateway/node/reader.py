@@ -44,13 +44,13 @@ reconnects would block the event loop for seconds."""
 
 
 class JoinSlots(Protocol):
-    """The part of `JoinQueue` that learns how a channel's broker calls end."""
+    """The part of `JoinQueue` that learns how a channel's reads end."""
 
     def on_response(self, channel: ChannelRing) -> None:
-        """Note that a subscribe or read has succeeded."""
+        """Note that a read has succeeded."""
 
     def on_failure(self, channel: ChannelRing) -> None:
-        """Note that a subscribe or read has failed."""
+        """Note that a read has failed."""
 
     def release(self, channel: ChannelRing) -> None:
         """Note that the channel makes no further call."""
@@ -306,8 +306,7 @@ class ChannelReader:
             if received or (was_stale and has_advanced):
                 self._host.counts.gaps_healed += 1
         elif gap == "ring_evicted":
-            # The missing events have expired. The ring skips to the broker's head.
-            ring.resync(gap, page.head)
+            ring.skip_to_head(page, received)
         else:
             # The history was replaced or rolled back, so its events are new to the streams.
             divergence = self._find_divergence(page, received)
@@ -386,6 +385,9 @@ class ChannelReader:
             return
         frames = ring.build_page_frames(page)
         ring.append_newer(page, frames)
+        ring.reauthorize_readers(page)
+        if frames:
+            self._end_if_unseen([*plan.lagging, *plan.beginners], page.epoch, frames[0].prev)
         is_current = page.epoch == ring.chain.epoch and generation == ring.chain.generation
         if is_current and len(ring.followers) > 1:
             if not ring.has_pages:
@@ -434,21 +436,52 @@ class ChannelReader:
         Beyond the first page, only positions are kept, as starting points.
         """
         waiting = self._list_waiting(PendingRead.TAIL)
-        count = max(follower.count for follower in waiting)
-        page = await self._fetch_page(limit=count, newest_first=True)
+        count = max(follower.count_tail(()) for follower in waiting)
+        page = await self._fetch_page(limit=min(count, READ_LIMIT), newest_first=True)
+        self._ring.reauthorize_readers(page)
         prevs = [publication.prev for publication in page.publications]
         last = page
-        while len(prevs) < count and not last.complete and last.publications:
+        while last.publications and not last.complete:
+            missing = self._count_missing(waiting, page.epoch, prevs)
+            if missing <= 0:
+                break
             await self._pause(READ_PAUSE)
             oldest = last.publications[-1].position
-            last = await self._fetch_page(after=oldest, limit=count - len(prevs), newest_first=True)
+            # The count may be only a lower bound, so each read at least doubles what is known.
+            limit = min(max(missing, len(prevs)), READ_LIMIT)
+            last = await self._fetch_page(after=oldest, limit=limit, newest_first=True)
+            self._ring.reauthorize_readers(last)
             if last.epoch != page.epoch:
                 break
             prevs += [publication.prev for publication in last.publications]
+        if prevs:
+            self._end_if_unseen(waiting, page.epoch, prevs[-1])
         frames = self._ring.build_page_frames(page)[::-1]
         for follower in waiting:
             if follower.pending_read is PendingRead.TAIL:
                 follower.on_tail(page, frames, prevs)
+
+    def _end_if_unseen(self, followers: Iterable[ChannelFollower], epoch: str, before: str) -> None:
+        """End clients' streams if a read has skipped from the ring's head to ``before``.
+
+        The events in between have expired, and their notifications have yet to arrive. One of them
+        may be a mark, which the events of this read must not overtake.
+        """
+        chain = self._ring.chain
+        if epoch == chain.epoch and before > chain.head:
+            for follower in followers:
+                follower.subscription.reauthorize()
+
+    def _count_missing(
+        self, waiting: Sequence[ChannelFollower], epoch: str, prevs: Sequence[str]
+    ) -> int:
+        """Return at least how many older events a tail read still needs."""
+        missing = max(follower.count_tail(prevs) for follower in waiting) - len(prevs)
+        has_client = any(follower.subscription.has_client for follower in waiting)
+        if has_client and self._ring.lags_behind(epoch, prevs[-1]):
+            # Neither the ring nor this read has seen the event before the oldest. It may be a mark.
+            return max(missing, 1)
+        return missing
 
     # -- snapshots -------------------------------------------------------------------------
 

@@ -61,7 +61,7 @@ class Phase(enum.Enum):
     """The state of a channel's broker subscription."""
 
     NEW = "new"
-    """Not subscribed yet, because its streams wait in the `JoinQueue`."""
+    """Not subscribed yet."""
 
     SUBSCRIBING = "subscribing"
     READY = "ready"
@@ -310,6 +310,28 @@ class ChannelRing:
                 if frame.prev == self.chain.head:
                     self._ingest_frame(frame)
 
+    def lags_behind(self, epoch: str, position: str) -> bool:
+        """Return whether the broker has a position that this ring has yet to reach."""
+        chain = self.chain
+        return epoch != chain.epoch or (position > chain.base and not chain.holds(position))
+
+    def reauthorize_readers(self, page: HistoryPage) -> None:
+        """End the streams that read history, if a page has a mark that the ring has not seen.
+
+        The mark's notification is late or lost then. Live streams get no later event before it
+        arrives, but the page would give later events to the other streams.
+        """
+        if not self.lags_behind(page.epoch, page.head.position):
+            return
+        for event in page.publications:
+            if reauthorizes(event) and self.lags_behind(page.epoch, event.position):
+                self.needs_refresh = True
+                self.reauthorized_at = self.monotonic()
+                for follower in tuple(self._followers):
+                    if not follower.live:
+                        follower.subscription.reauthorize()
+                return
+
     # -- losses ----------------------------------------------------------------------------
 
     def restart(self, head: Head) -> None:
@@ -339,6 +361,19 @@ class ChannelRing:
             self.switch_all_to_pull()
         for publication in new_events:
             self.ingest(publication)
+
+    def skip_to_head(self, page: HistoryPage, received: Sequence[Publication]) -> None:
+        """Report that the events before a page have expired, and continue at the broker's head.
+
+        ``received`` has the messages that did not link before the page was read.
+        """
+        known = *page.publications, *received, *self.unlinked
+        skipped = [event for event in known if event.position > self.chain.head]
+        # The events after an incomplete page are skipped too, although nobody has seen them.
+        may_have_mark = not page.complete or any(map(reauthorizes, skipped))
+        self.resync("ring_evicted", page.head)
+        if may_have_mark:
+            self._reauthorize()
 
     def _reauthorize(self) -> None:
         """End the clients' streams. One that is behind receives the event when it resumes."""

@@ -65,6 +65,11 @@ class OpenStream:
         """The stream's id; empty while it is not open."""
         return "" if self.stream is None else self.stream.name
 
+    @property
+    def is_withdrawn(self) -> bool:
+        """See `AdmissionSlot`."""
+        return self._streams.is_withdrawn(self)
+
     def take(self) -> None:
         """See `StreamPlace.take`."""
         self._streams.admit(self)
@@ -123,6 +128,8 @@ class StreamRegistry:
         self._rng = rng
         self._streams: dict[str, OpenStream] = {}
         self._dashboards = 0  # how many of them have `DASHBOARD_CHANNELS`
+        # Those between `admit` and `add`, and whether their user was disconnected meanwhile.
+        self._opening: dict[OpenStream, bool] = {}
         self._closing: list[_ClosingBatch] = []
         self.on_change: Callable[[OpenStream, bool], None] | None = None
         self.user_limit_reached: Callable[[str], bool] | None = None
@@ -149,21 +156,31 @@ class StreamRegistry:
         )
         if reached is not None:
             raise OpeningRefused(reached.kind, reached.error)
+        self._opening[stream] = False
+
+    def is_withdrawn(self, stream: OpenStream) -> bool:
+        """Return whether an opening stream was disconnected or revoked since its admission."""
+        is_disconnected = self._opening.get(stream, False)
+        return is_disconnected or self._revocations.covers(stream.token_id, stream.user)
 
     def add(self, stream: OpenStream) -> None:
         """Register a stream that has started."""
+        is_disconnected = self._opening.pop(stream, False)
         stream.since = self._clock()
         self._streams[stream.id] = stream
         if stream.channels == DASHBOARD_CHANNELS:
             self._dashboards += 1
         if self.on_change is not None:
             self.on_change(stream, True)
+        # If it has lost its access while it opened, defer the close until it is fully set up.
         if self._revocations.covers(stream.token_id, stream.user):
-            # Revoked while joining. Defer the close until the stream is fully set up.
-            asyncio.get_running_loop().call_soon(self._dismiss, stream)
+            asyncio.get_running_loop().call_soon(self._close, stream, self._revoked_frame)
+        elif is_disconnected:
+            asyncio.get_running_loop().call_soon(self._close, stream, self._reconnect_frame)
 
     def discard(self, stream: OpenStream) -> None:
         """Release a stream that has closed or failed to open."""
+        self._opening.pop(stream, None)
         began = stream.stream is not None
         if began:
             self._streams.pop(stream.id, None)
@@ -208,6 +225,13 @@ class StreamRegistry:
         """
         return await self._end(streams, self._reconnect_frame)
 
+    async def disconnect_user(self, user: str) -> int:
+        """Like `disconnect`, for a user's streams. Those that are opening get no event."""
+        for opening in self._opening:
+            if opening.user == user:
+                self._opening[opening] = True
+        return await self.disconnect(self.of_user(user))
+
     async def dismiss(self, streams: Iterable[OpenStream]) -> int:
         """Like `disconnect`, but notify the clients that their credentials are revoked."""
         return await self._end(streams, self._revoked_frame)
@@ -240,9 +264,9 @@ class StreamRegistry:
                     opened.stream.disconnect()
         return len(found)
 
-    def _dismiss(self, stream: OpenStream) -> None:
+    def _close(self, stream: OpenStream, last: Callable[[], bytes]) -> None:
         if stream.stream is not None:
-            stream.stream.close_gracefully(self._revoked_frame(), _CLOSE_SECONDS)
+            stream.stream.close_gracefully(last(), _CLOSE_SECONDS)
 
     def _reconnect_frame(self) -> bytes:
         return retry_bytes(jittered(0.8 * self._retry_ms, 1.2 * self._retry_ms, self._rng))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from copy import copy
 from typing import TYPE_CHECKING, Final
 
@@ -9,6 +10,7 @@ import msgspec
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.node.joins import MAX_WAIT
+from tidegate.gateway.node.reader import CALL_SECONDS
 from tidegate.gateway.subscription.follower import ReplayForecast
 from tidegate.gateway.subscription.iteration import GatewaySubscription
 from tidegate.gateway.subscription.subscription import Subscription, build_share_key
@@ -80,25 +82,24 @@ class StreamSubscription(GatewaySubscription):
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:
         """Open a stream for a client; see `tidegate.stream.WireSource`.
 
-        Waits at most 1 s for the channels. With a slower broker, the response starts anyway and the
-        outcome is reported in the stream.
+        Returns when the stream has joined. If that takes over 1 s, it returns as soon as the node
+        has subscribed to all channels, and the outcome is reported in the stream.
 
         Raises:
             OpeningDenied: all channels are denied.
-            OpeningRefused: the broker is unavailable, or all channels are full.
+            OpeningRefused: the broker is unavailable or has not subscribed within 10 s, or all
+                channels are full.
         """
         request = self._build_request(cursor, max_queued)
         stream = self._node.subscribe(request, timeout=self._join_timeout, drain=self._drain)
-        headers: Mapping[str, str] = {}
         try:
-            await stream.joined(_HEAD_SECONDS)
-            headers = build_start_headers(stream, request)
-        except TimeoutError:
-            if not self._node.available:
-                # Refuse, or the client would receive only heartbeats.
-                stream.abort()
-                raise OpeningRefused("broker_unavailable", "the broker is unavailable") from None
-            # Its stream_open follows when it has joined, or a stream_error.
+            with suppress(TimeoutError):
+                await stream.joined(_HEAD_SECONDS)
+            if stream.undecided:
+                if not self._node.available:
+                    # Refuse, or the client would receive only heartbeats.
+                    raise BrokerUnavailable("the broker is unavailable")  # noqa: TRY301
+                await self._prepare_early_head(stream)
         except BrokerUnavailable as error:
             stream.abort()
             raise OpeningRefused("broker_unavailable", str(error)) from error
@@ -108,7 +109,17 @@ class StreamSubscription(GatewaySubscription):
         except BaseException:
             stream.abort()
             raise
+        headers = {} if stream.undecided else build_start_headers(stream, request)
         return self._finish_opening(stream, headers)
+
+    async def _prepare_early_head(self, stream: Subscription) -> None:
+        """Wait until a stream that is slow to join can keep the promises of an open stream."""
+        try:
+            await stream.subscribed(CALL_SECONDS - _HEAD_SECONDS)
+        except TimeoutError:
+            raise BrokerUnavailable("the broker did not confirm the subscription in time") from None
+        if stream.undecided:  # its stream_open follows when it has joined, or a stream_error
+            stream.promise_events()
 
     def open_wire_now(self, cursor: str | None, *, max_queued: int | None) -> Opened | None:
         """Open a stream without waiting, or return ``None`` if that requires the broker."""
@@ -133,7 +144,7 @@ class StreamSubscription(GatewaySubscription):
         stream.has_client = True
         if stream.denied and (slot := self.place) is not None:
             slot.channels = tuple(name for name in slot.channels if name not in stream.denied)
-        return Opened(feed=stream, stream_id=stream.stream_id, headers=headers)
+        return Opened(feed=stream, stream_id=stream.stream_id, headers=headers, end=stream.end)
 
     def _join_group(
         self, channels: Sequence[LocalChannel], request: StreamRequest

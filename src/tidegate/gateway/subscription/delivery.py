@@ -7,7 +7,8 @@ pulled from. `take_entry` merges both into the sequence that the writer sends.
 A subscription passes through these states:
 
 joining
-    Some follower has not resolved its start (``undecided``). No frame is available.
+    Some follower has not resolved its start (``undecided``). No event is available. Once the node
+    has subscribed to all channels, the client may get its response head; see `promise_events`.
 joined
     All have. The next frame is ``stream_open``. If joining fails instead, it is ``refused``.
 open
@@ -44,6 +45,7 @@ from tidegate.gateway.wire.cursor import CursorWriter, encode_cursor
 from tidegate.gateway.wire.frames import (
     ControlFrame,
     EventFrame,
+    IdFrame,
     StreamOpening,
     client_evicted,
     slow_client_warning,
@@ -106,6 +108,9 @@ class BaseSubscriptionHost(Protocol):
     def share(self, streams: int) -> None:
         """Adjust the number of streams that share a subscription."""
 
+    def admit(self, stream: Any) -> None:
+        """Start or queue the reads of a stream that has subscribed to all its channels."""
+
     def dequeue(self, stream: Any) -> None:
         """Stop holding back the reads of a queued stream that has joined without a slot."""
 
@@ -125,7 +130,7 @@ class BaseSubscription(Generic[_Host]):
     It is the base class of `Subscription` rather than a member, so that a stream is one object.
 
     The writer takes frames while its socket has room, then waits for `on_ready`. Bound to the
-    node's event loop; only `joined` suspends.
+    node's event loop; only `subscribed` and `joined` suspend.
 
     Attributes:
         tags: the event filter.
@@ -135,7 +140,8 @@ class BaseSubscription(Generic[_Host]):
             must not raise or re-enter the subscription.
         evicted: the stream was too slow, as its last frame reports.
         has_client: it serves an HTTP client, which reconnects when the stream ends.
-        is_queued: it starts no broker call, because it waits in the node's `JoinQueue`.
+        has_early_head: the client saw the stream open before it had joined.
+        is_queued: it starts no history read until the node's `JoinQueue` admits it.
     """
 
     __slots__ = (
@@ -159,14 +165,17 @@ class BaseSubscription(Generic[_Host]):
         "_request_honoured",
         "_resumes",
         "_sharing",
+        "_subscribe_waiter",
         "_text",
         "_undecided",
+        "_unsubscribed",
         "_warned",
         "backlog",
         "carried",
         "denied",
         "evicted",
         "has_client",
+        "has_early_head",
         "is_queued",
         "on_ready",
         "raw",
@@ -191,6 +200,7 @@ class BaseSubscription(Generic[_Host]):
         self.on_ready: Callable[[], None] | None = None
         self.evicted = False
         self.has_client = quiet  # only the stream of a client is continued
+        self.has_early_head = quiet
         self.is_queued = False
         # In cursor order. Set by `begin`, emptied by `_leave`.
         self._followers: Sequence[ChannelFollower] = ()
@@ -199,6 +209,10 @@ class BaseSubscription(Generic[_Host]):
 
         # The request's cursor names exactly the stream's channels. Set by `begin`.
         self._request_honoured = True
+        # Followers whose channel has no broker subscription yet. Set by `begin`, counted down by
+        # `note_subscribed`. The future exists while `subscribed` waits for them.
+        self._unsubscribed = 0
+        self._subscribe_waiter: asyncio.Future[None] | None = None
         # Followers that have not resolved their start. Set by `begin`, counted down by `decided`.
         self._undecided = 0
         # Their resume outcomes, which `decided` moves to the metrics once all are known.
@@ -255,9 +269,56 @@ class BaseSubscription(Generic[_Host]):
         """
         self._followers = self._pulling = tuple(followers)
         self._request_honoured = honoured
-        self._undecided = len(self._followers)
+        self._undecided = self._unsubscribed = len(self._followers)
         if not self._followers:
             self._fail_join(StreamDenied(dict(self.denied)))
+
+    def note_subscribed(self) -> None:
+        """Note that the node receives the events of one follower's channel."""
+        self._unsubscribed -= 1
+        if self._unsubscribed:
+            return
+        if self.is_queued:
+            self._node.admit(self)
+        if self._subscribe_waiter is not None:
+            _release(self._subscribe_waiter)
+
+    @property
+    def is_subscribed(self) -> bool:
+        """Whether the node receives the events of all its channels."""
+        return not self._unsubscribed
+
+    async def subscribed(self, seconds: float) -> None:
+        """Wait until `is_subscribed`. Only one task may wait. Raises as `joined` does."""
+        if self._unsubscribed and not self._is_decided:
+            loop = asyncio.get_running_loop()
+            waiter = self._subscribe_waiter = loop.create_future()
+            timer = loop.call_later(seconds, _release, waiter)
+            try:
+                await waiter
+            finally:
+                timer.cancel()
+                self._subscribe_waiter = None
+        if self._error is not None:
+            raise self._error
+        if self._unsubscribed:
+            raise TimeoutError
+
+    def promise_events(self) -> None:
+        """Prepare a subscribed stream whose client sees it open although it has yet to join.
+
+        From now on, each event is delivered or reported as lost, and a reauthorization ends it.
+        """
+        self.has_early_head = True
+        self._queue_start_cursor()
+
+    def _queue_start_cursor(self) -> None:
+        """Give the client a cursor, in case the stream ends before its ``stream_open``."""
+        if self._request_honoured:
+            return  # the client's own cursor has every channel
+        slots = [follower.locate_before_start() for follower in self._followers]
+        cursor = CursorWriter([*slots, *self.carried]).text()
+        self.backlog.force(Entry(None, IdFrame(cursor), None))
 
     def resumed(self, lost: ResyncReason | None) -> None:
         """Record one follower's resume outcome for the metrics."""
@@ -274,7 +335,7 @@ class BaseSubscription(Generic[_Host]):
             for outcome in self._resumes:
                 self._node.counts.resumes[outcome] += 1
             self._resumes = ()
-            if self.is_queued:
+            if self.is_queued and self.is_subscribed:
                 self._node.dequeue(self)
             self._decide()
             self.wake()
@@ -324,6 +385,8 @@ class BaseSubscription(Generic[_Host]):
         self._is_decided = True
         for waiter in self._join_waiters:
             _release(waiter)
+        if self._subscribe_waiter is not None:
+            _release(self._subscribe_waiter)
 
     @property
     def followers(self) -> Sequence[ChannelFollower]:
@@ -526,6 +589,8 @@ class BaseSubscription(Generic[_Host]):
     def take_entry(self) -> Entry[ChannelFollower] | None:
         """Dequeue the next frame without encoding it."""
         if not self._opened and not self.backlog.closed:
+            if self.backlog.queue:  # its start cursor must not overwrite a later cursor
+                return self.backlog.pop()
             if not self._has_joined:
                 return None
             self._opened = True
@@ -742,11 +807,14 @@ class BaseSubscription(Generic[_Host]):
 
     def reauthorize(self) -> None:
         """End a client's stream; see `tidegate.gateway.publish.reauthorization`."""
-        if self.has_client and self._has_joined:
+        if self.has_client and (self._has_joined or self.has_early_head):
             self.end()
 
     def end(self) -> None:
         """Close after the queued frames. The client reconnects as it does at ``max_age``."""
+        lacks_cursor = self.has_client and not (self._opened or self.has_early_head)
+        if lacks_cursor and self._has_joined and not self.backlog.closed:
+            self._queue_start_cursor()
         self._leave()
         self.backlog.close()
         self.wake()

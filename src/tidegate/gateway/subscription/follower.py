@@ -43,12 +43,14 @@ Invariants:
 - A follower that is not live buffers no live events. It holds one page, however far behind it is.
 - ``location`` advances only when a frame is dequeued, or when a filter skips an event and nothing
   is queued. The cursor therefore never passes an event that the client has yet to receive.
+- If the client sees its stream open before a tail or the oldest page is read, the follower starts
+  no later than ``_subscribed_head``. So a slow read skips no event that was published meanwhile.
 """
 
 from __future__ import annotations
 
 import enum
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -146,6 +148,7 @@ class FollowerSource(Protocol):
     def share(self, streams: int) -> None: ...
     def join(self, follower: ChannelFollower) -> None: ...
     def leave(self, follower: ChannelFollower) -> None: ...
+    def read_now(self) -> None: ...
     def wait(self, follower: ChannelFollower) -> None: ...
     def stop_waiting(self, follower: ChannelFollower) -> None: ...
 
@@ -156,9 +159,11 @@ class FollowerSink(Protocol):
     tags: Mapping[str, str] | None
     backlog: StreamBacklog[ChannelFollower]
     has_client: bool
+    has_early_head: bool
     is_queued: bool
 
     def now_ms(self) -> int: ...
+    def note_subscribed(self) -> None: ...
     def resumed(self, lost: ResyncReason | None) -> None: ...
     def decided(self) -> None: ...
     def fail_join(self, error: Exception) -> None: ...
@@ -203,6 +208,7 @@ class ChannelFollower:
         "_seen",
         "_snapshot",
         "_start_mode",
+        "_subscribed_head",
         "catching_up",
         "channel",
         "count",
@@ -250,6 +256,9 @@ class ChannelFollower:
         self.recovered = False
         # Set once, by `_decide`, when those two are final.
         self._decided = False
+        # The ring's head when it requested the read that decides where it starts. `_decide` clears
+        # it. See `_latest_start`.
+        self._subscribed_head: ChannelLocation | None = None
         # Set once the ring has been refreshed for this follower. Only then does a cursor of another
         # epoch prove a reset; before, the node may be the one that is behind.
         self._fresh = False
@@ -331,10 +340,40 @@ class ChannelFollower:
             self._start_with_resync("cursor_invalid", channel.unknown_location())
         elif start_mode is StartMode.RESUME:
             self._resume()
+        elif start_mode is StartMode.BEGINNING:
+            self._request_start(PendingRead.BEGINNING)
+        elif channel.stale or channel.unconfirmed:
+            # A tail may be counted back from the ring's head, which may be outdated. The
+            # subscription counts as ready only in `on_refreshed`.
+            self._request_read(PendingRead.FRESH)
+            channel.read_now()
+            return
         else:
-            self._request_read(
-                PendingRead.TAIL if start_mode is StartMode.TAIL else PendingRead.BEGINNING
-            )
+            self._request_start(PendingRead.TAIL)
+        self.subscription.note_subscribed()
+
+    def _request_start(self, pending_read: PendingRead) -> None:
+        self._subscribed_head = self.channel.head_location()
+        self._request_read(pending_read)
+
+    @property
+    def _latest_start(self) -> ChannelLocation | None:
+        """The location after which the client expects every event, if it has yet to start."""
+        return self._subscribed_head if self.subscription.has_early_head else None
+
+    def locate_before_start(self) -> ChannelLocation:
+        """Return a location from which a client that has received nothing can resume safely."""
+        if self.location is not None:
+            return self.location
+        if self._candidates:
+            position = dict(self._candidates[::-1]).get(self.channel.epoch_hash)
+            if position is None:
+                return self.channel.foreign_location(*self._candidates[0])
+            return self.channel.locate(position)
+        if self._subscribed_head is not None and not self._subscribed_head.position:
+            return self._subscribed_head  # an empty channel has no earlier events
+        # Where the earlier events begin is unknown, so the client gets a resync and all of them.
+        return self.channel.unknown_location()
 
     def _resume(self) -> None:
         """Start from the client's cursor: in the ring, in a cached page, or after a read."""
@@ -363,6 +402,8 @@ class ChannelFollower:
             if position == chain.head:
                 self._start_in_ring(self._seen)
             else:
+                if position < chain.head:
+                    self._subscribed_head = channel.head_location()
                 self.count = 1
                 self._request_read(PendingRead.TAIL)
         elif chain.holds(position) and chain.count_after(position) <= channel.options.history_size:
@@ -416,6 +457,7 @@ class ChannelFollower:
         """Mark the start position as resolved. ``lost`` is the resync reason, if any."""
         if not self._decided:
             self._decided = True
+            self._subscribed_head = None
             if self._in_initial_replay and (
                 self._start_mode is StartMode.RESUME or self._start_mode is StartMode.INVALID
             ):
@@ -599,7 +641,10 @@ class ChannelFollower:
         seen = self._seen
         self._finish_read()
         self._fresh = True
-        if seen is None:  # the cursor has yet to be looked up
+        if seen is None and self._start_mode is StartMode.TAIL:
+            self._request_start(PendingRead.TAIL)
+            self.subscription.note_subscribed()
+        elif seen is None:  # the cursor has yet to be looked up
             self._resume()
         elif self._decided:  # it was pulling, and got ahead of the ring
             if seen.epoch != chain.epoch:
@@ -662,14 +707,32 @@ class ChannelFollower:
         self._finish_read()
         prev = frames[0].prev if frames else page.head.position
         start = self.channel.locate(prev, page.epoch)
+        latest = self._latest_start
         if self._reason is not None:
             reason = self._reason
             self._reason = None
             self._resync(reason, start, frames, 0)
+        elif latest is not None and (start.epoch != latest.epoch or prev > latest.position):
+            # History has lost events that the client expects. `pull` finds or reports them.
+            self._start_at(latest, recovered=False)
         else:
             self._start_at(start, recovered=False)
             self._set_page(frames, 0)
         self.subscription.wake()
+
+    def count_tail(self, prevs: Sequence[str]) -> int:
+        """Return how many of the newest events it needs, as far as ``prevs`` shows; see `on_tail`.
+
+        The events after `_latest_start` come in addition to `count`.
+        """
+        latest = self._latest_start
+        if latest is None:
+            return self.count
+        if prevs:
+            return self.count + _count_later(prevs, latest)
+        chain = self.channel.chain
+        later = chain.count_after(latest.position) if chain.holds(latest.position) else len(chain)
+        return self.count + later
 
     def on_tail(
         self, page: HistoryPage, frames: Sequence[EventFrame], prevs: Sequence[str]
@@ -682,13 +745,21 @@ class ChannelFollower:
             prevs: the ``prev`` of each event read, newest first.
         """
         self._finish_read()
-        wanted = min(self.count, len(prevs))
+        wanted = min(self.count_tail(prevs), len(prevs))
         # For a tail longer than one page, only the start position is known.
         frames = frames[len(frames) - wanted :] if wanted <= len(frames) else ()
         prev = prevs[wanted - 1] if wanted else page.head.position
         start = self.channel.locate(prev, page.epoch)
-        # A follower that already has a position reads a tail only for ``recovery="latest"``.
-        if self._start_mode is StartMode.RESUME or self._decided:
+        is_resume = self._start_mode is StartMode.RESUME
+        latest = self._latest_start
+        if latest is not None and not _leads_back_to(page, prevs, latest):
+            # History has lost events that the client expects. `pull` finds or reports them.
+            self._start_at(latest, recovered=is_resume)
+        elif latest is not None and page.head.position != latest.position:
+            self._start_at(start, recovered=is_resume)
+            self._set_page(frames, 0)
+        elif is_resume or self._decided:
+            # A follower that already has a position reads a tail only for ``recovery="latest"``.
             self._resume_latest(page, frames, start)
         else:
             self._start_at(start, recovered=False)
@@ -857,3 +928,15 @@ class ChannelFollower:
         self._controls = ()
         self._set_page((), 0)
         self.channel.leave(self)
+
+
+def _count_later(prevs: Sequence[str], location: ChannelLocation) -> int:
+    """Count the events after a location, given each event's ``prev``, newest first."""
+    return bisect_left(prevs, True, key=lambda prev: prev < location.position)
+
+
+def _leads_back_to(page: HistoryPage, prevs: Sequence[str], location: ChannelLocation) -> bool:
+    """Return whether a tail has every event after a location."""
+    later = _count_later(prevs, location)
+    reached = prevs[later - 1] if later else page.head.position
+    return page.epoch == location.epoch and reached == location.position

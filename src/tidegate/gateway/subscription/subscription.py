@@ -17,7 +17,7 @@ from tidegate.gateway.subscription.events import GatewayEvent
 from tidegate.gateway.subscription.stream_request import StreamRequest
 from tidegate.gateway.wire.audience import AudienceFrame
 from tidegate.gateway.wire.cursor import encode_cursor
-from tidegate.gateway.wire.frames import ControlFrame, EventFrame, StreamOpening, poll_open
+from tidegate.gateway.wire.frames import ControlFrame, EventFrame, IdFrame, StreamOpening, poll_open
 from tidegate.sse.encoder import append_id
 from tidegate.stream.feed import LEADING_BYTES, LEADING_FRAMES
 
@@ -81,7 +81,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
                 self._node.counts.deliveries.events += 1
                 size += frame.size
                 taken.append(GatewayEvent.of_event(frame, cursor))
-            elif not isinstance(frame, AudienceFrame):
+            elif not isinstance(frame, AudienceFrame | IdFrame):
                 taken.append(GatewayEvent.of_control(frame, cursor))
         return taken
 

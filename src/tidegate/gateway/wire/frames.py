@@ -174,6 +174,16 @@ class ControlFrame:
         self.sse = b"%bevent: %b\ndata: %b\n\n" % (retry, type.encode(), envelope)
 
 
+class IdFrame(ControlFrame):
+    """A lone ``id:`` line, which gives a client a cursor but dispatches no event."""
+
+    __slots__ = ()
+
+    def __init__(self, cursor: str) -> None:
+        super().__init__("", {}, 0)
+        self.sse = b"id: %b\n\n" % cursor.encode()
+
+
 def stream_open(
     now_ms: int,
     *,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
+from tidegate.stream.admission import is_withdrawn
 from tidegate.stream.descriptors import RESERVE, RefusalWarning, descriptors_left
 from tidegate.stream.opening import OpeningRefused
 
@@ -73,6 +74,11 @@ class ShareSlot:
         self._shares = shares
         self._holder = holder
         self._slot = slot
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """See `AdmissionSlot`."""
+        return is_withdrawn(self._slot)
 
     def take(self) -> None:
         """See `AdmissionSlot.take`."""

@@ -1,0 +1,345 @@
+"""A stream that is slow to join keeps the promises of an open stream, in simulated time."""
+
+import asyncio
+import json
+import math
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tests.gateway.support import Namespace, hub, simulated
+from tests.stream.driver import Exchange
+from tidegate.gateway.access import Grant
+from tidegate.gateway.access.revocation import Revocations
+from tidegate.gateway.brokers.base import PublishRequest
+from tidegate.gateway.node.metrics import GatewayMetrics
+from tidegate.gateway.streams.limits import StreamLimits
+from tidegate.gateway.streams.registry import OpenStream, StreamRegistry
+from tidegate.gateway.streams.source import StreamSubscription
+from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.sse import Decoder
+from tidegate.stream import Drain, EventStream
+
+pytestmark = simulated
+
+NAMESPACES = (
+    Namespace(name="default"),
+    Namespace(name="latest", recovery="latest"),
+    Namespace(name="small", history_size=3),
+)
+EVENT_SOURCE = [(b"Accept", b"text/event-stream")]
+
+
+class Client(Exchange):
+    @property
+    def frames(self):
+        return Decoder().feed(self.body)
+
+    @property
+    def types(self):
+        return [frame.type for frame in self.frames]
+
+    @property
+    def data(self):
+        return [json.loads(frame.data)["data"] for frame in self.frames if frame.type == "m"]
+
+    @property
+    def cursor(self):
+        decoder = Decoder()
+        decoder.feed(self.body)
+        return decoder.last_event_id or None
+
+
+@pytest.fixture
+async def h():
+    async with hub(*NAMESPACES) as h:
+        yield h
+
+
+@asynccontextmanager
+async def connect(h, *channels, drain=None, options=None, **request):
+    """Send a request, and wait until a response head would be due."""
+    client = Client(headers=EVENT_SOURCE)
+    source = StreamSubscription(h.node, StreamRequest(channels=channels, **request), drain=drain)
+    task = client.start(EventStream(source, client.request, **(options or {})))
+    await asyncio.sleep(1.1)
+    try:
+        yield client
+    finally:
+        client.disconnect()
+        await task
+
+
+def hold(h, operation):
+    h.broker.gates[operation] = asyncio.Event()
+
+
+async def release(h, operation):
+    h.broker.gates.pop(operation).set()
+    await asyncio.sleep(0.9)
+
+
+async def publish_mark(h, channel):
+    payload = b'{"data":"mark","_meta":{"tidegate-reauthorize":true}}'
+    policy = h.node.namespaces.policy_of(channel)
+    await h.broker.publish(
+        [PublishRequest(channel=channel, type="m", payload=payload, policy=policy)]
+    )
+
+
+async def miss_an_event(h, channel):
+    seen, _ = await h.publish(channel, "seen", "missed")
+    return await h.cursor(channel, seen)
+
+
+# -- the head ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_cursor", [False, True])
+async def test_no_head_precedes_the_subscription(h, has_cursor):
+    cursor = await miss_an_event(h, "a") if has_cursor else None
+    hold(h, "subscribe")
+    hold(h, "history")
+    async with connect(h, "a", cursor=cursor) as client:
+        await asyncio.sleep(7)
+        assert client.sent == []
+        await release(h, "subscribe")
+        assert "tidegate-stream-id" in client.headers
+
+
+async def test_head_waits_for_every_channel(h):
+    await h.joined("a")
+    hold(h, "subscribe")
+    async with connect(h, "a", "b") as client:
+        assert client.sent == []
+        await release(h, "subscribe")
+        assert client.types == ["stream_open"]
+
+
+async def test_stream_that_has_not_subscribed_in_10_seconds_is_told_to_retry(h):
+    hold(h, "subscribe")
+    async with connect(h, "a") as client:
+        await asyncio.sleep(9)
+        assert client.complete
+        assert client.status == 200
+        assert "tidegate-stream-id" not in client.headers
+        assert client.body.startswith(b"retry: ")
+        assert client.types == ["stream_error"]
+    assert h.node.statistics().streams == 0
+
+
+@pytest.mark.parametrize("replay_only", [False, True])
+async def test_drain_refuses_a_stream_that_is_subscribing(h, replay_only):
+    drain = Drain()
+    hold(h, "subscribe")
+    async with connect(h, "a", drain=drain, replay_only=replay_only) as client:
+        drain.refuse()
+        await asyncio.sleep(1.1)
+        assert b'"draining"' in client.body
+
+
+async def test_metric_counts_the_streams_that_wait_for_a_slot(h, monkeypatch):
+    monkeypatch.setattr("tidegate.gateway.node.joins.MAX_JOINS", 2)
+    read = GatewayMetrics(h.node, Drain())
+    hold(h, "history")
+    for name in "abcde":
+        h.stream(name, tail=1)
+    await h.joined("needs-no-read")
+    assert read()["queued_streams"] == 3
+    await release(h, "history")
+    assert read()["queued_streams"] == 0
+
+
+# -- the start -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("later", [0, 1, 5, 600])
+@pytest.mark.parametrize("tail", [1, 2])
+async def test_tail_is_counted_back_from_the_subscription(h, tail, later):
+    await h.publish("a", "x", "y", "z")
+    hold(h, "history")
+    async with connect(h, "a", tail=tail) as client:
+        await h.publish("a", *range(later))
+        await release(h, "history")
+        await asyncio.sleep(2)
+        assert client.data == [*["y", "z"][-tail:], *range(later)]
+
+
+async def test_tail_of_a_stream_without_a_head_is_the_newest_events(h):
+    await h.joined("a")
+    h.broker.holding = True
+    await h.publish("a", 1, 2, 3)
+    async with connect(h, "a", tail=1) as client:
+        assert client.data == [3]
+
+
+@pytest.mark.parametrize("start", [{"tail": 1}, {"from_beginning": True}])
+@pytest.mark.parametrize("has_messages", [True, False])
+async def test_events_that_expire_during_the_wait_are_sent_or_reported(h, start, has_messages):
+    await h.publish("small:a", "old")
+    hold(h, "history")
+    async with connect(h, "small:a", **start) as client:
+        await h.publish("small:a", *range(10 if has_messages else 300))
+        await release(h, "history")
+        if has_messages:
+            assert client.data == list(range(10))
+        else:
+            assert client.types[:2] == ["stream_open", "state_resync_required"]
+
+
+@pytest.mark.parametrize("start", [{"tail": 1}, {"from_beginning": True}])
+async def test_history_that_is_removed_during_the_wait_is_reported(h, start):
+    hold(h, "history")
+    async with connect(h, "a", **start) as client:
+        await h.publish("a", "lost")
+        await h.broker.remove_history("a")
+        await release(h, "history")
+        assert "state_resync_required" in client.types
+
+
+async def test_resume_of_the_latest_event_gets_all_events_after_its_head(h):
+    cursor = await miss_an_event(h, "latest:a")
+    hold(h, "history")
+    async with connect(h, "latest:a", cursor=cursor) as client:
+        await h.publish("latest:a", 1, 2, 3)
+        await release(h, "history")
+        assert client.data[-3:] == [1, 2, 3]
+
+
+async def test_added_channel_misses_nothing_if_the_stream_ends_before_it_has_joined(h):
+    cursor = await miss_an_event(h, "a")
+    hold(h, "history")
+    async with connect(h, "a", "b", cursor=cursor) as first:
+        await h.publish("b", 1)
+    assert first.types == []
+    await release(h, "history")
+    async with connect(h, "a", "b", cursor=first.cursor) as second:
+        assert set(second.data) == {"missed", 1}
+        assert "state_resync_required" not in second.types
+
+
+@pytest.mark.parametrize("earlier", [[], ["old"]])
+async def test_tail_misses_nothing_if_the_stream_ends_before_it_has_joined(h, earlier):
+    await h.publish("a", *earlier)
+    hold(h, "history")
+    async with connect(h, "a", tail=1) as first:
+        await h.publish("a", 1, 2)
+    await release(h, "history")
+    async with connect(h, "a", tail=1, cursor=first.cursor) as second:
+        assert second.data == [*earlier, 1, 2]
+        assert ("state_resync_required" in second.types) == bool(earlier)
+
+
+# -- marks ---------------------------------------------------------------------------------
+
+STARTS = {
+    "resume": ("a", {}),
+    "latest": ("latest:a", {}),
+    "small": ("small:a", {}),
+    "tail": ("a", {"tail": 1}),
+    "beginning": ("a", {"from_beginning": True}),
+}
+
+
+@pytest.mark.parametrize("messages", ["prompt", "late"])
+@pytest.mark.parametrize("start", STARTS)
+async def test_mark_after_the_head_ends_a_joining_stream(h, start, messages):
+    channel, request = STARTS[start]
+    cursor = await miss_an_event(h, channel)
+    hold(h, "history")
+    async with connect(h, channel, **(request or {"cursor": cursor})) as client:
+        h.broker.holding = messages == "late"
+        await publish_mark(h, channel)
+        await h.publish(channel, *["secret"] * 4)
+        await release(h, "history")
+        assert client.complete
+        assert "secret" not in client.data
+
+
+@pytest.mark.parametrize("start", STARTS)
+async def test_late_messages_without_a_mark_lose_no_event(h, start):
+    channel, request = STARTS[start]
+    cursor = await miss_an_event(h, channel)
+    hold(h, "history")
+    async with connect(h, channel, **(request or {"cursor": cursor})) as client:
+        h.broker.holding = True
+        await h.publish(channel, 1)
+        await release(h, "history")
+        assert client.data[-1] == 1
+        assert not client.complete
+
+
+@pytest.mark.parametrize("start", STARTS)
+async def test_mark_before_the_head_ends_nothing(h, start):
+    channel, request = STARTS[start]
+    cursor = await miss_an_event(h, channel)
+    await publish_mark(h, channel)
+    hold(h, "history")
+    async with connect(h, channel, **(request or {"cursor": cursor})) as client:
+        await release(h, "history")
+        await h.publish(channel, 1)
+        await asyncio.sleep(1)
+        assert client.data[-2:] == ["mark", 1]
+        assert not client.complete
+
+
+async def test_mark_in_a_new_epoch_ends_a_joining_stream(h):
+    cursor = await miss_an_event(h, "a")
+    hold(h, "history")
+    async with connect(h, "a", cursor=cursor) as client:
+        h.broker.holding = True
+        h.node.on_reset = lambda *_: None
+        await h.broker.remove_history("a")
+        await publish_mark(h, "a")
+        await h.publish("a", "secret")
+        await release(h, "history")
+        assert client.complete
+        assert "secret" not in client.data
+
+
+@pytest.mark.parametrize("has_mark", [False, True])
+async def test_mark_that_a_resync_skips_ends_a_live_stream(h, has_mark):
+    async with connect(h, "small:a") as client:
+        h.broker.holding = True
+        await h.publish("small:a", *range(5))
+        if has_mark:
+            await publish_mark(h, "small:a")
+        h.broker.holding = False
+        await h.publish("small:a", "later")
+        await asyncio.sleep(1)
+        assert client.types == ["stream_open", "state_resync_required"]
+        assert client.complete == has_mark
+
+
+async def test_mark_ends_a_stream_that_has_left_its_group_and_waits_for_history(h):
+    cursor = await miss_an_event(h, "a")
+    leader = await h.joined("a")
+    hold(h, "history")
+    forked = h.node.resume(leader, ["a"], cursor, caps=(256, 2**20))
+    await publish_mark(h, "a")
+    assert forked.ended
+
+
+# -- access that is lost before the head ---------------------------------------------------
+
+
+@pytest.mark.parametrize("cause", ["disconnect", "revocation", "expiry", "another user"])
+async def test_stream_that_loses_its_access_while_subscribing_gets_no_event(h, cause):
+    now = asyncio.get_running_loop().time
+    revocations = Revocations()
+    registry = StreamRegistry(StreamLimits(), revocations)
+    place = OpenStream(registry, Grant(user="ann"), "127.0.0.1", ("a",))
+    options = {"place": place, "clock": now, "expires": now() + (2 if cause == "expiry" else 99)}
+    hold(h, "subscribe")
+    async with connect(h, "a", tail=1, options=options) as client:
+        if cause == "revocation":
+            revocations.revoke(user="ann", until=math.inf)
+        elif cause != "expiry":
+            await registry.disconnect_user("ann" if cause == "disconnect" else "bob")
+        await asyncio.sleep(2)
+        await h.publish("a", "secret")
+        await release(h, "subscribe")
+        is_affected = cause != "another user"
+        assert client.complete == is_affected
+        assert client.data == ([] if is_affected else ["secret"])
+    assert len(registry) == 0
