@@ -343,3 +343,15 @@ async def test_stream_that_loses_its_access_while_subscribing_gets_no_event(h, c
         assert client.complete == is_affected
         assert client.data == ([] if is_affected else ["secret"])
     assert len(registry) == 0
+
+
+async def test_client_that_is_disconnected_while_subscribing_can_resume_from_its_head(h):
+    registry = StreamRegistry(StreamLimits(), Revocations())
+    place = OpenStream(registry, Grant(user="ann"), "127.0.0.1", ("a",))
+    hold(h, "subscribe")
+    async with connect(h, "a", options={"place": place}) as first:
+        await registry.disconnect_user("ann")
+        await release(h, "subscribe")
+    await h.publish("a", 1)
+    async with connect(h, "a", cursor=first.cursor) as second:
+        assert second.data == [1]

@@ -442,7 +442,7 @@ class ChannelReader:
         prevs = [publication.prev for publication in page.publications]
         last = page
         while last.publications and not last.complete:
-            missing = self._count_missing(waiting, page.epoch, prevs)
+            missing = max(follower.count_tail(prevs) for follower in waiting) - len(prevs)
             if missing <= 0:
                 break
             await self._pause(READ_PAUSE)
@@ -471,17 +471,6 @@ class ChannelReader:
         if epoch == chain.epoch and before > chain.head:
             for follower in followers:
                 follower.subscription.reauthorize()
-
-    def _count_missing(
-        self, waiting: Sequence[ChannelFollower], epoch: str, prevs: Sequence[str]
-    ) -> int:
-        """Return at least how many older events a tail read still needs."""
-        missing = max(follower.count_tail(prevs) for follower in waiting) - len(prevs)
-        has_client = any(follower.subscription.has_client for follower in waiting)
-        if has_client and self._ring.lags_behind(epoch, prevs[-1]):
-            # Neither the ring nor this read has seen the event before the oldest. It may be a mark.
-            return max(missing, 1)
-        return missing
 
     # -- snapshots -------------------------------------------------------------------------
 

@@ -310,7 +310,7 @@ class ChannelRing:
                 if frame.prev == self.chain.head:
                     self._ingest_frame(frame)
 
-    def lags_behind(self, epoch: str, position: str) -> bool:
+    def _lags_behind(self, epoch: str, position: str) -> bool:
         """Return whether the broker has a position that this ring has yet to reach."""
         chain = self.chain
         return epoch != chain.epoch or (position > chain.base and not chain.holds(position))
@@ -321,10 +321,10 @@ class ChannelRing:
         The mark's notification is late or lost then. Live streams get no later event before it
         arrives, but the page would give later events to the other streams.
         """
-        if not self.lags_behind(page.epoch, page.head.position):
+        if not self._lags_behind(page.epoch, page.head.position):
             return
         for event in page.publications:
-            if reauthorizes(event) and self.lags_behind(page.epoch, event.position):
+            if reauthorizes(event) and self._lags_behind(page.epoch, event.position):
                 self.needs_refresh = True
                 self.reauthorized_at = self.monotonic()
                 for follower in tuple(self._followers):
