@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -206,6 +207,39 @@ def test_an_answer_on_an_own_route_finishes_and_is_saved(arguments):
         assert url.process.wait(20) in {0, -15}
         wait_until(lambda: "the pool has closed" in url.output)
         assert "the answer is saved" in url.output.partition("the pool has closed")[0]
+
+
+SERVE_WITH_RELOAD_SETTING = f"""
+import multiprocessing, sys, uvicorn
+
+def serve():
+    print("pid", multiprocessing.current_process().pid)
+    uvicorn.Server(uvicorn.Config("{ANSWERING}", port=0, reload=True)).run()
+
+if __name__ == "__main__":
+    if sys.argv[1] == "main":
+        serve()
+    else:
+        child = multiprocessing.get_context("spawn").Process(target=serve)
+        child.start()
+        child.join()
+"""
+
+
+@pytest.mark.parametrize("process", ["main", "child"])
+def test_the_reload_setting_without_a_reloader_lets_an_answer_finish(tmp_path, process):
+    program = tmp_path / "serve.py"
+    program.write_text(SERVE_WITH_RELOAD_SETTING)
+    with (
+        serve_command(sys.executable, str(program), process) as url,
+        open_stream(url.address, "/ask?words=10") as stream,
+    ):
+        received = read_until(stream, b"retry: ")
+        os.kill(int(re.search(r"pid (\d+)", url.output)[1]), signal.SIGTERM)
+        received += read_to_end(stream)
+        assert received.count(b"event: token") == 10
+        url.process.wait(20)
+        assert "the answer is saved" in url.output
 
 
 @pytest.mark.linux
