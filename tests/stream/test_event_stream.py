@@ -160,6 +160,29 @@ async def test_server_can_choose_id_format(channel, ids, query, expected):
         assert parse(exchange.body)[0].id == expected
 
 
+@pytest.mark.parametrize(
+    ("query", "from_beginning", "id_line"),
+    [
+        (b"ids=epoch", False, b"id: e0-2\n"),
+        (b"ids=epoch&format=raw", False, b"id: e0-2\n"),
+        (b"ids=epoch&lastEventId=invalid", False, b"id: e0-2\n"),
+        (b"ids=epoch", True, b"id: e0-0\n"),
+        (b"ids=epoch&lastEventId=e0-1", False, b""),
+        (b"ids=epoch&lastEventId=old-1", True, b""),
+        (b"", False, b""),
+        (b"", True, b""),
+    ],
+)
+async def test_only_epoch_ids_without_a_cursor_open_with_a_position(
+    channel, query, from_beginning, id_line
+):
+    channel.publish("a")
+    channel.publish("b")
+    options = {"from_beginning": from_beginning, "rng": lambda: 0.5}
+    async with Answer(channel, extra=options, query=query) as exchange:
+        assert exchange.body.startswith(b"retry: 3000\n%b\n" % id_line)
+
+
 async def test_invalid_cursor_emits_one_diagnostic(channel, caplog):
     channel.publish("a")
     assert await replayed(channel, headers=[(b"Last-Event-ID", "é\n".encode())]) == [("2", "end")]

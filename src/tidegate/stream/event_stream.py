@@ -101,8 +101,9 @@ class EventStream(Response):
         retry_ms: reconnect delay sent to the client, with ±20% jitter.
         write_timeout: seconds that a write may stay blocked before the client is evicted.
         ids: ``"plain"`` sends numbers. ``"epoch"`` sends ``<epoch>-<number>``, so that a native
-            EventSource detects a restart. ``"auto"`` is plain unless the request has
-            ``?ids=epoch``. Ignored for gateway subscriptions, whose ids are cursors.
+            EventSource detects a restart, and gives a client without a cursor its position in the
+            first frame. ``"auto"`` is plain unless the request has ``?ids=epoch``. Ignored for
+            gateway subscriptions, whose ids are cursors.
         drain: closes the stream at shutdown. Defaults to a subscription's drain, then to the drain
             in the lifespan state. A channel then falls back to that of its `Sessions`, or of the
             oldest `Sessions` that are entered on the event loop.
@@ -285,7 +286,7 @@ class EventStream(Response):
             feed.abort()
             await self._send_head(send)
             return False
-        retry = retry_bytes(self._retry()) if opened.retry else HEARTBEAT
+        retry = retry_bytes(self._retry(), opened.start_id) if opened.retry else HEARTBEAT
         detach = detach_of(scope) if self._writes_sse else None
         started = detach is not None and detach["prepare"]()
         if detach is not None and started:
@@ -381,7 +382,7 @@ class EventStream(Response):
         `opened` is the result of `open_now`, and `head` is the encoded HTTP response head.
         """
         drain = self._find_drain(scope)
-        retry = retry_bytes(self._retry())
+        retry = retry_bytes(self._retry(), opened.start_id)
         self._hand_over(scope, taken, opened, retry, drain=drain, head=head)
 
     def _begins(self, opened: Opened) -> None:
@@ -595,10 +596,10 @@ def _opener(
     if isinstance(channel, Channel):
         if ids == "auto":
             ids = "epoch" if query_of(request).get("ids") == "epoch" else "plain"
-        cursor = cursor_of(request)
         return ChannelOpener(
             channel,
-            Cursor(0) if from_beginning and cursor.last_event_id is None else cursor,
+            cursor_of(request),
+            from_beginning=from_beginning,
             raw=raw,
             with_epoch=ids == "epoch",
             max_queued=max_queued,

@@ -37,8 +37,10 @@ def control_bytes(frame: ChannelEvent) -> bytes:
     return event_bytes(frame, frame.to_json(), b"")
 
 
-def retry_bytes(milliseconds: float) -> bytes:
-    """Encode the client's reconnect delay."""
+def retry_bytes(milliseconds: float, start_id: str | None = None) -> bytes:
+    """Encode the client's reconnect delay, and optionally its cursor before any event."""
+    if start_id is not None:
+        return b"retry: %d\nid: %b\n\n" % (round(milliseconds), start_id.encode("ascii"))
     return b"retry: %d\n\n" % round(milliseconds)
 
 

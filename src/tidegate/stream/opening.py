@@ -61,6 +61,7 @@ class Opened:
         first: the stream's own opening frames, used with `group`.
         retry: start the stream with a ``retry:`` frame, which some clients cannot parse.
         end: ends the stream before its first event, but leaves the client a cursor.
+        start_id: an id for that frame, which gives an EventSource a cursor before any event.
     """
 
     feed: WireFeed | None = None
@@ -70,6 +71,7 @@ class Opened:
     first: Sequence[bytes] = ()
     retry: bool = True
     end: Callable[[], None] | None = None
+    start_id: str | None = None
 
     def abort(self) -> None:
         """Release a subscription that was never streamed."""
@@ -148,6 +150,7 @@ class ChannelOpener:
         max_queued: backlog limit in live frames, or ``None`` for the channel's default.
         deliveries: optional counters for written events.
         raw: send events without their envelopes.
+        from_beginning: start a client without a cursor at the first event.
 
     Raises:
         ValueError: the channel's epoch is not valid in an id.
@@ -162,11 +165,13 @@ class ChannelOpener:
         max_queued: int | None,
         deliveries: Deliveries | None = None,
         raw: bool = False,
+        from_beginning: bool = False,
     ) -> None:
         if not is_epoch(channel.epoch):
             raise ValueError("a channel's epoch must be 1 to 128 characters of A-Z a-z 0-9 . _ ~ -")
         self.channel = channel
         self._cursor = cursor
+        self._from_beginning = from_beginning
         self._prefix = f"{channel.epoch}-" if with_epoch else ""
         self._max_queued = max_queued
         self._deliveries = deliveries
@@ -190,9 +195,12 @@ class ChannelOpener:
 
     def _open(self) -> Opened:
         channel = self.channel
+        last_event_id = self._cursor.last_event_id
+        if last_event_id is None and self._from_beginning:
+            last_event_id = 0
         try:
             subscription = channel.subscribe(
-                last_event_id=self._cursor.last_event_id,
+                last_event_id=last_event_id,
                 epoch=self._cursor.epoch,
                 max_queued=self._max_queued,
             )
@@ -204,7 +212,15 @@ class ChannelOpener:
         if self._cursor.last_event_id is None:
             # Send the start position, so that a client that is disconnected before its first event
             # can resume without a gap.
-            opened.headers = {"last-event-id": f"{self._prefix}{channel.last_event_id}"}
+            if self._from_beginning:
+                position = f"{self._prefix}{channel.start_after}"
+            else:
+                position = f"{self._prefix}{channel.last_event_id}"
+                opened.headers = {"last-event-id": position}
+            # An EventSource cannot read headers. Clients of plain ids may not expect an id without
+            # an event, so only epoch ids get it in the body.
+            if self._prefix:
+                opened.start_id = position
         return opened
 
 
