@@ -73,6 +73,25 @@ async def test_an_answer_finishes(terminate, caplog, close, is_late):
     assert caplog.messages == []
 
 
+async def test_a_task_finishes_on_the_route_of_the_stream_method(terminate):
+    may_end = asyncio.Event()
+
+    async def work(session):
+        await may_end.wait()
+        session.publish("token", "last word")
+
+    async with Sessions() as sessions:
+        sessions.start_task("chat", work)
+        client = Client()
+        client.task = client.start(sessions.stream("chat", client.request))
+        await client.until(b"retry:")
+        await terminate()
+        may_end.set()
+        body = await client.read()
+    assert b"last word" in body
+    assert b"completed" in body
+
+
 @pytest.mark.parametrize("close", [True, False])
 async def test_a_slow_client_reads_a_finished_answer(terminate, close):
     async with Sessions() as sessions:

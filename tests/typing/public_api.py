@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any, assert_type
 
@@ -80,8 +81,11 @@ def routes(sessions: Sessions) -> Starlette:
     async def follow_session(request: Request) -> EventStream:
         return EventStream(sessions.get("a"), request, drain=Drain(seconds=1.0))
 
+    def follow_job(request: Request) -> Response:
+        return sessions.stream("job", request, heartbeat=5.0)
+
     own = [Route("/prices", follow), Route("/a", follow_session), Mount("/live", sessions)]
-    return Starlette(routes=[*own, *sessions.routes])
+    return Starlette(routes=[*own, Route("/job", follow_job), *sessions.routes])
 
 
 async def sessions() -> None:
@@ -96,6 +100,8 @@ async def sessions() -> None:
         assert_type(made.get("a").channel, Channel)
         assert_type(made.start("a", tokens()), Run)
         await made.run("a", tokens())
+        task = made.start_task("b", lambda session: asyncio.to_thread(session.publish, "step"))
+        assert_type(task.cursor, str)
         assert_type(made.list(), list[Session])
 
 

@@ -1,7 +1,8 @@
 """The internal interface through which sessions and drains end a channel and its streams.
 
 Code outside this package uses these functions, and no private member of `Channel`. Call them in
-the channel's event loop. They are not methods, because those would be public.
+the channel's event loop, unless a docstring allows more. They are not methods, because those would
+be public.
 """
 
 from __future__ import annotations
@@ -34,6 +35,16 @@ def close_with(channel: Channel, event_type: str, data: Any, *, keep_history: bo
     if not channel._closing:
         channel._final_event = event_type, data
     channel.close(keep_history=keep_history)
+
+
+def has_ended(channel: Channel) -> bool:
+    """Return whether a closed channel has published its last event. Any thread may ask."""
+    return channel._closed
+
+
+def has_history(channel: Channel) -> bool:
+    """Return whether a closed channel has events to replay. Any thread may ask."""
+    return channel._replays_when_closed and channel.first_event_id <= channel.last_event_id
 
 
 def has_late_readers(channel: Channel) -> bool:

@@ -8,8 +8,8 @@ Module               Part
 ===================  ========================================================================
 ``registry.py``      Creates, finds, replaces and expires sessions
 ``session.py``       One session: its channel, runs, snapshot and idle time
-``run.py``           The task that publishes a generator's items
-``routes.py``        The HTTP API. ``payloads.py`` validates its requests
+``run.py``           The task that publishes a generator's items, or awaits a task's work
+``routes.py``        The HTTP API and an own route's stream. ``payloads.py`` validates input
 ``shutdown.py``      Lets the answers on an application's own routes finish after a signal
 ===================  ========================================================================
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import uuid
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from tidegate._internal.clock import monotonic
 from tidegate.channel import history_budget
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from starlette.requests import Request
+    from starlette.responses import Response
     from starlette.routing import Route
     from starlette.types import Receive, Scope, Send
 
@@ -31,12 +32,13 @@ _MIB: Final = 1024 * 1024
 class Sessions(SessionRegistry):
     """Named channels over HTTP, created on demand and deleted when idle.
 
-    Enter it in your application's lifespan, and mount it as an ASGI app or add its ``routes`` to
-    yours. Exiting closes all streams and channels and cancels all runs. It can then be entered
-    again and starts empty. Sessions are local to one process and one event loop.
+    Enter it in your application's lifespan, and return `stream` from your own route. For the whole
+    HTTP API, mount it as an ASGI app or add its ``routes`` to yours. Exiting closes all streams and
+    channels and cancels all runs. It can then be entered again and starts empty. Sessions are local
+    to one process and one event loop.
 
     Args:
-        authorize: called with each request, sync or async. A false result gives 403.
+        authorize: called with each request to ``routes``, sync or async. A false result gives 403.
         allow_unauthenticated: suppress the warning about a missing `authorize`, for applications
             that protect the routes themselves.
         max_sessions: maximum number of sessions. At the limit, the session that has been closed
@@ -139,6 +141,25 @@ class Sessions(SessionRegistry):
     def routes(self) -> builtins.list[Route]:
         """The routes, for adding to an application."""
         return self._http.routes
+
+    def stream(self, name: str, request: Request, **options: Any) -> Response:
+        """Return a session's stream from your own route, which may be a plain ``def``.
+
+        The ids include the epoch, and a client without a cursor starts at the first event. An
+        unknown or invalid name gets 404, and a closed session with nothing left to read gets 204.
+        Either status stops an EventSource from reconnecting.
+
+        ``authorize`` is not called, so check the user's permissions first. At a shutdown, the
+        session's runs may finish within ``shutdown_timeout``.
+
+        Args:
+            name: the session's id.
+            request: supplies the client's cursor.
+            **options: arguments of `EventStream`. They override this object's stream settings and
+                the result of ``stream_options``. ``headers`` and ``background`` also apply to a 404
+                or 204.
+        """
+        return self._http.stream_from_own_route(name, request, options)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle a request as a mounted ASGI application."""

@@ -15,7 +15,7 @@ from tidegate._internal.tasks import Jobs
 from tidegate.channel import Channel
 from tidegate.channel.options import checked_integer
 from tidegate.errors import InvalidSessionId, SessionLimitExceeded, SessionNotFound
-from tidegate.sessions.run import Run, RunTasks
+from tidegate.sessions.run import Run, RunTasks, await_work, check_work
 from tidegate.sessions.session import Loaded, Session, Snapshot, is_session_id
 from tidegate.sessions.shutdown import SessionsDrain
 from tidegate.stream.deliveries import Deliveries
@@ -266,6 +266,30 @@ class SessionRegistry:
         self._runs.check_open()
         if not isinstance(source, AsyncIterator):
             raise TypeError(f"a run needs an async generator, not {type(source).__name__}")
+        return self._start_run(self._open_for_run(session_id), source, close=close)
+
+    def start_task(self, name: str, work: Callable[[Session], Awaitable[object]]) -> Run:
+        """Await ``work(session)`` in a background task, for work that publishes by itself.
+
+        The work calls ``session.publish``, also from a thread such as that of `asyncio.to_thread`.
+        In all else this is `start` with ``close=True``: it replaces a closed session, reports a
+        failure as ``run_failed``, ends with ``session_closed`` and keeps the history.
+
+        Raises:
+            InvalidSessionId: the name is malformed.
+            SessionLimitExceeded: ``max_sessions`` has been reached, and none can make room.
+            RuntimeError: called outside the context manager, or without an event loop.
+            TypeError: `work` is not a function. A coroutine object is refused, because it could
+                hold the session that is being replaced.
+        """
+        check_work(work)
+        self._runs.check_open()
+        session = self._open_for_run(name)
+        session._accept_threads()  # noqa: SLF001
+        return self._start_run(session, await_work(partial(work, session)), close=True)
+
+    def _open_for_run(self, session_id: str) -> Session:
+        """Return the open session with this id, creating it or replacing a closed session."""
         start_after = 0
         if session_id in self._closed_ids:
             # A cursor may lack the epoch. If the ids started again at 1, a cursor of the closed
@@ -273,8 +297,10 @@ class SessionRegistry:
             replaced = self.get(session_id)
             self._remove(replaced, "deleted")
             start_after = replaced.channel.last_event_id
-        session = self._get_or_create(session_id, start_after=start_after)
-        run = self._runs.start(session_id, session.channel, source)
+        return self._get_or_create(session_id, start_after=start_after)
+
+    def _start_run(self, session: Session, source: AsyncIterator[Any], *, close: bool) -> Run:
+        run = self._runs.start(session.id, session.channel, source)
         session.add_run(run, close=close)
         run.task.add_done_callback(lambda _: self.touch(session))
         return run

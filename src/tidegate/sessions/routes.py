@@ -13,6 +13,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from tidegate.channel import lifecycle
 from tidegate.errors import (
     AccessDenied,
     InvalidSessionId,
@@ -73,6 +74,9 @@ _log = logging.getLogger("tidegate.sessions")
 
 _SHOWN: Final = 128
 """Characters of an unknown session id that a 404 repeats. No valid id is longer."""
+
+_OWN_ROUTE_OPTIONS: Final = {"ids": "epoch", "from_beginning": True}
+"""With these, a plain EventSource misses no early event, and notices a restart."""
 
 _LOAD_SECONDS: Final = 30.0
 """How long a load waits for the application's async snapshot provider before it fails."""
@@ -166,9 +170,7 @@ class SessionRoutes:
             except InvalidSessionId as bad:
                 return error_response(400, "invalid_session_id", str(bad))
             except SessionNotFound as missing:
-                clipped = SessionNotFound(missing.session_id[:_SHOWN])
-                escaped = ascii(clipped.session_id)[1:-1]
-                return error_response(404, "session_not_found", str(clipped), sessionId=escaped)
+                return _build_not_found(missing.session_id)
             except SnapshotConflict as conflict:
                 return error_response(409, "snapshot_conflict", str(conflict))
             except SessionLimitExceeded as limit:
@@ -242,14 +244,31 @@ class SessionRoutes:
         session = self._session(request)
         if self._options_of is not None:
             options |= self._options_of(request, session.id)
-        if (channel := session.channel).closed:
-            cursor = cursor_of(request)
-            position = channel.start_after if cursor.last_event_id == 0 else cursor.last_event_id
-            at_end = position == channel.last_event_id
-            live_only = cursor.last_event_id is None and not options.get("from_beginning")
-            if live_only or (at_end and cursor.epoch in {None, channel.epoch}):
-                # Nothing more will arrive. This status stops an EventSource from reconnecting.
-                return Response(status_code=204)
+        if session.channel.closed and _is_at_end(session.channel, request, options):
+            # Nothing more will arrive. This status stops an EventSource from reconnecting.
+            return Response(status_code=204)
+        return _SessionStream(self._sessions, session, request, **options)
+
+    def stream_from_own_route(
+        self, name: str, request: Request, overrides: Mapping[str, Any]
+    ) -> Response:
+        """See `Sessions.stream`. A ``def`` route calls this in a thread, so it changes nothing."""
+        try:
+            session = self._sessions.get(name)
+            from_callback = {} if self._options_of is None else self._options_of(request, name)
+        except SessionNotFound:
+            return _apply_options(_build_not_found(str(name)), overrides)
+        except AccessDenied as denied:
+            refusal = error_response(denied.status, denied.code, denied.error)
+            return _apply_options(refusal, overrides)
+        # No drain is named, because a shutdown waits only for streams that find theirs implicitly.
+        options = {**self._stream_options, **_OWN_ROUTE_OPTIONS, **from_callback, **overrides}
+        channel = session.channel
+        # A thread can see `closed` before the loop has published the last events.
+        if lifecycle.has_ended(channel) and (
+            not lifecycle.has_history(channel) or _is_at_end(channel, request, options)
+        ):
+            return _apply_options(Response(status_code=204), options)
         return _SessionStream(self._sessions, session, request, **options)
 
     async def _publish(self, request: Request) -> Response:
@@ -308,6 +327,32 @@ class SessionRoutes:
             "maxSubscribers": self._sessions.max_subscribers,
         }
         return json_response({"v": 1, "features": self._features, "limits": limits})
+
+
+def _is_at_end(channel: Channel, request: Request, options: Mapping[str, Any]) -> bool:
+    """Return whether a request's stream would start after the channel's last event."""
+    cursor = cursor_of(request)
+    if cursor.last_event_id is None:
+        return not options.get("from_beginning")
+    position = channel.start_after if cursor.last_event_id == 0 else cursor.last_event_id
+    return position == channel.last_event_id and cursor.epoch in {None, channel.epoch}
+
+
+def _build_not_found(session_id: str) -> Response:
+    clipped = SessionNotFound(session_id[:_SHOWN])
+    escaped = ascii(clipped.session_id)[1:-1]
+    return error_response(404, "session_not_found", str(clipped), sessionId=escaped)
+
+
+def _apply_options(response: Response, options: Mapping[str, Any]) -> Response:
+    """Give a response that replaces a stream the stream's headers and background task.
+
+    Without its CORS headers, a page could not read the status, and might keep reconnecting.
+    """
+    for name, value in (options.get("headers") or {}).items():
+        response.headers.setdefault(name, value)
+    response.background = options.get("background")
+    return response
 
 
 def _summary(session: Session) -> dict[str, object]:

@@ -1,15 +1,17 @@
-"""Runs: generators that keep publishing after the request that started them ends."""
+"""Runs: generators and tasks that keep publishing after the request that started them ends."""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from tidegate.channel import lifecycle
 from tidegate.errors import RunCancelled
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from tidegate.channel import Channel
 
@@ -25,16 +27,20 @@ class Run:
     """Publishes one generator into a session, in a task owned by `Sessions`.
 
     Waiting for a run is optional. It stops when the generator finishes, the run is cancelled, the
-    session ends or `Sessions` exits.
+    session ends or `Sessions` exits. The work of `Sessions.start_task` counts as a generator that
+    yields nothing.
 
     Attributes:
-        published: number of events published so far.
+        cursor: the position before the run's first event, for a client's ``?lastEventId=``.
+        published: number of the generator's items published so far.
         error: the generator's exception, if it failed.
         task: the task that drives the generator.
     """
 
     def __init__(self, session_id: str, channel: Channel, source: AsyncIterator[Any]) -> None:
         self.session_id = session_id
+        lifecycle.catch_up(channel)  # events that threads have handed over precede this run
+        self.cursor = f"{channel.epoch}-{channel.last_event_id}"
         self.published = 0
         self.error: BaseException | None = None
         self._channel = channel
@@ -135,9 +141,9 @@ class RunTasks:
             asyncio.get_running_loop()
         except RuntimeError:
             raise RuntimeError(
-                "sessions.start found no running event loop, as in a plain 'def' route or a "
-                "thread. Declare the route with 'async def', or publish from the thread with "
-                "session.channel.publish_threadsafe."
+                "sessions.start or start_task found no running event loop, as in a plain 'def' "
+                "route or a thread. Declare the route with 'async def', or publish from the thread "
+                "with session.channel.publish_threadsafe."
             ) from None
 
     def start(self, session_id: str, channel: Channel, source: AsyncIterator[Any]) -> Run:
@@ -146,6 +152,33 @@ class RunTasks:
         self._running.add(run)
         run.task.add_done_callback(lambda _: self._running.discard(run))
         return run
+
+
+def check_work(work: object) -> None:
+    """Raise `TypeError` unless `Sessions.start_task` can call `work` with a session."""
+    if inspect.iscoroutine(work):
+        work.close()  # or Python would also warn that it was never awaited
+        raise TypeError(
+            "start_task needs a function, not a coroutine object, which could hold the session "
+            "that is being replaced. Pass work or lambda session: work(session, ...)."
+        )
+    if inspect.isasyncgen(work) or inspect.isasyncgenfunction(work):
+        raise TypeError("start_task cannot await a generator. Use start(name, work(), close=True).")
+    if not callable(work):
+        raise TypeError(f"start_task needs a function of the session, not {type(work).__name__}")
+
+
+async def await_work(work: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
+    """Await a task's work as a generator without items, so that a `Run` can drive it."""
+    result = work()
+    if not inspect.isawaitable(result):
+        raise TypeError(
+            f"the work of start_task returned {type(result).__name__}, which cannot be awaited. "
+            "Use 'async def', or lambda session: asyncio.to_thread(work, session)."
+        )
+    await result
+    return
+    yield  # makes this function a generator
 
 
 def event_of(item: object) -> tuple[str, Any, Any]:

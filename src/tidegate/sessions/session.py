@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from dataclasses import dataclass
+from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
 from tidegate.channel import lifecycle
@@ -70,10 +71,23 @@ class Session:
         self._seen_head = channel.last_event_id
         self._was_occupied = False
         self._has_warned = False  # about a snapshot from before the channel's start
+        # The event loop's thread, once a task has started. `publish` hands over from any other.
+        self._loop_thread: int | None = None
 
     def publish(self, type: str, data: Any = None, **options: Any) -> ChannelEvent | None:  # noqa: A002
-        """Publish into the session's channel; see `tidegate.Channel.publish`."""
+        """Publish into the session's channel; see `tidegate.Channel.publish`.
+
+        In a session of `Sessions.start_task`, any thread may call this. Outside the event loop's
+        thread it then acts as `tidegate.Channel.publish_threadsafe`, and returns ``None``.
+        """
+        if self._loop_thread is not None and self._loop_thread != get_ident():
+            self.channel.publish_threadsafe(type, data, **options)
+            return None
         return self.channel.publish(type, data, **options)
+
+    def _accept_threads(self) -> None:
+        """Make `publish` safe in other threads. Call this in the event loop."""
+        self._loop_thread = get_ident()
 
     def add_run(self, run: Run, *, close: bool) -> None:
         """Track a run until it ends. See `Sessions.start` for `close`."""
@@ -117,14 +131,15 @@ class Session:
         self._warns_of_drops = False
         if self._was_closed_by_run:
             _log.warning(
-                "session %s dropped an event, because a run with close=True has closed it. Call "
-                "start first and then publish to sessions.get(name), or leave out close=True.",
+                "session %s dropped an event, because a task or a run with close=True has closed "
+                "it. Publish in the work of sessions.start_task(name, work), which replaces a "
+                "closed session, or call start first and then publish to sessions.get(name).",
                 self.id,
             )
         else:
             _log.warning(
                 "session %s dropped an event, because create does not reopen a closed session. "
-                "Use a new name for each task.",
+                "Use a new name, or sessions.start_task(name, work), which replaces the session.",
                 self.id,
             )
 
