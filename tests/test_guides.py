@@ -61,20 +61,22 @@ class Terminal:
 class Guide(ExitStack):
     """Runs a page's shell lines in order, in the current directory."""
 
-    def __init__(self, name, redis_port=None):
+    def __init__(self, name, redis_port=None, *, folder="guides"):
         super().__init__()
         self.ports = {port: free_port() for port in (8000, 8001, 8002, 8765, 8766)}
         if redis_port is not None:
             self.ports[6379] = redis_port
-        text = (ROOT / "docs/guides" / name).read_text("utf-8")
+        text = (ROOT / "docs" / folder / name).read_text("utf-8")
         pattern = "|".join(rf"\b{port}\b" for port in self.ports)
         page = Path(name)
         page.write_text(re.sub(pattern, lambda port: str(self.ports[int(port[0])]), text), "utf-8")
         lay_out(page, Path.cwd())
         self.fences = fences(page)
         self.outputs = self.find_listings("text")
-        install, *self.commands = "".join(self.find_listings("sh")).splitlines()
-        assert install.startswith("pip install")  # this environment stands in for it
+        self.commands = "".join(self.find_listings("sh")).splitlines()
+        if folder == "guides":
+            install = self.commands.pop(0)
+            assert install.startswith("pip install")  # this environment stands in for it
         self.terminals = 0
         self.env = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
@@ -117,26 +119,40 @@ def work_in_empty_directory(tmp_path, monkeypatch):
 
 def test_the_sessions_guide():
     with Guide("sessions.md") as guide:
+        export = guide.serve_next()
+        httpx.post(f"{export}/exports/orders", timeout=TIMEOUT).raise_for_status()
+        progress = httpx.get(f"{export}/exports/orders", timeout=TIMEOUT).text
+        assert progress.count("event: progress") == 10
+        assert '"reason":"completed"' in progress
+
+        chat = guide.serve_next()
+        answer = guide.start_next().read_until("event: done")
+        assert re.findall(r'"data":"([^"]+)"', answer) == ["You", "asked:", "why"]
+        assert guide.commands == []
+
+        for method, url, status in [
+            ("POST", f"{export}/exports/my chat", 400),
+            ("GET", f"{export}/exports/my chat", 404),
+            ("POST", f"{chat}/ask/my chat?question=why", 400),
+            ("GET", f"{chat}/chats/my chat", 404),
+        ]:
+            assert httpx.request(method, url, timeout=TIMEOUT).status_code == status
+
+
+def test_the_sessions_reference():
+    with Guide("sessions.md", folder="reference") as guide:
+        prices = guide.serve_next()
+        guide.run_next()
+        guide.start_next().read_until('{"price":101}')
+        Path("page.mjs").write_text(PAGE + guide.find_listings("js")[0])
+        guide.open_terminal(f"node --experimental-eventsource page.mjs {prices}").read_until("101")
+
         guide.serve_next()
         guide.run_next()
         guide.run_next()
         guide.check_next_output(guide.start_next().read_until("lastReplayedEventId"))
         guide.run_next()
         guide.start_next().read_until("compiling", "linking", "exit")
-
-        prices = guide.serve_next()
-        guide.run_next()
-        guide.start_next().read_until('{"price":101}')
-        (script,) = guide.find_listings("js")
-        Path("page.mjs").write_text(PAGE + script)
-        guide.open_terminal(f"node --experimental-eventsource page.mjs {prices}").read_until("101")
-
-        guide.serve_next()
-        answer = guide.start_next().read_until("event: done")
-        assert re.findall(r'"data":"([^"]+)"', answer) == ["You", "asked:", "why"]
-
-        importing = guide.open_terminal("python import_rows.py")
-        guide.check_next_output(importing.read_until("]"))
         assert guide.commands == guide.outputs == []
 
 
@@ -149,8 +165,6 @@ def test_a_chat_cursor_from_before_a_restart_skips_no_token():
         return curl.read_until("replay_complete")
 
     with Guide("sessions.md") as guide:
-        chat = Path("chat.py")
-        chat.write_text(chat.read_text() + 'SECRET = b"survives a restart"\n')
         command = sys.executable, "-m", "uvicorn", "chat:app", "--port", "0"
         with serve_command(*command, alive="/openapi.json") as server:
             ask(server)

@@ -61,6 +61,7 @@ APPS = {
     "app.py",
     "billing.py",
     "chat.py",
+    "export.py",
     "shop.py",
     "answers.py",
     "progress.py",
@@ -166,12 +167,13 @@ def test_the_app_of_the_quickstart_streams_resumes_and_drains(tmp_path):
         )
         lines = response.iter_lines()
         identity, kind, envelope = event_of(lines)
-        assert (identity, kind, envelope["data"]) == ("2", "price", {"price": 102})
+        epoch = response.headers["Tidegate-Epoch"]
+        assert (identity, kind, envelope["data"]) == (f"{epoch}-2", "price", {"price": 102})
         _, kind, _ = event_of(lines)
         assert kind == "replay_complete"
         assert client.post("/prices/103").status_code == 200
         identity, kind, envelope = event_of(lines)
-        assert (identity, envelope["data"]) == ("3", {"price": 103})
+        assert (identity, envelope["data"]) == (f"{epoch}-3", {"price": 103})
         assert url.terminate() in (0, -signal.SIGTERM)
         _, kind, envelope = event_of(lines)
         assert (kind, envelope["data"]["errorKind"]) == ("stream_error", "draining")

@@ -52,7 +52,9 @@ def serve_second_run(sessions):
 
 
 async def test_browsers_read_a_whole_second_run(page):
-    (load,) = (fence for fence in fences(ROOT / "docs/reference/sessions.md") if fence.name)
+    (load,) = (
+        fence for fence in fences(ROOT / "docs/reference/sessions.md") if fence.name == "load.js"
+    )
     sessions = Sessions()
     with serve_second_run(sessions) as url:
         await page.goto(f"{url}/capabilities")
