@@ -2,7 +2,7 @@
 
 import asyncio
 import re
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import asynccontextmanager
 
 import httpx
@@ -158,6 +158,24 @@ async def test_a_closed_session_is_streamed_until_its_last_event_is_published():
         exchange = Exchange(headers=[(b"last-event-id", b"1")])
         assert session.channel.closed
         assert sessions.stream("job", exchange.request).status_code == 200
+
+
+async def test_a_thread_finds_a_session_that_is_being_replaced():
+    lookups = []
+
+    def clock():  # called after the closed session has gone, to create its successor
+        if is_replacing and not lookups:
+            lookups.append(threads.submit(sessions.stream, "job", make_request()))
+            wait(lookups, timeout=0.1)
+        return 0.0
+
+    is_replacing = False
+    with ThreadPoolExecutor() as threads:
+        async with Sessions(clock=clock) as sessions:
+            await sessions.run("job", steps("a"), close=True)
+            is_replacing = True
+            sessions.start("job", steps("b"))
+            assert lookups[0].result(20).status_code == 200
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import threading
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
@@ -77,6 +78,8 @@ class SessionRegistry:
         self._sessions: dict[str, Session] = {}
         # The ids of the closed sessions among them, in the order in which they closed.
         self._closed_ids: OrderedDict[str, None] = OrderedDict()
+        # Held while a closed session is replaced, so that `get` in a thread never finds neither.
+        self._replacement_lock = threading.RLock()
         self._counts = SessionCounts()
         self._runs = RunTasks()
         self._stack: AsyncExitStack | None = None
@@ -185,7 +188,8 @@ class SessionRegistry:
     def get(self, session_id: str) -> Session:
         """Return a session, or raise `SessionNotFound`."""
         try:
-            return self._sessions[session_id]
+            with self._replacement_lock:
+                return self._sessions[session_id]
         except KeyError:
             raise SessionNotFound(session_id) from None
 
@@ -290,14 +294,14 @@ class SessionRegistry:
 
     def _open_for_run(self, session_id: str) -> Session:
         """Return the open session with this id, creating it or replacing a closed session."""
-        start_after = 0
-        if session_id in self._closed_ids:
+        if session_id not in self._closed_ids:
+            return self._get_or_create(session_id, start_after=0)
+        with self._replacement_lock:
             # A cursor may lack the epoch. If the ids started again at 1, a cursor of the closed
             # session would skip the start of this run.
             replaced = self.get(session_id)
             self._remove(replaced, "deleted")
-            start_after = replaced.channel.last_event_id
-        return self._get_or_create(session_id, start_after=start_after)
+            return self._get_or_create(session_id, start_after=replaced.channel.last_event_id)
 
     def _start_run(self, session: Session, source: AsyncIterator[Any], *, close: bool) -> Run:
         run = self._runs.start(session.id, session.channel, source)
