@@ -178,7 +178,7 @@ async def await_work(work: Callable[[], Awaitable[object]]) -> AsyncIterator[Non
         )
     await result
     return
-    yield  # makes this function a generator
+    yield  # type: ignore[unreachable]  # makes this function a generator
 
 
 def event_of(item: object) -> tuple[str, Any, Any]:
