@@ -31,6 +31,7 @@ from tidegate.stream.detach import detach_of
 from tidegate.stream.disconnects import wait_for_disconnect
 from tidegate.stream.drain import Drain, drain_of, find_channel_drain
 from tidegate.stream.engine import Engine, SharedFeed, engine_of_loop
+from tidegate.stream.feed import adapt_closing
 from tidegate.stream.frames import HEARTBEAT, jittered, retry_bytes, token_expired_bytes
 from tidegate.stream.opening import ChannelOpener, OpeningDenied, OpeningRefused, WireOpener
 from tidegate.stream.options import intern_options
@@ -299,6 +300,7 @@ class EventStream(Response):
                 self._hand_over(scope, taken, opened, retry, drain=drain)
                 return True
         start = None if started else self._start()
+        retry += b"".join(opened.first)
         shared = SharedFeed(engine_of_loop(), feed)
         # Drop these references so that the feed is freed when the stream joins a group.
         del opened, feed
@@ -313,7 +315,11 @@ class EventStream(Response):
             raise scope.pop(REFUSAL)
         had_expired = self._has_expired()
         opened = await self._opener.open()
-        if is_withdrawn(self._slot) or self._has_expired() != had_expired:
+        is_newly_expired = self._has_expired() and not had_expired
+        if is_newly_expired:  # the stream ends before its timer could send this frame
+            frame = token_expired_bytes(self._retry(), int(self._clock() * 1000))
+            opened.first = (adapt_closing(opened.feed, frame),)
+        if is_newly_expired or is_withdrawn(self._slot):
             # A graceful close would first write the backlog, which may have later events.
             end = opened.end or opened.abort
             end()

@@ -58,7 +58,7 @@ class Opened:
         stream_id: the id assigned by the source, if any.
         headers: response headers that depend on the subscription.
         group: a group to join instead of reading `feed`. Valid only until the next ``await``.
-        first: the stream's own opening frames, used with `group`.
+        first: frames to write before those of `feed` or `group`.
         retry: start the stream with a ``retry:`` frame, which some clients cannot parse.
         end: ends the stream before its first event, but leaves the client a cursor.
         start_id: an id for that frame, which gives an EventSource a cursor before any event.

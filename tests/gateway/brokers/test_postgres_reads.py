@@ -276,6 +276,39 @@ async def test_reads_wait_for_a_connection_if_the_server_refuses_another(
         await asyncio.gather(*reads)
 
 
+async def test_a_refused_read_reaches_the_idle_connection(url, postgres, monkeypatch):
+    refusals = []
+    borrow = Session.borrow
+
+    async def record(database):
+        try:
+            return await borrow(database)
+        except Exception as error:
+            refusals.append(error)
+            raise
+
+    monkeypatch.setattr(Session, "borrow", record)
+    async with running(url, timeout=60) as broker:
+        shared = broker._running.shared
+        async with shared.session() as lost, shared.session() as healthy:
+            postgres.execute(f"ALTER ROLE {url.rpartition('/')[2]} CONNECTION LIMIT 0")
+            await healthy.release()
+            await lost.discard()  # its entry is the newest in the pool
+        await asyncio.wait_for(broker.history("a"), 20)
+        assert len(refusals) < 5
+
+
+async def test_a_locked_channel_holds_up_no_other_on_four_connections(url, read_head):
+    async with running(url, timeout=60, max_connections=4) as broker:
+        relay = broker._running.shared.keep_session()
+        async with relay, creating(url, ["locked"]):
+            locked = asyncio.create_task(broker.subscribe(["locked"]))
+            await asyncio.sleep(0.2)
+            await read_head(broker, "other")
+            assert not locked.done()
+        await locked
+
+
 async def test_a_read_fails_at_once_if_the_server_refuses_every_connection(url, postgres):
     name = url.rpartition("/")[2]
     async with running(url, timeout=600) as broker:

@@ -226,8 +226,13 @@ async def test_tail_misses_nothing_if_the_stream_ends_before_it_has_joined(h, ea
         await h.publish("a", 1, 2)
     await release(h, "history")
     async with connect(h, "a", tail=1, cursor=first.cursor) as second:
-        assert second.data == [*earlier, 1, 2]
-        assert ("state_resync_required" in second.types) == bool(earlier)
+        if earlier:
+            assert second.types[:2] == ["stream_open", "state_resync_required"]
+            assert second.headers["last-event-id"] == "earliest"
+            assert second.data == [2]
+        else:
+            assert "state_resync_required" not in second.types
+            assert second.data == [1, 2]
 
 
 # -- marks ---------------------------------------------------------------------------------
@@ -311,6 +316,43 @@ async def test_mark_that_a_resync_skips_ends_a_live_stream(h, has_mark):
         assert client.complete == has_mark
 
 
+@pytest.mark.parametrize("has_mark", [False, True])
+async def test_mark_whose_message_follows_the_resync_ends_a_live_stream(h, has_mark):
+    async with connect(h, "small:a") as client:
+        h.broker.holding = True
+        if has_mark:
+            await publish_mark(h, "small:a")
+        await h.publish("small:a", *range(5))
+        await asyncio.sleep(11)  # the idle check finds the gap
+        assert client.types == ["stream_open", "state_resync_required"]
+        h.broker.release()
+        await asyncio.sleep(1)
+        assert client.complete == has_mark
+
+
+@pytest.mark.parametrize("has_mark", [False, True])
+async def test_snapshot_does_not_overtake_a_mark(has_mark):
+    is_due = asyncio.Event()
+
+    async def load(channel):
+        await is_due.wait()
+        heads = await h.broker.heads([channel])
+        return "secret", heads[channel].position
+
+    async with (
+        hub(Namespace(name="default", snapshot=load)) as h,
+        connect(h, "a", cursor="invalid") as client,
+    ):
+        h.broker.holding = True
+        if has_mark:
+            await publish_mark(h, "a")
+        await h.publish("a", 1)
+        is_due.set()
+        await asyncio.sleep(1)
+        assert ("channel_snapshot" in client.types) != has_mark
+        assert client.complete == has_mark
+
+
 async def test_mark_ends_a_stream_that_has_left_its_group_and_waits_for_history(h):
     cursor = await miss_an_event(h, "a")
     leader = await h.joined("a")
@@ -342,6 +384,8 @@ async def test_stream_that_loses_its_access_while_subscribing_gets_no_event(h, c
         is_affected = cause != "another user"
         assert client.complete == is_affected
         assert client.data == ([] if is_affected else ["secret"])
+        assert client.body.count(b'"token_expired"') == (cause == "expiry")
+        assert client.body.count(b'"revoked"') == (cause == "revocation")
     assert len(registry) == 0
 
 

@@ -36,6 +36,20 @@ _TOO_MANY_CONNECTIONS: Final = "53300"
 _open: Final[dict[tuple[asyncio.AbstractEventLoop, str, int], SharedPostgres]] = {}
 
 
+class _CompactPool(sa.AsyncAdaptedQueuePool):
+    """Drops an entry that is returned without a connection.
+
+    Such an entry would lie on top of the idle connections. While the server refuses new
+    connections, every caller would draw it and fail.
+    """
+
+    def _do_return_conn(self, record: ConnectionPoolEntry) -> None:
+        if record.dbapi_connection is None:
+            self._dec_overflow()
+        else:
+            super()._do_return_conn(record)
+
+
 class SharedPostgres(Database):
     """A small pool and a `Listener`. Get it from `acquire`, and give it back with `release`.
 
@@ -52,7 +66,7 @@ class SharedPostgres(Database):
     """
 
     def __init__(self, url: str, limit: int) -> None:
-        super().__init__(url, pool_use_lifo=True)
+        super().__init__(url, poolclass=_CompactPool, pool_use_lifo=True)
         self.max_connections = limit
         self.responded_at = 0.0  # when a broker's statement last succeeded; its pools set this
         self._reserved_slot = asyncio.Semaphore()
@@ -63,7 +77,7 @@ class SharedPostgres(Database):
         self._users: dict[object, bool] = {}  # whether each is awake
         self._turns = asyncio.Semaphore(_USUAL_SIZE)
         self._idle: dict[ConnectionPoolEntry, float] = {}  # since when; the oldest first
-        self._kept = 0  # the sessions of `keep_session`
+        self._unkept = limit - 1  # the slots that are neither reserved nor in `keep_session`
         self._reads = 0  # the callers of `limit_reads` that are admitted
         self._in_turn = 0  # the callers of `take_turn` that have a slot
         self._refused = 0  # those of them that wait because the server has refused a connection
@@ -155,8 +169,7 @@ class SharedPostgres(Database):
     @property
     def max_reads(self) -> int:
         """How many connections reads may use, so that one is left for writes if there are two."""
-        unkept = self.max_connections - 1 - self._kept
-        return max(unkept - 1, 1)
+        return max(self._unkept - 1, 1)
 
     @asynccontextmanager
     async def limit_reads(self) -> AsyncIterator[None]:
@@ -180,11 +193,11 @@ class SharedPostgres(Database):
         """Borrow a connection for long. It is closed afterwards, so its settings may be changed."""
         async with self._keepable, self._slots:
             session = await Session.borrow(self)
-            self._kept += 1
+            self._unkept -= 1
             try:
                 yield session
             finally:
-                self._kept -= 1
+                self._unkept += 1
                 await session.discard()
 
     async def fetch_urgently(self, sql: str, arguments: Sequence[object]) -> Any:

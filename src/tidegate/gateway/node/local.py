@@ -173,6 +173,7 @@ class LocalChannel(ChannelRing):
         """Handle a broker message, which may be late, duplicated or out of order."""
         if self.phase is Phase.READY:
             if not self.ingest(publication):
+                self.reauthorize_if_skipped(publication)
                 self._set_aside(publication)
                 self.refresh()
             elif self.unlinked:
@@ -215,10 +216,6 @@ class LocalChannel(ChannelRing):
         self.needs_refresh = True
         if self.phase is Phase.READY:
             self._get_reader().start()
-
-    def read_now(self) -> None:
-        """Serve the pending reads, even if their streams are all in the `JoinQueue`."""
-        self._get_reader().start()
 
     def wait(self, follower: ChannelFollower) -> None:
         """Queue a follower's pending read."""

@@ -417,6 +417,16 @@ class Node:
             if cursor is None:
                 return ChannelFollower(stream, channel, index, StartMode.INVALID), False
             candidates = cursor.find(channel.name)
+            if request.tail is not None and candidates == [(UNKNOWN_EPOCH, "")]:
+                # Its last stream ended before the tail was read; see `locate_before_start`.
+                return ChannelFollower(
+                    stream,
+                    channel,
+                    index,
+                    StartMode.TAIL,
+                    count=request.tail,
+                    candidates=candidates,
+                ), True
             if candidates:
                 return ChannelFollower(
                     stream, channel, index, StartMode.RESUME, candidates=candidates

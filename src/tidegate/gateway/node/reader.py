@@ -379,6 +379,10 @@ class ChannelReader:
         """Serve lagging followers with one shared page."""
         ring = self._ring
         plan = self._plan_page()
+        has_client = any(follower.subscription.has_client for follower in plan.lagging)
+        if has_client and (plan.after or "") > ring.chain.head:
+            # The page would start ahead of the ring, as after a snapshot, and could pass a mark.
+            await self._read_fresh()
         generation = ring.chain.generation
         page = await self._fetch_page(after=plan.after)
         if ring.phase is not Phase.READY:

@@ -93,6 +93,7 @@ class ChannelRing:
         "_pages",
         "_prefix",
         "_prefix_epoch",
+        "_skipped",
         "chain",
         "is_refreshing",
         "last_read",
@@ -133,6 +134,8 @@ class ChannelRing:
         self._prefix_epoch: str | None = None
         # Recent pages, if several streams read them. Dropped when unused, and on a reset or trim.
         self._pages: PageCache | None = None
+        # The positions before and after the expired events that `skip_to_head` has passed.
+        self._skipped: tuple[str, str] | None = None
 
     @property
     def followers(self) -> Collection[ChannelFollower]:
@@ -371,8 +374,18 @@ class ChannelRing:
         skipped = [event for event in known if event.position > self.chain.head]
         # The events after an incomplete page are skipped too, although nobody has seen them.
         may_have_mark = not page.complete or any(map(reauthorizes, skipped))
+        first = self.chain.head if self._skipped is None else self._skipped[0]
+        self._skipped = first, page.head.position
         self.resync("ring_evicted", page.head)
         if may_have_mark:
+            self._reauthorize()
+
+    def reauthorize_if_skipped(self, publication: Publication) -> None:
+        """End the clients' streams for a mark whose message comes after `skip_to_head`."""
+        if self._skipped is None:
+            return
+        before, last = self._skipped
+        if before < publication.position <= last and reauthorizes(publication):
             self._reauthorize()
 
     def _reauthorize(self) -> None:

@@ -148,7 +148,6 @@ class FollowerSource(Protocol):
     def share(self, streams: int) -> None: ...
     def join(self, follower: ChannelFollower) -> None: ...
     def leave(self, follower: ChannelFollower) -> None: ...
-    def read_now(self) -> None: ...
     def wait(self, follower: ChannelFollower) -> None: ...
     def stop_waiting(self, follower: ChannelFollower) -> None: ...
 
@@ -187,7 +186,8 @@ class ChannelFollower:
         index: the channel's slot in the stream's cursor.
         start_mode: where to start.
         count: the tail length.
-        candidates: the cursor's pairs of epoch hash and position for this channel.
+        candidates: the cursor's pairs of epoch hash and position for this channel. With a tail,
+            they are unusable, and a resync precedes the tail.
     """
 
     __slots__ = (
@@ -342,11 +342,10 @@ class ChannelFollower:
             self._resume()
         elif start_mode is StartMode.BEGINNING:
             self._request_start(PendingRead.BEGINNING)
-        elif channel.stale or channel.unconfirmed:
-            # A tail may be counted back from the ring's head, which may be outdated. The
-            # subscription counts as ready only in `on_refreshed`.
+        elif channel.stale:
+            # A tail may be counted back from the ring's head, which is outdated. The ring is being
+            # refreshed, and the subscription counts as ready only in `on_refreshed`.
             self._request_read(PendingRead.FRESH)
-            channel.read_now()
             return
         else:
             self._request_start(PendingRead.TAIL)
@@ -372,7 +371,7 @@ class ChannelFollower:
             return self.channel.locate(position)
         if self._subscribed_head is not None and not self._subscribed_head.position:
             return self._subscribed_head  # an empty channel has no earlier events
-        # Where the earlier events begin is unknown, so the client gets a resync and all of them.
+        # Where the earlier events begin is unknown, so the client's next stream has a resync.
         return self.channel.unknown_location()
 
     def _resume(self) -> None:
@@ -466,7 +465,7 @@ class ChannelFollower:
 
     def predict_replay(self) -> ReplayForecast:
         """Look for a loss between the cursor and the head. Call it before the first `pull`."""
-        if self._start_mode is not StartMode.RESUME:
+        if not self._candidates:
             return ReplayForecast.COMPLETE
         if not self.recovered:
             return ReplayForecast.LOSSY
@@ -752,7 +751,11 @@ class ChannelFollower:
         start = self.channel.locate(prev, page.epoch)
         is_resume = self._start_mode is StartMode.RESUME
         latest = self._latest_start
-        if latest is not None and not _leads_back_to(page, prevs, latest):
+        if self._start_mode is StartMode.TAIL and self._candidates and not self._decided:
+            self.start = self.location = self._seen = self.channel.unknown_location()
+            self._decide()
+            self._resync("cursor_invalid", start, frames, 0)
+        elif latest is not None and not _leads_back_to(page, prevs, latest):
             # History has lost events that the client expects. `pull` finds or reports them.
             self._start_at(latest, recovered=is_resume)
         elif latest is not None and page.head.position != latest.position:

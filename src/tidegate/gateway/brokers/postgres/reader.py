@@ -8,7 +8,9 @@ rows, but creation waits for any transaction that is creating the same channel. 
 - Concurrent reads are combined in statements that write nothing, and so wait for no row.
 - The channels that these find missing or old are opened together, with a short lock timeout.
 - A read whose channel is locked then makes a direct call. It polls instead while another read makes
-  one, or if all reads share one connection.
+  one.
+- If all reads share one connection, none may wait for a row there. So channels are always opened
+  with the short lock timeout, and a locked channel is polled.
 """
 
 from __future__ import annotations
@@ -112,10 +114,14 @@ class BatchReader:
         heads: dict[str, Head] = {}
         while True:  # also repeats a channel that was swept or created by others during the call
             # A periodic check is sent with the process's other checks, which takes a direct call.
-            if self._is_idle or (is_periodic.get() and not self._direct_pool.is_busy):
+            if is_periodic.get() and not self._direct_pool.is_busy:
                 heads |= await self._call_heads(names[:_HEADS])
-            else:
+            elif not self._is_idle:
                 heads |= await self._combine(self._queue_heads, names[:_HEADS])
+            elif names and self._direct_pool.has_one_reader:
+                heads |= await self._combine(self._open, names[:_HEADS])
+            else:
+                heads |= await self._call_heads(names[:_HEADS])
             if not (names := [name for name in names if name not in heads]):
                 return heads
 
