@@ -5,7 +5,7 @@ WORKDIR /source
 COPY pyproject.toml setup.py MANIFEST.in README.md LICENSE ./
 COPY src src
 RUN python -m venv /opt/tidegate \
-    && /opt/tidegate/bin/pip install --no-cache-dir '.[server,cli,redis]'
+    && /opt/tidegate/bin/pip install --no-cache-dir '.[server,cli,redis,postgres,nats]'
 
 FROM python:3.13-slim
 COPY --from=build /opt/tidegate /opt/tidegate
