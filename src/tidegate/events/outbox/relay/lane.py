@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.tasks import wait_for_event
-from tidegate.errors import Permanent, TidegateError, UnknownPayload
+from tidegate.errors import DatabaseUnavailable, Permanent, TidegateError, UnknownPayload
 from tidegate.events.dlq import dead_letter, format_error, is_dead_letter, scrub
 from tidegate.events.outbox.notifier import QUIET_SECONDS
 from tidegate.events.outbox.relay.durations import retry_policy
@@ -687,8 +687,12 @@ class Lane:
             self._failing_since = now
         if problem != self.problem:
             trace = None if isinstance(error, (TidegateError, *UNAVAILABLE)) else error
-            target = self._store.target
-            _LOG.warning("Outbox rows are waiting for %s: %s", target, problem, exc_info=trace)
+            awaited = self._store.target
+            if isinstance(error, DatabaseUnavailable):
+                awaited = "the database"
+            elif awaited == "memory":  # the transport's name would read as a lack of RAM
+                awaited = "the handlers"
+            _LOG.warning("Outbox rows are waiting for %s: %s", awaited, problem, exc_info=trace)
         self.problem = problem
         if now - max(self._failing_since, self._assigned_at) > _LONG_OUTAGE:
             self._claim.resigned_until = now + _MAX_PAUSE  # another relay may reach the target
@@ -696,7 +700,7 @@ class Lane:
     def _report_recovery(self) -> None:
         if self.problem is not None:
             self.problem = None
-            _LOG.info("%s accepts outbox rows again.", self._store.target)
+            _LOG.info("The transport %s accepts outbox rows again.", self._store.target)
 
 
 def _has_new_state(item: Item) -> bool:
