@@ -6,6 +6,7 @@ import io
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
@@ -15,6 +16,7 @@ from alembic.operations import Operations
 from sqlalchemy.orm import Session
 from typer.testing import CliRunner
 
+import tidegate.events.sql.schema
 import tidegate.live.schema
 from tests.live.helpers import item, on_postgres, take_events
 from tidegate import Gateway, Live
@@ -31,6 +33,11 @@ def generate(engine, metadata, **options):
     with engine.connect() as connection:
         script = produce_migrations(MigrationContext.configure(connection, opts=options), metadata)
     return render_python_code(script.upgrade_ops), render_python_code(script.downgrade_ops)
+
+
+def read_long_migration():
+    """Return both directions as release 0.9.0 generated them for `outbox_metadata`."""
+    return Path(__file__).with_name("long_migration.txt").read_text("utf-8").split("\n---\n")
 
 
 def migrate(engine, code):
@@ -77,7 +84,7 @@ def assert_publishes(engine, models):
 def test_the_generated_migration_is_one_call_each_way(engine, models):
     metadata = watch_items(engine, models)
     up, down = generate(engine, metadata)
-    assert [line.strip() for code in (up, down) for line in code.splitlines()[1:-1]] == [
+    assert list_calls(up, down) == [
         "tidegate.live.schema.upgrade(op, version=1)",
         "tidegate.live.schema.downgrade(op, version=0)",
     ]
@@ -90,7 +97,7 @@ def test_the_generated_migration_is_one_call_each_way(engine, models):
 
 
 def test_migrations_that_list_the_tables_keep_working(engine, models):
-    up, down = generate(engine, outbox_metadata(sa.MetaData()))
+    up, down = read_long_migration()
     assert "op.create_table('tidegate_outbox'" in up
     metadata = watch_items(engine, models)
     migrate(engine, f"{up}\n    tidegate.live.schema.install(op, schema=None)")
@@ -133,9 +140,79 @@ def test_the_tables_of_version_1_never_change(dialect, digest):
     assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:16] == digest
 
 
-def test_an_unknown_version_is_refused():
-    with pytest.raises(SchemaMismatch, match=r"version 2 .* Upgrade Tidegate"):
-        tidegate.live.schema.upgrade(None, version=2)
+@pytest.mark.parametrize("module", [tidegate.live.schema, tidegate.events.sql.schema])
+def test_an_unknown_version_is_refused(module):
+    for function in (module.upgrade, module.downgrade):
+        with pytest.raises(SchemaMismatch, match=r"version 2 .* Upgrade Tidegate"):
+            function(None, version=2)
+
+
+def list_calls(*directions):
+    return [line.strip() for code in directions for line in code.splitlines()[1:-1]]
+
+
+def test_a_bus_gets_only_its_tables_with_one_call_each_way(engine):
+    metadata = merge(outbox_metadata(sa.MetaData()))
+    up, down = generate(engine, metadata)
+    assert list_calls(up, down) == [
+        "tidegate.events.sql.schema.upgrade(op, version=1)",
+        "tidegate.events.sql.schema.downgrade(op, version=0)",
+    ]
+    for _ in range(2):
+        migrate(engine, up)
+    assert list_leftovers(engine) == (sorted(metadata.tables), 0)
+    assert compare(engine, metadata) == []
+    migrate(engine, down)
+    assert list_leftovers(engine) == ([], 0)
+
+
+def test_a_bus_with_the_long_migration_shows_no_difference(engine):
+    migrate(engine, read_long_migration()[0])
+    assert compare(engine, outbox_metadata(sa.MetaData())) == []
+
+
+@on_postgres
+def test_live_adds_the_rest_to_the_tables_of_a_bus(engine, models):
+    migrate(engine, "tidegate.events.sql.schema.upgrade(op, version=1)")
+    metadata = outbox_metadata(watch_items(engine, models))
+    before = list_leftovers(engine)
+    up, down = generate(engine, metadata)
+    assert list_calls(up) == ["tidegate.live.schema.install(op)"]
+    migrate(engine, up)
+    assert compare(engine, metadata) == []
+    assert_publishes(engine, models)
+    migrate(engine, down)
+    assert list_leftovers(engine) == before
+
+
+def test_a_table_of_both_a_bus_and_live_gets_lives_migration(engine):
+    metadata = outbox_metadata(sa.MetaData())
+    Live(engine, metadata=metadata)
+    up, _ = generate(engine, metadata)
+    assert list_calls(up) == ["tidegate.live.schema.upgrade(op, version=1)"]
+
+
+@on_postgres
+@pytest.mark.parametrize("actual", ["alias", "Zoë's new"])
+def test_the_migration_of_a_bus_creates_its_schema(engine, actual):
+    translating = engine.execution_options(schema_translate_map={"alias": actual})
+    metadata = outbox_metadata(sa.MetaData(schema="alias"))
+    up, down = generate(translating, metadata)
+    migrate(translating, up)
+    assert len(list_leftovers(engine, actual)[0]) == 12
+    assert compare(translating, metadata) == []
+    migrate(translating, down)
+    assert list_leftovers(engine, actual) == ([], 0)
+
+
+def test_the_migration_of_a_bus_runs_offline():
+    output = io.StringIO()
+    options = {"as_sql": True, "output_buffer": output}
+    op = Operations(MigrationContext.configure(dialect_name="postgresql", opts=options))
+    tidegate.events.sql.schema.upgrade(op, version=1, schema="plumbing")
+    assert output.getvalue().count("CREATE TABLE plumbing.tidegate_") == 12
+    assert "CREATE INDEX tidegate_outbox_status" in output.getvalue()
+    assert "broker" not in output.getvalue()
 
 
 @on_postgres
@@ -320,12 +397,15 @@ def test_a_function_of_a_later_release_is_added_by_its_owner(live, engine, model
         assert list_leftovers(engine) == complete
 
 
-def test_the_models_may_be_imported_before_alembic():
+@pytest.mark.parametrize(
+    "add", ["tidegate.Live(engine, metadata=metadata)", "tidegate.events.outbox_metadata(metadata)"]
+)
+def test_the_models_may_be_imported_before_alembic(add):
     """`make test-minimum` runs this on an Alembic without plugins."""
-    script = """
-import sqlalchemy as sa, tidegate
+    script = f"""
+import sqlalchemy as sa, tidegate.events
 engine, metadata = sa.create_engine("sqlite://"), sa.MetaData()
-tidegate.Live(engine, metadata=metadata)
+{add}
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 print(compare_metadata(MigrationContext.configure(engine.connect()), metadata))

@@ -300,10 +300,17 @@ class Database:
             return postgresql.insert(table).on_conflict_do_nothing()
         return table.insert().prefix_with("IGNORE" if self.dialect == "mysql" else "OR IGNORE")
 
-    def missing_tables(self) -> SchemaMismatch:
+    def missing_tables(self, search_path: str | None = None) -> SchemaMismatch:
         """Return the error for a database without Tidegate's tables."""
+        place = str(self)
+        if self.schema is not None:
+            place = f"the schema {self.schema!r} of {self}"
+        elif search_path is not None:
+            place = f"{self}, whose search path is {search_path}"
+        elif self.dialect == "postgresql":
+            place = f"the search path of {self}"
         return EventTablesMissing(
-            f"Tidegate's tables are missing in {self}.", self.migration_advice
+            f"Tidegate's tables are missing in {place}.", self.migration_advice
         )
 
     def _begin_on(self, connection: AsyncConnection) -> AbstractAsyncContextManager[object]:

@@ -16,12 +16,19 @@ _Schema = Annotated[str | None, typer.Option(metavar="NAME", help="The PostgreSQ
 
 
 @db.command()
-def upgrade(config: ConfigOption = None, url: UrlOption = None, schema: _Schema = None) -> None:
+def upgrade(
+    config: ConfigOption = None,
+    url: UrlOption = None,
+    schema: _Schema = None,
+    no_broker: Annotated[
+        bool, typer.Option("--no-broker", help="Only the tables of the event bus.")
+    ] = False,
+) -> None:
     """Create or upgrade the tables. Safe to repeat and to run concurrently."""
     from tidegate.events.sql import migrations, tables  # noqa: PLC0415 - needs an extra
 
     database = load_database_config(config, url, schema).events.database
-    run_command(migrations.upgrade(str(database.url), schema=database.schema))
+    run_command(migrations.upgrade(str(database.url), schema=database.schema, broker=not no_broker))
     write_line(f"Tidegate's tables are at schema version {tables.SCHEMA_VERSION}.")
 
 

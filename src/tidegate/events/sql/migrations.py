@@ -15,6 +15,7 @@ from tidegate.backends.postgres.schema import (
     quote_name,
 )
 from tidegate.backends.sql.database import DIALECTS, Database
+from tidegate.backends.sql.missing_tables import TablesMissing
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql.publish_function import build_publish_function
 from tidegate.events.sql.tables import CREATED_BY_DJANGO, RELAY_VERSION, SCHEMA_VERSION, Tables
@@ -61,8 +62,10 @@ BEGIN
 END"""
 
 
-async def upgrade(url: str, *, schema: str | None = None) -> None:
+async def upgrade(url: str, *, schema: str | None = None, broker: bool = True) -> None:
     """Create or upgrade Tidegate's tables. Safe to repeat, and to run from several processes.
+
+    ``broker=False`` omits PostgreSQL's broker tables and SQL functions, which a bus does not use.
 
     Raises:
         DatabaseUnavailable: the database cannot be reached or rejects a statement.
@@ -71,7 +74,7 @@ async def upgrade(url: str, *, schema: str | None = None) -> None:
     database = Database(url, schema)
     try:
         async with database.begin() as connection:
-            await connection.run_sync(_upgrade, database)
+            await connection.run_sync(_upgrade, database, broker=broker)
     finally:
         await database.close()
 
@@ -82,9 +85,16 @@ async def check_schema(database: Database) -> None:
     is_file = database.dialect == "sqlite" and database.name != ":memory:"
     if is_file and not Path(database.name).exists():  # noqa: ASYNC240
         raise database.missing_tables()  # connecting would create an empty file
-    async with database.connect() as connection:
-        table = Tables(sa.MetaData(schema=database.schema)).version
-        await connection.run_sync(_read_version, database, table, SCHEMA_VERSION)
+    try:
+        async with database.connect() as connection:
+            table = Tables(sa.MetaData(schema=database.schema)).version
+            await connection.run_sync(_read_version, database, table, SCHEMA_VERSION)
+    except TablesMissing as error:
+        if database.dialect != "postgresql" or database.schema is not None:
+            raise
+        async with database.connect() as connection:
+            search_path = await connection.scalar(sa.text("SHOW search_path"))
+        raise database.missing_tables(search_path) from error
 
 
 async def is_upgraded(database: Database, tables: Tables) -> bool:
@@ -187,7 +197,7 @@ def _do(block: str) -> sa.DDL:
     return sa.DDL(f"DO E'{block.translate(escapes)}'")  # type: ignore[no-untyped-call]
 
 
-def _upgrade(connection: sa.Connection, database: Database) -> None:
+def _upgrade(connection: sa.Connection, database: Database, *, broker: bool) -> None:
     if database.dialect in _LOCKS:
         connection.exec_driver_sql(_LOCKS[database.dialect])
     if database.schema is not None and not sa.inspect(connection).has_schema(database.schema):
@@ -198,10 +208,10 @@ def _upgrade(connection: sa.Connection, database: Database) -> None:
         if not _read_version(connection, database, table, version):
             connection.execute(table.insert().values(version=version))
     create_missing_tables(connection, tables)
-    if database.dialect == "postgresql":
+    if broker and database.dialect == "postgresql":
         connection.execute(_do(build_broker_schema(database.schema)))
-        broker = sa.Table("tidegate_broker_schema", tables.metadata, sa.Column("version"))
-        _read_version(connection, database, broker, BROKER_VERSION)
+        table = sa.Table("tidegate_broker_schema", tables.metadata, sa.Column("version"))
+        _read_version(connection, database, table, BROKER_VERSION)
         connection.execute(_do(build_publish_function(database.schema)))
     # Last, because a running relay locks this table's rows.
     versions = tables.relay_version

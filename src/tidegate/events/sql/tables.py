@@ -1,17 +1,17 @@
 """Table definitions. Only standard SQLAlchemy types, so that Alembic can render them.
 
-Applications' migrations create these tables with ``tidegate.live.schema.upgrade(op, version=1)``.
-So never edit a definition: add a version that alters the tables.
+Applications' migrations create these tables with ``upgrade(op, version=1)`` of ``schema.py``, here
+or in ``live/``. So never edit a definition: add a version that alters the tables.
 """
 
 from __future__ import annotations
 
-import sys
-from functools import cache
 from typing import Any, Final
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
+
+from tidegate.events.alembic_plugin import BUS_OUTBOX, register
 
 SCHEMA_VERSION: Final = 1
 RELAY_VERSION: Final = 1
@@ -161,10 +161,13 @@ class Tables:
 
 
 def outbox_metadata(metadata: sa.MetaData) -> sa.MetaData:
-    """Add Tidegate's tables to an application's metadata, for Alembic or ``create_all``."""
-    if "alembic" in sys.modules:
-        _ignore_unreported_identity()
-    return Tables(metadata).metadata
+    """Add the bus's tables to an application's metadata, for Alembic or ``create_all``.
+
+    They are in the metadata's schema. Alembic's autogenerate creates them with one call.
+    """
+    register()
+    Tables(metadata).outbox.info[BUS_OUTBOX] = True
+    return metadata
 
 
 def _event_columns() -> list[sa.Column[Any]]:
@@ -185,15 +188,3 @@ def _sparse_index(*columns: str, table: str = "tidegate_outbox") -> sa.Index:
     present = sa.text(f"{columns[0]} IS NOT NULL")
     name = f"{table}_{columns[0]}"
     return sa.Index(name, *columns, postgresql_where=present, sqlite_where=present)
-
-
-@cache
-def _ignore_unreported_identity() -> None:
-    """Outside PostgreSQL, older versions of Alembic would alter the ids in every migration."""
-    from alembic.autogenerate import comparators  # noqa: PLC0415 - not a dependency of Tidegate
-
-    def keep_id(_context: object, change: Any, _schema: object, table: str, *_: object) -> Any:
-        if table in ("tidegate_outbox", "tidegate_outbox_history") and change.column_name == "id":
-            change.modify_server_default = False
-
-    comparators.dispatch_for("column")(keep_id)
