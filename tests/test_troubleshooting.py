@@ -116,6 +116,7 @@ SELF_EXPLANATORY = {
     "events/outbox/handlers/registry.py": [
         "seems to replace it",
         "and has no successor",
+        "is new too, but got none of the jobs",
         "has a narrower pattern than before",
         "which handler replaces which",
     ],

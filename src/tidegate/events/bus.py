@@ -47,10 +47,12 @@ from tidegate.errors import (
     BusNotStarted,
     BusStopped,
     DelayUnsupported,
+    InvalidConfig,
     MissingExtra,
     ShutdownTimeout,
     TxBackgroundConflict,
 )
+from tidegate.events import transports as builtin
 from tidegate.events.configured import (
     build_middlewares,
     build_transports,
@@ -61,6 +63,7 @@ from tidegate.events.configured import (
 from tidegate.events.consume.handler_subscription import HandlerSubscription, wanted
 from tidegate.events.consume.pipelines import Pipelines
 from tidegate.events.consume.reporting import Reporter, log_error
+from tidegate.events.consume.retry import Retry, check_retry
 from tidegate.events.consume.subscriptions import Attachments
 from tidegate.events.consume.threads import DaemonThreads, call_in_loop, running_loop
 from tidegate.events.dlq_admin import DeadLetterQueue
@@ -91,7 +94,6 @@ if TYPE_CHECKING:
     from tidegate.config.events import EventsConfig
     from tidegate.events.consume.handlers import Handler
     from tidegate.events.consume.reporting import ErrorSink
-    from tidegate.events.consume.retry import Retry
     from tidegate.events.middleware import MetricsRecorder, Middleware
     from tidegate.events.transports.base import Frame, RelayTransport, Transport
 
@@ -102,6 +104,7 @@ _State = Literal["new", "starting", "running", "stopping", "stopped"]
 _LOG: Final = logging.getLogger("tidegate.events")
 _UNDO_SECONDS: Final = 1.0
 """The minimum time that `EventBus.stop` allows for rolling back a start."""
+_DURABLE_RETRY: Final = Retry(attempts=10)
 _ONE_EVENT: Final = (
     "{method}() takes one event, not a type and its data. Pass an instance of a class declared "
     'with @event, or RawEvent("type", data). Pass options by name, as in tx=session.'
@@ -126,6 +129,7 @@ class EventBus:
             handlers as ``tx``. By default they connect to ``events.database.url``.
         config: the rest of the settings; `from_config` reads them from a file or a ``dict``.
         relay: whether this process runs the outbox relay; overrides the configuration.
+        retry: the retry policy of the handlers that have none of their own.
 
     Raises:
         InvalidConfig: a route, transport or setting is invalid.
@@ -149,7 +153,10 @@ class EventBus:
         session_factory: Callable[[], Any] | None = None,
         config: EventsConfig | None = None,
         relay: bool | None = None,
+        retry: Retry | None = None,
     ) -> None:
+        check_retry(retry)
+        self._default_retry = retry
         self._config = config = resolve_config(config)
         routes = resolve_routes(config, routes)
         self._transports = build_transports(config, transports, routes)
@@ -243,6 +250,65 @@ class EventBus:
             raise add_extras(error, "events", *needed) from None
         bus._context.config = config
         return bus
+
+    @classmethod
+    def durable(
+        cls, url: str, *, schema: str | None = None, retry: Retry | None = None, **options: Any
+    ) -> Self:
+        """Create a bus whose events all wait in a database until their handlers have run.
+
+        It reads no ``TIDEGATE__`` settings from the environment.
+
+        Args:
+            url: the application's database. `create_tables` adds the bus's tables to it.
+            schema: the PostgreSQL schema of those tables; by default the search path decides.
+            retry: the policy of the handlers that have none of their own. The default is
+                ``Retry(attempts=10)``, which gives up after about eight and a half minutes.
+            options: passed to the constructor, except ``routes`` and ``config``.
+
+        Raises:
+            InvalidConfig: the URL or the schema is invalid.
+            TypeError: ``routes`` or ``config`` was given, or ``retry`` is not a `Retry`.
+        """
+        for option in ("routes", "config"):
+            if option in options:
+                raise TypeError(
+                    f"EventBus.durable takes no {option}=, because it sends every event through "
+                    "the outbox to handlers. For other routes or settings, use "
+                    "EventBus.from_config(..., retry=Retry(attempts=10))."
+                )
+        events = {
+            "database": {"url": url, "schema": schema},
+            "transports": {"outbox": {"enabled": True}},
+            "routing": [{"pattern": "*", "transports": ["outbox", "memory"]}],
+        }
+        retry = _DURABLE_RETRY if retry is None else retry
+        return cls.from_config({"events": events}, retry=retry, **options)
+
+    async def create_tables(self) -> None:
+        """Create or upgrade the tables of the outbox and the inbox, and no others.
+
+        It needs no started bus. It is safe to repeat, and to run from several processes.
+
+        Raises:
+            DatabaseUnavailable: the database cannot be reached or rejects a statement.
+            InvalidConfig: the bus has no database, or belongs to `Live`.
+            SchemaMismatch: a newer Tidegate release created the tables.
+        """
+        locations = {
+            outbox._location  # noqa: SLF001 - the URL may have a password, so it is not public
+            for outbox in self._relays
+            if isinstance(outbox, builtin.OutboxTransport)
+        }
+        database = self._config.database
+        if database.url is not None:
+            locations.add((database.url, database.schema))
+        if not locations:
+            raise InvalidConfig("This bus has no database for tables. Use EventBus.durable(url).")
+        from tidegate.events.sql import upgrade  # noqa: PLC0415 - needs an extra
+
+        for url, schema in locations:
+            await upgrade(url, schema=schema, broker=False)
 
     @property
     def transports(self) -> Mapping[str, Transport]:
@@ -535,6 +601,7 @@ class EventBus:
         transport: str | None = None,
         deduplicate: bool = False,
         timeout: float | None = None,
+        name: str | None = None,
     ) -> HandlerSubscription:
         """Subscribe a handler. Delivery begins at `start`, or now if the bus is running.
 
@@ -545,26 +612,30 @@ class EventBus:
                 declared class, or decoded JSON.
             group: the consumer group, on transports that support groups. Keep the name stable.
             concurrency: the maximum number of concurrent calls. Calls for one key never overlap.
-            retry: the retry policy. The default is one attempt in memory and five on an
-                at-least-once transport.
+            retry: the retry policy. The default is the bus's, or else one attempt in memory and
+                five on an at-least-once transport.
             transport: which of the route's transports delivers; the most durable by default.
             deduplicate: use the inbox on ``memory`` too, and so skip the ids that were handled.
                 They are recorded under the group, or else under the handler's name.
             timeout: the seconds after which a call fails with `TimeoutError`. It replaces the
                 transport's ``handler_timeout``. A plain function's thread keeps running.
+            name: the name under which a durable handler's jobs are stored, so that its function
+                can move. The default is ``module.function``, which a handler that is already
+                deployed must keep. With a name, jobs pass only between equal names.
 
         Raises:
             BusStopped: the bus was stopped.
             GroupRequired: the transport needs a group.
-            InvalidConfig: the pattern is malformed, or ``deduplicate`` has no inbox, or would
-                share it with another handler of the same events.
+            InvalidConfig: the pattern is malformed, or the name is taken for this pattern and
+                group, or ``deduplicate`` has no inbox, or would share it with another handler of
+                the same events.
             InvalidEventClass: the class was not declared.
             InvalidEventType: the event type is invalid.
             NoRouteMatched: the route lacks the requested transport or is publish-only.
             SubscribeUnsupported: the requested transport is publish-only.
             TransportNotFound: a transport name is unknown.
             TypeError: the handler has an unsupported parameter.
-            ValueError: ``concurrency``, ``group`` or ``timeout`` is invalid.
+            ValueError: ``concurrency``, ``group``, ``timeout`` or ``name`` is invalid.
         """
         if self._state in ("stopping", "stopped"):
             raise BusStopped
@@ -573,10 +644,11 @@ class EventBus:
             handler,
             group=group,
             concurrency=concurrency,
-            retry=retry,
+            retry=self._default_retry if retry is None else retry,
             transport=transport,
             deduplicate=deduplicate,
             timeout=timeout,
+            name=name,
             forget=self._attachments.forget,
         )
         self._pipelines.check(subscription)
@@ -598,6 +670,7 @@ class EventBus:
         transport: str | None = None,
         deduplicate: bool = False,
         timeout: float | None = None,
+        name: str | None = None,
     ) -> Callable[[_HandlerT], _HandlerT]:
         """Decorator form of `subscribe`. The function is returned unchanged."""
         # Validate now: a bare `@bus.on` passes the handler here and never calls `decorate`.
@@ -608,6 +681,8 @@ class EventBus:
             if_given["deduplicate"] = deduplicate
         if timeout is not None:
             if_given["timeout"] = timeout
+        if name is not None:
+            if_given["name"] = name
 
         def decorate(handler: _HandlerT) -> _HandlerT:
             self.subscribe(

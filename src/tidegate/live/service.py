@@ -23,6 +23,7 @@ from tidegate.config.namespace import Namespace
 from tidegate.errors import (
     BusNotStarted,
     ConfigError,
+    InvalidConfig,
     MissingExtra,
     TidegateError,
 )
@@ -83,6 +84,12 @@ _ROUTE: Final = {"pattern": "*", "transports": ["outbox", "live"]}
 
 serve_client: Final[Callable[[Request], Response]] = build_client_routes()[0].endpoint
 """A blocking Starlette endpoint that returns the browser client."""
+
+
+class _LiveBus(EventBus):
+    async def create_tables(self) -> None:
+        """Refuse, because live updates also need the broker's tables and the SQL functions."""
+        raise InvalidConfig(f"Live needs more than the bus's tables. {MIGRATION_ADVICE}")
 
 
 class _UnknownOption(ConfigError, TypeError):
@@ -187,7 +194,7 @@ class LiveService:
     def bus(self) -> EventBus:
         """The bus. Raises `InvalidConfig` for an in-memory database, which no relay can read."""
         own = self._outbox, LiveTransport(self.gateway)
-        bus = EventBus(routes=self._routes, transports=[*own, *self._transports])
+        bus = _LiveBus(routes=self._routes, transports=[*own, *self._transports])
         # Keys must outlast the retries, and no option sets them for the default namespaces.
         self.gateway.namespaces.extend_default_keys(self._outbox.retry_window + 60)
         limit = self._choose_connection_limit(bus)

@@ -152,7 +152,8 @@ class InterceptedBus:
             return subscription
 
         replacements: dict[str, Any] = {
-            "start": self._start,
+            "create_tables": self._skip,
+            "start": self._skip,
             "stop": self._stop,
             "subscribe": subscribe_and_attach,
             "publish": self._publish,
@@ -179,8 +180,8 @@ class InterceptedBus:
             for subscription in self._bus.subscriptions:
                 subscription.unsettle()
 
-    async def _start(self) -> None:
-        """Start nothing."""
+    async def _skip(self) -> None:
+        """Replace a method that would only connect to the bus's servers."""
 
     async def _stop(self, timeout: float = 10.0) -> None:  # noqa: ARG002, ASYNC109
         # The application may close what its handlers need as soon as this returns.

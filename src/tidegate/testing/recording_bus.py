@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from datetime import datetime
     from types import TracebackType
 
+    from tidegate.events.consume.retry import Retry
     from tidegate.events.middleware import Answers, Delivery, Handle, Send
     from tidegate.events.model.envelope import Envelope
     from tidegate.events.publish.publisher import Options, SendResult
@@ -79,6 +80,7 @@ class RecordingBus(EventBus):
         config: see `EventBus` and `from_config`. Its routes validate each publish, as in
             production, but its transports are never started.
         timeout: total seconds to wait for handlers.
+        retry: see `EventBus`.
 
     Attributes:
         published: the envelopes of all events that were published, in order.
@@ -91,6 +93,7 @@ class RecordingBus(EventBus):
         middlewares: Iterable[Middleware] = (),
         config: EventsConfig | None = None,
         timeout: float = 10.0,
+        retry: Retry | None = None,
     ) -> None:
         self.published: list[Envelope[Any]] = []
         self.errors: list[BaseException] = []
@@ -114,6 +117,7 @@ class RecordingBus(EventBus):
             transports=[self._memory],
             middlewares=[*middlewares, self._recorder],
             error_sink=lambda error, _: self.errors.append(error),
+            retry=retry,
         )
         self._memory.attaching = self._attachments.pending
 

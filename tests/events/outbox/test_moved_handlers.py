@@ -5,68 +5,18 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.events.outbox.durable import make_bus
+from tests.events.outbox.releases import (
+    build_release,
+    collect,
+    deploy,
+    leave_jobs,
+    register_beside,
+    until_stopped,
+)
 from tests.events.outbox.support import item, sql, until_status
-from tests.events.transports.durable.support import until
 
 UNDECIDED = "which handler replaces which"
 NO_HEIR = "has no successor"
-
-
-def build_release(url, *names, failing=(), pattern="item", group=None):
-    """Return a bus with handlers of these dotted names. Its `calls` has their events by name."""
-    bus = make_bus(url)
-    bus.calls = {name: [] for name in names}
-
-    def subscribe(name):
-        async def handler(data):
-            if name in failing:
-                raise OSError("the mail server is unavailable")
-            bus.calls[name].append(data)
-
-        handler.__module__, _, handler.__qualname__ = name.rpartition(".")
-        bus.subscribe(pattern, handler, group=group)
-
-    for name in names:
-        subscribe(name)
-    return bus
-
-
-async def until_stopped(url):
-    async with make_bus(url, relay=False) as observer:
-        await until_status(observer, relays=[])
-
-
-async def leave_jobs(url, *names):
-    """Register handlers together, and leave each a waiting job whose data is its name."""
-    async with build_release(url, *names, failing=names) as bus:
-        await bus.publish_batch(map(item, names), key="k")
-        await until_status(bus, dead=len(names) ** 2)
-    await until_stopped(url)
-    async with make_bus(url) as relay:
-        ids = {handler.name: handler.id for handler in (await relay.admin.status()).handlers}
-        rows = await sql(url, "SELECT id, delivered FROM tidegate_outbox ORDER BY id")
-        for index, name in enumerate(names):
-            letters = [row_id for row_id, delivered in rows if delivered == ids[name]]
-            await relay.admin.requeue([letters[index]])
-        await relay.admin.purge()
-        await until_status(relay, lambda status: status.backlog == status.queued)
-
-
-async def collect(bus):
-    """Return what each handler has received once it has caught up."""
-    await bus.publish(item("end"), key="k")
-    await until(lambda: all("end" in calls for calls in bus.calls.values()))
-    received = {}
-    for name, calls in bus.calls.items():
-        received[name] = sorted(data for data in calls if data != "end")
-    return received
-
-
-async def deploy(url, *names):
-    async with build_release(url, *names) as bus:
-        received = await collect(bus)
-    await until_stopped(url)
-    return received
 
 
 @pytest.mark.parametrize(
@@ -76,8 +26,9 @@ async def deploy(url, *names):
         {"a.mail.run": "b.mail.run", "a.ship.run": "b.ship.run"},
         {"a.mail": "b.send", "a.ship": "b.ship"},
         {"mail.on_paid": "mail.run", "ship.run": "ship.run"},
+        {"mail.tasks.run": "mail.handlers.run", "ship.tasks.run": "ship.handlers.run"},
     ],
-    ids=["module", "package", "one renamed", "named like its neighbour"],
+    ids=["module", "package", "one renamed", "named like its neighbour", "two apps"],
 )
 async def test_each_handler_inherits_only_its_own_jobs(url, moves, caplog):
     await leave_jobs(url, *moves)
@@ -85,6 +36,7 @@ async def test_each_handler_inherits_only_its_own_jobs(url, moves, caplog):
     assert "tidegate outbox forget" in caplog.text
     assert UNDECIDED not in caplog.text
     assert NO_HEIR not in caplog.text
+    assert "--successor" not in caplog.text
 
 
 async def test_a_requeued_letter_reaches_only_the_successor(url):
@@ -126,16 +78,6 @@ async def test_a_handler_whose_predecessor_still_runs_inherits_nothing(url):
         await collect(old)
         async with build_release(url, "b.ship") as new:
             assert await collect(new) == {"b.ship": []}
-
-
-async def register_beside(url, old_names, *releases):
-    """Run releases in turn, while the old handlers run in another process."""
-    async with build_release(url, *old_names) as old:
-        await collect(old)
-        for names in releases:
-            async with build_release(url, *names) as new:
-                await collect(new)
-    await until_stopped(url)
 
 
 async def list_successors(url, name):

@@ -211,15 +211,21 @@ def forget(
     handler_id: Annotated[str, typer.Argument(metavar="ID", help="From `outbox status`.")],
     config: ConfigOption = None,
     url: UrlOption = None,
+    successor: Annotated[
+        str | None,
+        typer.Option(metavar="ID", help="The newer handler that gets its jobs and dead letters."),
+    ] = None,
 ) -> None:
     """Stop queueing events for a handler that was removed or renamed."""
-    if not _run(config, url, lambda admin: admin.forget(handler_id)):
-        problem = (
-            f"No stopped handler has the id {handler_id!a}. "
-            "Pass the ID column of `tidegate outbox status`, which starts with @."
-        )
-        raise CommandFailed(problem, 1)
+    if not _run(config, url, lambda admin: admin.forget(handler_id, successor=successor)):
+        problem = f"No stopped handler has the id {handler_id!a}"
+        if successor is not None:
+            problem += f", or {successor!a} is not a newer, active handler of the same events"
+        advice = "Pass the ID column of `tidegate outbox status`, which starts with @."
+        raise CommandFailed(f"{problem}. {advice}", 1)
     write_line(f"Handler {handler_id} gets no more events.")
+    if successor is not None:
+        write_line(f"Handler {successor} takes over its jobs and dead letters.")
 
 
 outbox.command()(flush)

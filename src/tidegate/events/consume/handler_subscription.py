@@ -17,7 +17,7 @@ from tidegate.events.consume.handlers import (
     find_event_classes,
     name_of,
 )
-from tidegate.events.consume.retry import Retry
+from tidegate.events.consume.retry import Retry, check_retry
 from tidegate.events.consume.time_limit import check_timeout
 from tidegate.events.model.declaration import Declaration, declaration_of, declaration_of_type
 from tidegate.events.model.envelope import DLQ_PREFIX, check_group, check_type
@@ -39,6 +39,7 @@ class HandlerSubscription:
     Attributes:
         pattern: the type of the events, or a glob of types.
         name: the handler's name.
+        is_named: whether that name is explicit, instead of the function's own.
         active: false after `unsubscribe`.
     """
 
@@ -53,31 +54,33 @@ class HandlerSubscription:
         transport: str | None = None,
         deduplicate: bool = False,
         timeout: float | None = None,
+        name: str | None = None,
         forget: Callable[[HandlerSubscription], None],
     ) -> None:
         if isinstance(handler, type):
-            name = handler.__name__
             raise TypeError(
-                f"the handler {name} is a class: pass a function or a callable instance"
+                f"the handler {handler.__name__} is a class: pass a function or a callable instance"
             )
         if not isinstance(concurrency, int):
             raise TypeError(f"concurrency must be an integer, not {concurrency!r}")
         if concurrency < 1:
             raise ValueError(f"concurrency must be 1 or more, not {concurrency}")
-        if retry is not None and not isinstance(retry, Retry):
-            raise TypeError(f"retry must be a Retry, such as Retry(attempts=3), not {retry!r}")
+        check_retry(retry)
         if not isinstance(deduplicate, bool):
             raise TypeError(
                 f"deduplicate must be True or False, not {deduplicate!r:.80}. It compares event "
                 "ids, which you can choose with publish(id=...)."
             )
         check_timeout(timeout)
+        if name is not None:
+            _check_name(name)
         if group is not None:
             check_group(group)
         self.pattern, self._declaration = wanted(events)
         self.handler = handler
         self._classes = find_event_classes(handler) if self._declaration is None else {}
-        self.name = name_of(handler)
+        self.name = name_of(handler) if name is None else name
+        self.is_named = name is not None
         self.group = group
         self.concurrency = concurrency
         self.retry = retry
@@ -139,6 +142,15 @@ class HandlerSubscription:
         self._attached.clear()  # their transports have stopped
         if self._settled.is_set():
             self._settled = asyncio.Event()  # a restart may use another event loop
+
+
+def _check_name(name: object) -> None:
+    if not isinstance(name, str):
+        raise TypeError(f'name must be a string, such as "send_receipt", not {name!r:.80}.')
+    if not name.strip() or not name.isprintable():
+        raise ValueError(
+            f'name must be printable and not empty, such as "send_receipt", not {name!r:.80}.'
+        )
 
 
 def stable_name(name: str) -> str:

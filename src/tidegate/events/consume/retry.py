@@ -79,3 +79,9 @@ class Retry(Struct, frozen=True):
 
     def _after(self, attempt: int, factor: float) -> float:
         return min(self.cap, self.base * factor * 2.0 ** min(attempt - 1, _MAX_DOUBLINGS))
+
+
+def check_retry(retry: object) -> None:
+    """Raise `TypeError` unless a ``retry`` argument is a policy or ``None``."""
+    if retry is not None and not isinstance(retry, Retry):
+        raise TypeError(f"retry must be a Retry, such as Retry(attempts=3), not {retry!r}")

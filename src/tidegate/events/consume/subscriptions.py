@@ -17,7 +17,12 @@ from tidegate.errors import (
     SubscribeUnsupported,
     TransportNotFound,
 )
-from tidegate.events.consume.handler_subscription import HandlerSubscription, decode_event, wanted
+from tidegate.events.consume.handler_subscription import (
+    HandlerSubscription,
+    decode_event,
+    stable_name,
+    wanted,
+)
 from tidegate.events.consume.pipelines import Pipelines, deliver_to, get_inbox_group
 from tidegate.events.consume.reporting import RetryLog
 from tidegate.events.model.patterns import Pattern, is_pattern
@@ -74,6 +79,7 @@ class Attachments:
         self._gave_up = gave_up
         self.subscriptions: list[HandlerSubscription] = []
         self._reported_rivals: set[frozenset[str]] = set()  # pairs of handler names
+        self._has_names = False  # until one is explicit, `add` need not compare all pairs
         self._started = asyncio.Event()
         self._stopped = False
         # Handlers inherit the context in which the bus started, not that of a request that
@@ -85,7 +91,8 @@ class Attachments:
 
         Raises:
             GroupRequired: a transport needs a group.
-            InvalidConfig: with ``deduplicate``, two handlers would skip each other's events.
+            InvalidConfig: an explicit name is repeated, or with ``deduplicate``, two handlers
+                would skip each other's events.
             NoRouteMatched: the route lacks the requested transport or is publish-only.
             SubscribeUnsupported: the requested transport is publish-only.
             TransportNotFound: a transport name is unknown.
@@ -93,6 +100,9 @@ class Attachments:
         for name in self.list_transports(subscription):
             if subscription.group is None and self._transports[name].capabilities.at_least_once:
                 raise GroupRequired(subscription.pattern, name)
+        self._has_names = self._has_names or subscription.is_named
+        if self._has_names:
+            self._check_name(subscription)
         if subscription.group is not None or subscription.deduplicate:
             self._check_rivals(subscription)
         self.subscriptions.append(subscription)
@@ -195,6 +205,7 @@ class Attachments:
                     pattern=subscription.pattern,
                     gave_up=self._gave_up,
                     name=subscription.name,
+                    is_named=subscription.is_named,
                     group=subscription.group,
                     concurrency=subscription.concurrency,
                     retry=subscription.retry,
@@ -208,6 +219,18 @@ class Attachments:
             raise
         finally:
             _handling.reset(token)
+
+    def _check_name(self, new: HandlerSubscription) -> None:
+        """Refuse a repeat of an explicit name. Only their order would tell the handlers apart."""
+        for other in self.subscriptions:
+            if not (new.is_named or other.is_named):
+                continue
+            is_alike = (other.pattern, other.group) == (new.pattern, new.group)
+            if is_alike and stable_name(other.name) == stable_name(new.name):
+                raise InvalidConfig(
+                    f"Two handlers of {new.pattern} have the name {new.name!r}, so one could get "
+                    "the other's jobs. Give each its own name."
+                )
 
     def _check_rivals(self, new: HandlerSubscription) -> None:
         """Warn of a handler that would lose calls to ``new``. With ``deduplicate``, raise."""

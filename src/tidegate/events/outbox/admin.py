@@ -265,12 +265,20 @@ class OutboxAdmin:
             await self._notify()
         return count
 
-    async def forget(self, handler_id: str) -> bool:
+    async def forget(self, handler_id: str, *, successor: str | None = None) -> bool:
         """End a subscription, and return false if it is unknown or running.
 
         Its jobs are deleted if a subscription that replaced it has them, and otherwise unclaimed.
+
+        Args:
+            handler_id: the subscription's id, from `status`.
+            successor: the id of the subscription that gets the jobs which it lacks, and the dead
+                letters once they are requeued. It must be newer and active, and its pattern must
+                overlap. Otherwise nothing changes, and the result is false.
         """
         if not await self.is_upgraded():
+            return False
+        if successor is not None and not await self._registry.hand_over(handler_id, successor):
             return False
         ended = await self._registry.end(handler_id)
         if ended:

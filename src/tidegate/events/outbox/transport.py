@@ -105,6 +105,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         self.sink = config.sink
         self.runs_relay = config.relay
         self._config = config
+        self._location = url, schema  # for `EventBus.create_tables`
         self._database = database = OutboxDatabase(url, schema)
         self._tables = tables = Tables(sa.MetaData(schema=schema))
         self._writer = Writer(database, tables.outbox, notify=config.notify == "on")

@@ -136,6 +136,7 @@ class SubscriptionSpec(msgspec.Struct, frozen=True, kw_only=True):
         retry: the retry policy; ``None`` for the transport's default.
         will_retry: called for each failed attempt that another will follow. The bus logs those.
         timeout: the seconds after which the bus fails a call. It replaces a transport's own limit.
+        is_named: whether the application chose ``name``.
     """
 
     pattern: str
@@ -146,6 +147,7 @@ class SubscriptionSpec(msgspec.Struct, frozen=True, kw_only=True):
     retry: Retry | None = None
     will_retry: OnRetry = lambda *_: None
     timeout: float | None = None
+    is_named: bool = False
 
 
 class TransportSubscription(Protocol):

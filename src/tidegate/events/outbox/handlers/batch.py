@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from uuid import uuid4
 
 from tidegate.events.outbox.database import bind_fetch
-from tidegate.events.outbox.handlers.registry import Identity, find_owners
+from tidegate.events.outbox.handlers.registry import REQUEUED_JOB, Identity, addressees, find_owners
 from tidegate.events.outbox.writer import EVENT_COLUMNS, build_row
 
 if TYPE_CHECKING:
@@ -104,9 +104,10 @@ class JobBatch:
     def _build_columns(self, locked: Locked) -> list[dict[str, Any]]:
         """Return, for each event, the columns that its jobs share."""
         events = []
-        for job_id, (_row, frame) in enumerate(self._events, locked.last_job + 1):
+        for job_id, (row, frame) in enumerate(self._events, locked.last_job + 1):
             columns = build_row(frame, [self.target])  # middleware may have changed the event
-            events.append({name: columns[name] for name in EVENT_COLUMNS} | {"id": job_id})
+            job = {"id": job_id, "last_error": REQUEUED_JOB if addressees(row.delivered) else None}
+            events.append({name: columns[name] for name in EVENT_COLUMNS} | job)
         return events
 
     def _bind_advance(self, locked: Locked) -> dict[str, Any]:

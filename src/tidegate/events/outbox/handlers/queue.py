@@ -97,6 +97,7 @@ class HandlerQueue:
 
         def remove() -> None:
             del self._workers[identity]
+            self._registry.named.discard(identity.id)
             self._unregistered.discard(identity)
             if identity in self._unrouted:
                 self._unrouted.remove(identity)
@@ -107,6 +108,8 @@ class HandlerQueue:
         store = JobStore(*self._storage, self._registry.statements, identity.id)
         worker = Worker(spec, deliver, store, self._isolation, remove)
         self._workers[identity] = worker
+        if spec.is_named:
+            self._registry.named.add(identity.id)
         self._unrouted.add(identity)
         if any(target in route.relayed for route in self._router.find_routes(spec.pattern)):
             self._activate(identity)

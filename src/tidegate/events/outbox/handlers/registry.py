@@ -19,12 +19,18 @@ from tidegate.backends.postgres.session import INDEX_SCANS
 from tidegate.events.model.patterns import Pattern
 from tidegate.events.outbox.database import OutboxDatabase, bind_fetch
 from tidegate.events.outbox.handlers.statements import HandlerRow, Statements
-from tidegate.events.outbox.handlers.succession import add_successors, choose_heirs, is_candidate
+from tidegate.events.outbox.handlers.succession import (
+    NAME_MARK,
+    add_successors,
+    choose_heirs,
+    find_passed_over,
+    is_candidate,
+)
 from tidegate.events.outbox.writer import EVENT_COLUMNS
 from tidegate.events.sql.database import unit_of_work
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncConnection
 
@@ -38,6 +44,9 @@ _LOG: Final = logging.getLogger("tidegate.events")
 _CHUNK: Final = 200
 _HEARTBEAT: Final = 60.0
 """The age in seconds at which a process renews the ``seen_at`` of its subscriptions."""
+
+REQUEUED_JOB: Final = "This job is a requeued dead letter."
+"""The first ``last_error`` of a job that the event's other subscriptions have not received."""
 
 _compile: Final = lru_cache(4096)(Pattern)
 
@@ -78,6 +87,7 @@ class Registry:
     ``succession.py`` chooses the successor.
 
     Attributes:
+        named: the ids of this process's subscriptions that have an explicit name.
         table_id: tells this table from those in other schemas, which share the notifications.
             It is known after `register` or `lock`.
     """
@@ -88,9 +98,10 @@ class Registry:
         self._handler = tables.handler
         self._job = tables.job
         self._ttl = ttl
+        self.named: set[str] = set()
         self.table_id = ""
         self._all = sa.select(tables.handler).where(tables.handler.c.id != _LOCK.id)
-        self._insert_lock = self._build_insert(_LOCK)
+        self._insert_lock = self._build_insert(_LOCK.id, _LOCK)
 
     @cached_property
     def statements(self) -> Statements:
@@ -132,12 +143,10 @@ class Registry:
     async def register(self, local: Collection[Identity]) -> None:
         """Record that this process has these subscriptions."""
         max_age = timedelta(seconds=min(_HEARTBEAT, self._ttl / 4))
-        fresh = {
-            handler.id
-            for handler in (await self.read_handlers()).values()
-            if handler.state == "active" and handler.now - handler.seen_at < max_age
-        }
-        if any(identity.id not in fresh for identity in local):
+        handlers = (await self.read_handlers()).values()
+        fresh = {row.id: row.state for row in handlers if row.now - row.seen_at < max_age}
+        are_active = all(fresh.get(identity.id) == "active" for identity in local)
+        if not are_active or any(mark not in fresh for mark in self._list_marks(local)):
             async with self._database.begin() as connection:
                 await self.register_in(connection, local)
 
@@ -148,7 +157,12 @@ class Registry:
         ids = [identity.id for identity in local]
         for identity in local:
             if identity.id not in known:
-                await connection.execute(self._build_insert(identity))
+                await connection.execute(self._build_insert(identity.id, identity))
+        if marks := self._list_marks(local):
+            for mark in marks:
+                if mark not in known:
+                    await connection.execute(self._build_insert(mark, Identity("")))
+            await self._update(connection, marks, seen_at=self._database.now())
         await self._update(
             connection, ids, state="active", successors="", seen_at=self._database.now()
         )
@@ -169,6 +183,37 @@ class Registry:
                 connection, [handler_id], state="ended", seen_at=self._database.now()
             )
         return True
+
+    @unit_of_work
+    async def hand_over(self, old_id: str, heir_id: str) -> bool:
+        """Make a newer subscription the only successor of a stopped one. Return false if refused.
+
+        Each chunk of jobs is moved in one transaction, so an interrupted call can be repeated.
+        """
+        job = self._job
+        own = job.c.handler == old_id
+        list_types = sa.select(job.c.event_type).where(own).distinct()
+        stored: set[str] = set()  # that query reads all jobs, so it runs only if a chunk is empty
+        while True:
+            async with self._database.begin() as connection:
+                handlers = await self._lock(connection)
+                old = handlers.get(old_id)
+                heir = handlers.get(heir_id)
+                if old is None or heir is None or not _can_succeed(heir, old):
+                    return False
+                if old_id in await self.running(connection):
+                    return False
+                types = [name for name in stored if _lacks_jobs(heir, old, name, handlers)]
+                # The heir has had its own job for each later event, except for a requeued one.
+                missed = (job.c.created_at <= heir.created_at) | (job.c.last_error == REQUEUED_JOB)
+                if rows := await self._chunk(connection, own, job.c.event_type.in_(types), missed):
+                    moved = await self._copy(connection, rows, heir)
+                    await connection.execute(job.delete().where(own, self._has_id(moved)))
+                elif unseen := set(await connection.scalars(list_types)) - stored:
+                    stored |= unseen
+                else:
+                    await self._update(connection, [old_id], state="ended", successors=heir_id)
+                    return True
 
     @unit_of_work
     async def drop_inherited(self, handler_id: str) -> None:
@@ -320,7 +365,15 @@ class Registry:
                 newest_peer_at=max(new.created_at for new in [*candidates, *heirs]),
                 last_job=0,
             )
+            running = await self.running(connection)
         _report_succession(old, heirs, handlers.values())
+        for new in find_passed_over(old, heirs, handlers, local, running):
+            _LOG.warning(
+                "Handler %s is new too, but got none of the jobs of %s. If it is the successor, "
+                "run `tidegate outbox forget %s --successor %s`. Without that option, the command "
+                "deletes those jobs.",
+                *(new.name, old.name, old.id, new.id),
+            )
         return False
 
     async def _rule_out(
@@ -330,11 +383,12 @@ class Registry:
         newest = max(candidate.created_at for candidate in candidates)
         await self._update(connection, [old.id], newest_peer_at=newest)
         if old.state == "active":
+            newer = sorted(f"{new.name} is {new.id}" for new in candidates)
             _LOG.warning(
-                "Handler %s is not running, and has no successor: the newer ones (%s) match "
-                "other names better. Its jobs wait until it or a successor is deployed. If it was "
-                "removed, run `tidegate outbox forget %s`.",
-                *(old.name, ", ".join(sorted(new.name for new in candidates)), old.id),
+                "Handler %s is not running, and has no successor, so its jobs wait. If one of the "
+                "newer handlers replaces it (%s), run `tidegate outbox forget %s --successor ID` "
+                "with that handler's id. If it was removed, omit `--successor`.",
+                *(old.name, ", ".join(newer), old.id),
             )
 
     async def _chunk(self, connection: AsyncConnection, *conditions: Any) -> Sequence[Any]:
@@ -378,10 +432,14 @@ class Registry:
         job_id = self._job.c.id
         return job_id.in_(ids) & job_id.between(min(ids, default=0), max(ids, default=0))
 
-    def _build_insert(self, identity: Identity) -> sa.Insert:
+    def _list_marks(self, local: Collection[Identity]) -> list[str]:
+        """Return the ids of the rows that mark the explicit names among these."""
+        return [identity.id + NAME_MARK for identity in local if identity.id in self.named]
+
+    def _build_insert(self, row_id: str, identity: Identity) -> sa.Insert:
         times = dict.fromkeys(("created_at", "seen_at", "newest_peer_at"), self._database.now())
         insert = self._database.insert_new(self._handler)
-        insert = insert.values(id=identity.id, **identity._asdict())
+        insert = insert.values(id=row_id, **identity._asdict())
         return insert.values(state="ended", successors="", revision="", **times)
 
     async def _update(self, connection: AsyncConnection, ids: Collection[str], **new: Any) -> None:
@@ -413,10 +471,33 @@ def find_owners(
     @cache
     def find(delivered: str | None, event_type: str) -> list[str]:
         # A row that has failed in one subscription is only for that one, or its successors.
-        owners = add_successors(addressees(delivered), handlers)
+        failed = addressees(delivered)
+        owners = [
+            owner
+            for owner in add_successors(failed, handlers)
+            if owner in failed or _compile(handlers[owner].pattern).matches(event_type)
+        ]
         return owners or matching(handlers.values(), target, event_type)
 
     return [find(row.delivered, frame.envelope.type) for row, frame in events]
+
+
+def _can_succeed(heir: HandlerRow, old: HandlerRow) -> bool:
+    # Only a newer subscription is known to lack exactly the jobs from before its creation.
+    if heir.state != "active" or heir.created_at <= old.created_at:
+        return False
+    return heir.target == old.target and _compile(heir.pattern).overlaps(_compile(old.pattern))
+
+
+def _lacks_jobs(
+    heir: HandlerRow, old: HandlerRow, event_type: str, handlers: Mapping[str, HandlerRow]
+) -> bool:
+    """Whether ``heir`` handles a type whose jobs no earlier succession has passed on to it."""
+    for successor in old.successors.split():
+        leads_to_heir = heir.id in add_successors([successor], handlers)
+        if leads_to_heir and _compile(handlers[successor].pattern).matches(event_type):
+            return False
+    return _compile(heir.pattern).matches(event_type)
 
 
 def _report_succession(
@@ -433,7 +514,7 @@ def _report_succession(
         _LOG.warning(
             "The names do not show which handler replaces which, so the waiting jobs and requeued "
             "dead letters of %s go to %s. Check for repeated work. To avoid this, give each "
-            "handler its own group before you rename it.",
+            "handler a name= before you rename it.",
             *(" and ".join(sorted(old_names)), " and ".join(new_names)),
         )
     if not any(_compile(heir.pattern).covers(_compile(old.pattern)) for heir in heirs):

@@ -97,7 +97,7 @@ class Statements:
         FROM unnest(:all_owners, :all_id, :all_slot, ...) AS events (owners, id, slot, ...)
         """
         job = self._job
-        names = ("id", *EVENT_COLUMNS)
+        names = ("id", *EVENT_COLUMNS, "last_error")
         arrays = [_bind_array(f"all_{name}", job.c[name]) for name in names]
         rows = sa.func.unnest(_bind_array("all_owners", job.c.handler), *arrays)
         events = rows.table_valued("owners", *names).render_derived("events")

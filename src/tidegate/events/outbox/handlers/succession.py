@@ -2,6 +2,9 @@
 
 A *candidate* is newer than the stopped subscription, and looks like an edited version of it. All
 handlers of one group and pattern look alike, so their names decide which candidates are *heirs*.
+That is a guess, so it never passes jobs to or from an explicit name, unless the names are equal.
+
+These rules are frozen. `Registry.hand_over` lets an operator settle any other case.
 """
 
 from __future__ import annotations
@@ -21,6 +24,12 @@ if TYPE_CHECKING:
 
 _MAX_OVERLAP: Final = timedelta(hours=1)
 """Subscriptions that run side by side for longer belong to different services, not to a deploy."""
+
+NAME_MARK: Final = ":named"
+"""A subscription's name is explicit if the handler table also has its id with this suffix.
+
+Such a row has no target and has ended, so earlier releases ignore it until they expire it.
+"""
 
 
 def is_candidate(new: HandlerRow, old: HandlerRow) -> bool:
@@ -57,11 +66,38 @@ def choose_heirs(
             # own next version reveals that.
             rivals += _find_next_versions(new, handlers)
             if all(_compare_names(new, rival) <= score for rival in rivals):
-                scores[new.id] = score
-    best = max(scores.values(), default=0)
+                # Of names that tie, prefer those that stay in no rival's package.
+                prefix = _count_common_prefix(new, old)
+                tied = (rival for rival in rivals if _compare_names(new, rival) == score)
+                is_closest = all(_count_common_prefix(new, rival) <= prefix for rival in tied)
+                scores[new.id] = score, is_closest
+    best = max(scores.values(), default=None)
     chosen = [heir_id for heir_id, score in scores.items() if score == best]
+    # If the best match may not inherit, the jobs wait: a worse match is even less likely right.
+    chosen = [heir_id for heir_id in chosen if _may_inherit(handlers[heir_id], old, handlers)]
     # An heir that has been replaced itself would never run the jobs, so its successors get them.
     return [handlers[heir_id] for heir_id in add_successors(chosen, handlers)]
+
+
+def find_passed_over(
+    old: HandlerRow,
+    heirs: Collection[HandlerRow],
+    handlers: Mapping[str, HandlerRow],
+    local: Collection[str],
+    running: Collection[str],
+) -> Iterator[HandlerRow]:
+    """Yield the candidates that are no heirs of ``old``, and replace no other handler either."""
+
+    def replaces(new: HandlerRow, other: HandlerRow) -> bool:
+        if other.id in running:  # its succession is still to come, if it has one
+            return _compare_names(new, other) > _compare_names(new, old)
+        return new.id in other.successors.split() or new in choose_heirs(other, handlers, local)
+
+    for new in handlers.values():
+        if new.state == "active" and is_candidate(new, old) and new not in heirs:
+            others = _find_other_predecessors(new, old, handlers, local)
+            if not any(replaces(new, other) for other in others):
+                yield new
 
 
 def add_successors(handler_ids: list[str], handlers: Mapping[str, HandlerRow]) -> list[str]:
@@ -74,6 +110,11 @@ def add_successors(handler_ids: list[str], handlers: Mapping[str, HandlerRow]) -
                 found.append(successor)
                 unvisited.append(successor)
     return found
+
+
+def _may_inherit(new: HandlerRow, old: HandlerRow, handlers: Mapping[str, HandlerRow]) -> bool:
+    is_explicit = new.id + NAME_MARK in handlers or old.id + NAME_MARK in handlers
+    return new.name == old.name or not is_explicit
 
 
 def _find_other_predecessors(
@@ -121,5 +162,14 @@ def _compare_names(new: HandlerRow, old: HandlerRow) -> float:
     old_parts = old.name.split(".")
     length = 0
     while new_parts and old_parts and new_parts.pop() == old_parts.pop():
+        length += 1
+    return length
+
+
+def _count_common_prefix(new: HandlerRow, old: HandlerRow) -> int:
+    length = 0
+    for new_part, old_part in zip(new.name.split("."), old.name.split("."), strict=False):
+        if new_part != old_part:
+            break
         length += 1
     return length
