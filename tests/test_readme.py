@@ -193,7 +193,7 @@ def test_the_app_with_sessions_publishes_what_its_generator_yields(tmp_path):
 
 
 def test_the_app_with_a_bus_handles_what_its_routes_publish(tmp_path):
-    with served("shop.py", tmp_path) as url:
+    with contextlib.chdir(tmp_path), served("shop.py", tmp_path) as url:
         headers = {"X-Request-ID": "r1"}
         assert httpx.post(f"{url}/orders/7/pay", headers=headers, timeout=TIMEOUT).is_success
         deadline = time.monotonic() + TIMEOUT

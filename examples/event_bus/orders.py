@@ -1,4 +1,4 @@
-"""An order passes through the outbox, Redis Streams and the inbox. See docs/guides/events.md.
+"""An order passes through the outbox, Redis Streams and the inbox. See docs/guides/consumers.md.
 
 The script starts its own redis-server, and keeps its data in a temporary directory.
 """
@@ -18,7 +18,6 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 
 from tidegate import EventBus, event
-from tidegate.events.sql import upgrade
 
 TIMEOUT_SECONDS = 60
 
@@ -56,7 +55,6 @@ async def wait_for_invoice(engine: AsyncEngine, order_id: int) -> list[int]:
 
 
 async def main(database_url: str, redis_url: str) -> None:
-    await upgrade(database_url)
     engine = create_async_engine(database_url)
     async with engine.begin() as connection:
         await connection.execute(text("CREATE TABLE payment (order_id integer)"))
@@ -70,7 +68,8 @@ async def main(database_url: str, redis_url: str) -> None:
         "routing": [{"pattern": "order.*", "transports": ["outbox", "redis_stream"]}],
     }
     bus = EventBus.from_config({"events": settings})
-    bus.subscribe(OrderPaid, create_invoice, group="billing")
+    bus.subscribe(OrderPaid, create_invoice, name="create_invoice", group="billing")
+    await bus.create_tables()
 
     async with bus:
         print("Order 1 commits.")

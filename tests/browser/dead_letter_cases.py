@@ -17,7 +17,7 @@ from shop.events import bus
 from tidegate import EventBus
 from tidegate.django.dead_letters import dead_letters_view
 from tidegate.errors import TxRequired
-from tidegate.events import RawEvent
+from tidegate.events import RawEvent, Retry
 from tidegate.events.transports import OutboxTransport
 
 MARKUP = "<script>alert(1)</script>"
@@ -44,7 +44,7 @@ urlpatterns = [
 ]
 
 
-@bus.on("order.refused")
+@bus.on("order.refused", retry=Retry(attempts=1))
 def refuse(text):
     raise ValueError(text)
 

@@ -92,21 +92,29 @@ def serve(project, command, alive):
         yield url
 
 
-def move_to_redis(project, url):
+def give_up_early(project, redis_url):
+    """Limit the recipe's bus to two attempts. With a URL, also move its handler to Redis."""
+    create = "EventBus.durable(settings.EVENTS_DATABASE_URL"
     module = project / "shop/events.py"
-    transports = (
-        f'"redis": {{"url": "{url}"}}, "transports": {{"redis_stream": {{"enabled": True}},'
-    )
-    source = module.read_text().replace('"transports": {', transports)
-    module.write_text(source.replace('"memory"', '"redis_stream"'))
+    source = module.read_text().replace(create, f"{create}, retry=Retry(attempts=2)")
+    if redis_url is not None:
+        events = {
+            "database": {"url": f"sqlite:///{project}/db.sqlite3"},
+            "redis": {"url": redis_url},
+            "transports": {"outbox": {"enabled": True}, "redis_stream": {"enabled": True}},
+            "routing": [{"pattern": "order.*", "transports": ["outbox", "redis_stream"]}],
+        }
+        source = source.replace(create, f"EventBus.from_config({ {'events': events} }")
+        source = source.replace("deduplicate=True", 'group="receipts"')
+    module.write_text(f"from tidegate.events import Retry\n{source}")
 
 
 @pytest.mark.parametrize(
     "store", ["outbox", pytest.param("redis_stream", marks=pytest.mark.matrix)]
 )
 async def test_a_failed_event_is_requeued_from_the_admin(project, page, store, request):
-    if store == "redis_stream":
-        move_to_redis(project, request.getfixturevalue("redis_url"))
+    redis_url = request.getfixturevalue("redis_url") if store == "redis_stream" else None
+    give_up_early(project, redis_url)
     create_user = "python manage.py createsuperuser --noinput --username root --email a@example.com"
     run(argv(create_user), project, DJANGO_SUPERUSER_PASSWORD="secret")
     mails = project / "mails"

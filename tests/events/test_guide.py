@@ -34,14 +34,16 @@ loop = runner.get_loop()
 
 def test_the_celery_handler_retries_on_the_tables_that_the_command_creates(tmp_path):
     lay_out(GUIDE, tmp_path)
-    [arguments] = re.findall(r"`tidegate (db upgrade .*?)`", GUIDE.read_text("utf-8"))
+    tables = GUIDE.with_name("outbox.md").read_text("utf-8")
+    [arguments] = re.findall(r"`tidegate (db upgrade .*?)`", tables)
+    arguments = arguments.replace("URL", "sqlite:///shop.db")
     run([Path(sys.executable).with_name("tidegate"), *arguments.split()], tmp_path)
 
     [handler] = [fence.text for fence in fences(GUIDE) if "render_invoice" in fence.text]
     program = (tmp_path / "receipts.py").read_text("utf-8")
     setup = program[: program.index("@bus.on")]
     main = program[program.index("async def main") :]
-    main = main.replace("await upgrade(", "# await upgrade(")
+    main = main.replace("await bus.create_tables()", "")
     main = main.replace("asyncio.run(", "with runner: runner.run(")
 
     output = run([sys.executable, "-c", setup + CELERY_TASK + handler + main], tmp_path)

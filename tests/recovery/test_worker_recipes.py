@@ -1,16 +1,13 @@
 """The manual's Django and Flask workers, with a small pool, pauses, failures and a restart."""
 
 import os
-import re
 import shlex
 import sys
-import threading
 from contextlib import chdir
 from pathlib import Path
 
 import psycopg
 import pytest
-from sqlalchemy.exc import DisconnectionError
 
 from tests.support.databases import postgres_server
 from tests.support.manual import ROOT, fences, run
@@ -18,7 +15,6 @@ from tests.support.redis_servers import free_port
 from tests.support.servers import serve_command, wait_until
 from tidegate import EventBus
 from tidegate.events import RawEvent
-from tidegate.testing import RecordingBus
 
 pytestmark = [pytest.mark.linux, pytest.mark.timeout(600)]
 
@@ -27,6 +23,7 @@ BURST_SIZE = 12
 # Three more handlers. The first attempt at each fifth event fails after its write.
 HANDLERS = """
 import functools, gc, os, threading, time
+from tidegate.events import Retry
 from tidegate.events.consume import threads
 
 threads._IDLE_SECONDS = float(os.environ["IDLE_SECONDS"])
@@ -117,9 +114,7 @@ def query(url, statement):
 
 
 def send_burst(url, numbers):
-    routing = [{"pattern": "order.*", "transports": ["outbox", "memory"]}]
-    events = {"database": {"url": url}, "transports": {"outbox": {"enabled": True}}}
-    bus = EventBus.from_config({"events": events | {"routing": routing}})
+    bus = EventBus.durable(url)
     with psycopg.connect(url) as connection:
         for number in numbers:
             bus.publish_sync(RawEvent("order.counted", number), tx=connection)
@@ -177,33 +172,13 @@ def test_each_row_is_written_once_and_nothing_grows(framework, idle_seconds, tmp
         assert min(counts[-2:]) <= max(counts[:3]) + 3, (name, counts)
 
 
-@pytest.mark.parametrize(
-    ("framework", "error"), [("django", ConnectionResetError), ("flask", DisconnectionError)]
-)
-async def test_a_lost_connection_is_retried_but_a_timeout_is_not(framework, error):
+@pytest.mark.parametrize("framework", ["django", "flask"])
+def test_every_failure_is_retried_and_no_thread_overlaps_its_retry(framework):
+    """Both follow from the durable bus's defaults. A ``timeout=`` would leave a thread running."""
     recipe = fences(ROOT / f"docs/guides/events-{framework}.md")
-    (source,) = [fence.text for fence in recipe if "retry=RETRY" in fence.text]
-    lines = re.findall(r"^(?:from (?!shop)|RETRY = ).*", source, re.MULTILINE)
-    names = {}
-    exec("\n".join(lines), names)
-    released = threading.Event()
-    calls = []
-    bus = RecordingBus(timeout=60)
-
-    @bus.on("slow", retry=names["RETRY"], timeout=0.01)
-    def hang():
-        calls.append("slow")
-        released.wait(60)
-
-    @bus.on("lost", retry=names["RETRY"])
-    def fail_once():
-        calls.append("lost")
-        if calls.count("lost") == 1:
-            raise error
-
-    with pytest.raises(TimeoutError, match="exceeded its timeout"):
-        async with bus:
-            await bus.publish_batch([RawEvent("slow", 1), RawEvent("lost", 1)])
-    released.set()
-    wait_until(lambda: "slow" in calls)
-    assert sorted(calls) == ["lost", "lost", "slow"]
+    (source,) = [fence.text for fence in recipe if "@bus.on" in fence.text]
+    (decorator,) = [line for line in source.splitlines() if line.startswith("@bus.on")]
+    assert "EventBus.durable(" in source
+    assert "name=" in decorator
+    assert "retry=" not in source
+    assert "timeout=" not in decorator
