@@ -171,6 +171,45 @@ def test_a_bus_with_the_long_migration_shows_no_difference(engine):
     assert compare(engine, outbox_metadata(sa.MetaData())) == []
 
 
+@pytest.mark.parametrize("rejected", ["tidegate_", "tidegate_inbox", "tidegate_outbox_status"])
+def test_a_bus_follows_alembics_filter(engine, rejected):
+    def include(_object, name, *_):
+        return not name.startswith(rejected)
+
+    metadata = outbox_metadata(sa.MetaData())
+    up, _ = generate(engine, metadata, include_object=include)
+    assert "schema.upgrade" not in up
+    assert f"'{rejected}" not in up
+    migrate(engine, up)
+    assert compare(engine, metadata, include_object=include) == []
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+@pytest.mark.parametrize("addition", ["column", "index"])
+def test_an_addition_to_the_tables_of_a_bus_is_migrated(engine, addition, is_deployed):
+    metadata = outbox_metadata(sa.MetaData())
+    if is_deployed:
+        metadata.create_all(engine)
+    history = metadata.tables["tidegate_outbox_history"]
+    if addition == "column":
+        history.append_column(sa.Column("our_own", sa.Integer))
+    else:
+        sa.Index("our_own", history.c.slot)
+    up, _ = generate(engine, metadata)
+    assert "our_own" in up
+    migrate(engine, up)
+    assert compare(engine, metadata) == []
+
+
+def test_a_naming_convention_keeps_the_migration_of_a_bus_short(engine):
+    convention = {"pk": "pk_%(table_name)s", "ix": "ix_%(column_0_label)s"}
+    metadata = outbox_metadata(sa.MetaData(naming_convention=convention))
+    up, _ = generate(engine, metadata)
+    assert list_calls(up) == ["tidegate.events.sql.schema.upgrade(op, version=1)"]
+    migrate(engine, up)
+    assert compare(engine, metadata) == []
+
+
 @on_postgres
 def test_live_adds_the_rest_to_the_tables_of_a_bus(engine, models):
     migrate(engine, "tidegate.events.sql.schema.upgrade(op, version=1)")
