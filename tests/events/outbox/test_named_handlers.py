@@ -194,6 +194,61 @@ async def test_dead_letters_reach_only_the_chosen_successor(url, is_requeued_fir
     assert bus.calls == {"=receipts": ["end", "order"], "=audit": ["end"]}
 
 
+async def queue_job(url, data):
+    async with make_bus(url) as relay:
+        await relay.publish(item(data), key="k")
+        await until_status(relay, pending=0)
+
+
+async def test_a_successor_gets_the_jobs_from_while_it_had_ended(url):
+    await deploy(url, "=old")
+    await deploy(url, "=new")
+    async with make_bus(url, relay=False) as bus:
+        assert await bus.admin.forget((await list_handlers(url))["new"].id)
+        await queue_job(url, "missed")
+        assert [job.last_error for job in await bus.admin.records("queued")] == [None, None]
+    assert await deploy(url, "=new") == {"=new": []}
+    assert await hand_over(url, "old", "new")
+    assert (await list_handlers(url))["old"].jobs == 0
+    assert await deploy(url, "=new") == {"=new": ["missed"]}
+
+
+@on_sqlite
+@pytest.mark.parametrize("last_error", ["NULL", "'OSError: failed'"], ids=["0.9.0", "failed"])
+async def test_a_job_that_the_successor_may_lack_is_kept(url, last_error, caplog):
+    await deploy(url, "=old")
+    await deploy(url, "=new")
+    await sql(url, f"UPDATE tidegate_outbox_job SET last_error = {last_error}")
+    assert await deploy(url, "=new") == {"=new": []}
+    assert await hand_over(url, "old", "new")
+    old = (await list_handlers(url))["old"]
+    assert old.jobs == 1
+    assert "1 of the jobs of old stay unclaimed" in caplog.text
+    assert await deploy(url, "=new") == {"=new": []}
+    async with make_bus(url, relay=False) as bus:
+        assert await bus.admin.forget(old.id)
+        await until_status(bus, unclaimed=0)
+
+
+@on_sqlite
+async def test_a_letter_that_was_requeued_before_a_guess_is_not_deleted(url):
+    async with build_release(url, "a.mail", failing=["a.mail"]) as old:
+        await old.publish(item("order"), key="k")
+        await until_status(old, dead=1, backlog=0)
+        async with build_release(url, "b.mail"):
+            pass  # it is registered, but cannot inherit from a running handler
+    await until_stopped(url)
+    async with make_bus(url) as relay:
+        await relay.admin.requeue()
+        await until_status(relay, queued=1)
+    assert await deploy(url, "b.mail") == {"b.mail": []}
+    async with make_bus(url, relay=False) as bus:
+        assert await bus.admin.forget((await list_handlers(url))["a.mail"].id)
+    assert (await list_handlers(url))["a.mail"].jobs == 1
+    assert await hand_over(url, "a.mail", "b.mail")
+    assert await deploy(url, "b.mail") == {"b.mail": ["order"]}
+
+
 @on_postgres
 async def test_a_narrower_successor_gets_only_its_own_types(url):
     async with build_release(url, "=old", failing=["=old"], pattern="it*", route="*") as old:

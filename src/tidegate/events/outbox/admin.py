@@ -20,6 +20,7 @@ from tidegate.events.outbox.handlers.admin import (
     list_handlers,
 )
 from tidegate.events.outbox.handlers.registry import addressees
+from tidegate.events.outbox.handlers.skipped import remove_note
 from tidegate.events.outbox.log import LOGGED_TARGETS, MIN_RETENTION, TARGET, Progress
 from tidegate.events.outbox.notifier import JOBS_CHANNEL, NOTIFY_CHANNEL
 from tidegate.events.outbox.relay.slot_lease import has_claims
@@ -274,12 +275,13 @@ class OutboxAdmin:
             handler_id: the subscription's id, from `status`.
             successor: the id of the subscription that gets the jobs which it lacks, and the dead
                 letters once they are requeued. It must be newer and active, and its pattern must
-                overlap. Otherwise nothing changes, and the result is false.
+                overlap. Otherwise nothing changes, and the result is false. If it is unknown
+                whether the successor has had a job's event, that job stays, with a warning.
         """
         if not await self.is_upgraded():
             return False
-        if successor is not None and not await self._registry.hand_over(handler_id, successor):
-            return False
+        if successor is not None:
+            return await self._registry.hand_over(handler_id, successor)
         ended = await self._registry.end(handler_id)
         if ended:
             await self._registry.drop_inherited(handler_id)
@@ -472,6 +474,8 @@ def _build_record(row: sa.RowMapping, default_status: str, handler: Any) -> Outb
     """Convert a row of the outbox, the history or the job table, which differ in their columns."""
     key = row["event_key"]
     last_error = row.get("last_error")
+    if "handler" in row:
+        last_error = remove_note(last_error)
     due_at = row.get("due_at")
     return OutboxRecord(
         id=row["id"],

@@ -145,7 +145,7 @@ class Tables:
             sa.Column("id", sa.BigInteger, primary_key=True, autoincrement=False),
             sa.Column("attempts", sa.Integer, nullable=False, server_default="0"),
             sa.Column("crashes", sa.Integer, nullable=False, server_default="0"),
-            sa.Column("last_error", sa.Text),
+            sa.Column("last_error", sa.Text),  # at first a note; see outbox/handlers/skipped.py
             sa.Column("due_at", _TIME),  # failed jobs
             sa.Column("failed_key", _KEY),  # likewise
             *_event_columns()[1:],

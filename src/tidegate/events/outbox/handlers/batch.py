@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from uuid import uuid4
 
 from tidegate.events.outbox.database import bind_fetch
-from tidegate.events.outbox.handlers.registry import REQUEUED_JOB, Identity, addressees, find_owners
+from tidegate.events.outbox.handlers.registry import Identity, find_owners, find_skipped
+from tidegate.events.outbox.handlers.skipped import build_note
 from tidegate.events.outbox.writer import EVENT_COLUMNS, build_row
 
 if TYPE_CHECKING:
@@ -73,9 +74,10 @@ class JobBatch:
             await self._registry.register_in(connection, new)
         locked = await self._registry.lock(bind_fetch(connection))
         owners = self._assign(locked)
+        events = self._build_columns(locked, owners)
         jobs = [
             columns | {"handler": owner, "created_at": locked.now}
-            for columns, event_owners in zip(self._build_columns(locked), owners, strict=True)
+            for columns, event_owners in zip(events, owners, strict=True)
             for owner in event_owners
         ]
         await connection.execute(statements.insert, jobs)
@@ -84,9 +86,10 @@ class JobBatch:
     async def insert_arrays(self, fetch: Fetch) -> None:
         """On PostgreSQL, add the jobs with prepared statements. This registers no subscription."""
         locked = await self._registry.lock(fetch)
-        events = self._build_columns(locked)
+        owners = self._assign(locked)
+        events = self._build_columns(locked, owners)
         arrays = {f"all_{name}": [event[name] for event in events] for name in events[0]}
-        arrays["all_owners"] = [" ".join(owners) for owners in self._assign(locked)]
+        arrays["all_owners"] = [" ".join(event_owners) for event_owners in owners]
         statement = self._registry.statements.insert_and_advance
         await fetch(statement, **arrays, **self._bind_advance(locked))
 
@@ -101,12 +104,13 @@ class JobBatch:
         self.added = NewJobs(self._registry.table_id, uuid4().hex, list(set().union(*owners)))
         return owners
 
-    def _build_columns(self, locked: Locked) -> list[dict[str, Any]]:
+    def _build_columns(self, locked: Locked, owners: list[list[str]]) -> list[dict[str, Any]]:
         """Return, for each event, the columns that its jobs share."""
+        skipped = find_skipped(locked.handlers, self.target, self._events, owners)
         events = []
-        for job_id, (row, frame) in enumerate(self._events, locked.last_job + 1):
+        for index, (_row, frame) in enumerate(self._events):
             columns = build_row(frame, [self.target])  # middleware may have changed the event
-            job = {"id": job_id, "last_error": REQUEUED_JOB if addressees(row.delivered) else None}
+            job = {"id": locked.last_job + 1 + index, "last_error": build_note(skipped[index])}
             events.append({name: columns[name] for name in EVENT_COLUMNS} | job)
         return events
 

@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from tidegate.backends.postgres.session import INDEX_SCANS
 from tidegate.events.model.patterns import Pattern
 from tidegate.events.outbox.database import OutboxDatabase, bind_fetch
+from tidegate.events.outbox.handlers.skipped import has_note, has_skipped
 from tidegate.events.outbox.handlers.statements import HandlerRow, Statements
 from tidegate.events.outbox.handlers.succession import (
     NAME_MARK,
@@ -44,9 +45,6 @@ _LOG: Final = logging.getLogger("tidegate.events")
 _CHUNK: Final = 200
 _HEARTBEAT: Final = 60.0
 """The age in seconds at which a process renews the ``seen_at`` of its subscriptions."""
-
-REQUEUED_JOB: Final = "This job is a requeued dead letter."
-"""The first ``last_error`` of a job that the event's other subscriptions have not received."""
 
 _compile: Final = lru_cache(4096)(Pattern)
 
@@ -186,9 +184,11 @@ class Registry:
 
     @unit_of_work
     async def hand_over(self, old_id: str, heir_id: str) -> bool:
-        """Make a newer subscription the only successor of a stopped one. Return false if refused.
+        """End a stopped subscription, with a newer one as its successor. Return false if refused.
 
-        Each chunk of jobs is moved in one transaction, so an interrupted call can be repeated.
+        The successor gets the jobs that it has missed, and those that it had are deleted. If
+        neither is known, the job stays. Each chunk of jobs is moved in one transaction, so an
+        interrupted call can be repeated.
         """
         job = self._job
         own = job.c.handler == old_id
@@ -203,17 +203,33 @@ class Registry:
                     return False
                 if old_id in await self.running(connection):
                     return False
-                types = [name for name in stored if _lacks_jobs(heir, old, name, handlers)]
-                # The heir has had its own job for each later event, except for a requeued one.
-                missed = (job.c.created_at <= heir.created_at) | (job.c.last_error == REQUEUED_JOB)
-                if rows := await self._chunk(connection, own, job.c.event_type.in_(types), missed):
+                types = [name for name in stored if _compile(heir.pattern).matches(name)]
+                missed = _match_missed(job, heir, old, types, handlers)
+                if rows := await self._chunk(connection, own, missed):
                     moved = await self._copy(connection, rows, heir)
                     await connection.execute(job.delete().where(own, self._has_id(moved)))
                 elif unseen := set(await connection.scalars(list_types)) - stored:
                     stored |= unseen
                 else:
-                    await self._update(connection, [old_id], state="ended", successors=heir_id)
-                    return True
+                    now = self._database.now()
+                    await self._update(
+                        connection, [old_id], state="ended", successors=heir_id, seen_at=now
+                    )
+                    break
+        handled = job.c.event_type.in_(types)
+        # The earlier jobs that remain are those that an inferred succession has copied.
+        is_known = (job.c.created_at <= heir.created_at) | has_note(job)
+        await self.purge(own, handled, is_known, ~has_skipped(job, [heir_id]))
+        async with self._database.connect() as connection:
+            kept = await connection.scalar(sa.select(sa.func.count()).where(own, handled))
+        if kept:
+            _LOG.warning(
+                "%d of the jobs of %s stay unclaimed, because it is unknown whether %s has had "
+                "their events. Check them with `tidegate outbox list --status unclaimed`. To "
+                "delete them, run `tidegate outbox forget %s`.",
+                *(kept, old.name, heir.name, old_id),
+            )
+        return True
 
     @unit_of_work
     async def drop_inherited(self, handler_id: str) -> None:
@@ -228,7 +244,9 @@ class Registry:
             ]
             stored = await connection.scalars(sa.select(job.c.event_type).where(own).distinct())
             types = [event_type for event_type in stored if matching(heirs, old.target, event_type)]
-        await self.purge(own, job.c.event_type.in_(types))
+        await self.purge(
+            own, job.c.event_type.in_(types), ~has_skipped(job, old.successors.split())
+        )
 
     async def running(self, connection: AsyncConnection, except_lease: str = "") -> set[str]:
         """Return the names of the claims that live processes have joined."""
@@ -482,22 +500,57 @@ def find_owners(
     return [find(row.delivered, frame.envelope.type) for row, frame in events]
 
 
+def find_skipped(
+    handlers: dict[str, HandlerRow],
+    target: str,
+    events: Sequence[tuple[Row, Frame]],
+    owners: Sequence[list[str]],
+) -> list[list[str]]:
+    """Return, for each event, the ids of the subscriptions that match it but are no owners."""
+
+    @cache
+    def find(event_type: str, event_owners: frozenset[str]) -> list[str]:
+        others = [row for row in handlers.values() if row.id not in event_owners]
+        peers = [row for row in others if row.target == target]
+        return [row.id for row in peers if _compile(row.pattern).matches(event_type)]
+
+    return [
+        find(frame.envelope.type, frozenset(event_owners))
+        for (_row, frame), event_owners in zip(events, owners, strict=True)
+    ]
+
+
 def _can_succeed(heir: HandlerRow, old: HandlerRow) -> bool:
-    # Only a newer subscription is known to lack exactly the jobs from before its creation.
+    # Only a newer subscription is known to lack the jobs from before its creation.
     if heir.state != "active" or heir.created_at <= old.created_at:
         return False
     return heir.target == old.target and _compile(heir.pattern).overlaps(_compile(old.pattern))
 
 
-def _lacks_jobs(
-    heir: HandlerRow, old: HandlerRow, event_type: str, handlers: Mapping[str, HandlerRow]
-) -> bool:
-    """Whether ``heir`` handles a type whose jobs no earlier succession has passed on to it."""
-    for successor in old.successors.split():
-        leads_to_heir = heir.id in add_successors([successor], handlers)
-        if leads_to_heir and _compile(handlers[successor].pattern).matches(event_type):
-            return False
-    return _compile(heir.pattern).matches(event_type)
+def _match_missed(
+    job: sa.Table,
+    heir: HandlerRow,
+    old: HandlerRow,
+    types: Collection[str],
+    handlers: Mapping[str, HandlerRow],
+) -> sa.ColumnElement[bool]:
+    """Match the jobs of these types whose events are known not to have reached ``heir``."""
+
+    def has_missed(handler_id: str) -> sa.ColumnElement[bool]:
+        is_earlier = job.c.created_at <= handlers[handler_id].created_at
+        return is_earlier | has_skipped(job, [handler_id])
+
+    # Earlier successions may lead from `old` to `heir`. They have passed on the jobs of their
+    # types, except for those that every subscription on the way has missed.
+    successors = add_successors(old.successors.split(), handlers)
+    way = [step for step in successors if heir.id in add_successors([step], handlers)]
+    patterns = [_compile(handlers[step].pattern) for step in way if step in old.successors.split()]
+    passed_on = {name for name in types if any(pattern.matches(name) for pattern in patterns)}
+    was_left_out = sa.and_(has_skipped(job, way), *map(has_missed, way))
+    return sa.or_(
+        job.c.event_type.in_(set(types) - passed_on) & has_missed(heir.id),
+        job.c.event_type.in_(passed_on) & was_left_out,
+    )
 
 
 def _report_succession(
