@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.channel.frames import stream_error
+from tidegate.stream.bursts import BURST_END_SECONDS
 from tidegate.stream.feed import adapt_closing
 from tidegate.stream.frames import HEARTBEAT, control_bytes
 
@@ -39,6 +40,7 @@ class AsgiWriter:
         options: supplies ``heartbeat`` and ``write_timeout``.
         clock: returns Unix time.
         heartbeat_frame: written to an idle stream. An empty one still wakes a WSGI worker.
+        beats_after_bursts: also write it once after each burst. See `tidegate.stream.bursts`.
     """
 
     __slots__ = (
@@ -54,6 +56,7 @@ class AsgiWriter:
         "_last_write",
         "_loop",
         "_options",
+        "_owes_heartbeat",
         "_running",
         "_scope",
         "_send",
@@ -76,6 +79,7 @@ class AsgiWriter:
         options: StreamOptions,
         clock: Callable[[], float],
         heartbeat_frame: bytes = HEARTBEAT,
+        beats_after_bursts: bool = False,
     ) -> None:
         self._feed = feed
         self._heartbeat_frame = heartbeat_frame
@@ -96,6 +100,9 @@ class AsgiWriter:
         self._unsent: int | None = None
         self._last_write = self._loop.time()
         self._beat_due = False  # set by `_tick`, cleared by any write
+        # Whether a burst still needs its heartbeat: set by `_note_burst`, and cleared by `_tick`.
+        # It is always ``None`` if the client has not asked for those heartbeats.
+        self._owes_heartbeat: bool | None = False if beats_after_bursts else None
         # The following are set once and never cleared.
         self._running = False  # `run` has entered the scope, so `_interrupt` can expire it
         self._closing_frame: bytes | None = None  # by `close_gracefully`
@@ -199,6 +206,8 @@ class AsgiWriter:
                 return
             if chunk:
                 await self._write(_body(chunk, more=True))
+                if self._owes_heartbeat is False:
+                    self._note_burst()
             elif self._beat_due:
                 await self._write(_body(self._heartbeat_frame, more=True))
             # Arm first: another read costs more and usually finds nothing.
@@ -279,13 +288,28 @@ class AsgiWriter:
                 self._timer.cancel()
             self._timer = self._loop.call_at(deadline, self._tick)
 
+    def _note_burst(self) -> None:
+        """Move the timer forward to the burst's earliest end, unless it waits for a deadline."""
+        if self._deadline is None:
+            self._owes_heartbeat = True
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_later(self._quiet_seconds, self._tick)
+
+    @property
+    def _quiet_seconds(self) -> float:
+        """The time from the last write to the next heartbeat."""
+        if self._owes_heartbeat:
+            return min(self._options.heartbeat, BURST_END_SECONDS)
+        return self._options.heartbeat
+
     def _tick(self) -> None:
         if self._deadline is not None:
             # _expire_in() moved the timer to the deadline.
             self.disconnect()
             return
         now = self._loop.time()
-        heartbeat = self._options.heartbeat
+        heartbeat = self._quiet_seconds
         write_timeout = self._options.write_timeout
         if self._transport is not None and self._transport["vanished"](write_timeout):
             self.disconnect()
@@ -302,7 +326,9 @@ class AsgiWriter:
         elif now >= self._last_write + heartbeat:
             self._beat_due = True
             self._wake()
-            later = now + min(heartbeat, write_timeout)
+            if self._owes_heartbeat:
+                self._owes_heartbeat = False
+            later = now + min(self._options.heartbeat, write_timeout)
         else:
             # If a write started now, this is the earliest that it would time out.
             later = min(self._last_write + heartbeat, now + write_timeout)

@@ -41,6 +41,7 @@ import socket
 from array import array
 from typing import TYPE_CHECKING, Final, Protocol
 
+from tidegate.stream.bursts import BURST_END_SECONDS
 from tidegate.stream.engine.framing import (
     LAST_CHUNK,
     framed,
@@ -119,6 +120,7 @@ class Connection:
         "key",
         "name",
         "options",
+        "owes_heartbeat",
         "queued",
         "written_at",
     )
@@ -138,6 +140,7 @@ class Connection:
         with_token: bool,
         retry_ms: int,
         on_end: Callable[[], None] | None,
+        beats_after_bursts: bool = False,
     ) -> None:
         self.engine = engine
         self.options = options
@@ -161,6 +164,9 @@ class Connection:
         self.ending: Ending | None = None
         # The last complete write, other than a fan-out pass. Heartbeats count from it.
         self.written_at = engine.now()
+        # Whether a burst still needs its heartbeat: set by `note_burst`, and cleared by `tick`.
+        # It is always ``None`` if the client has not asked for those heartbeats.
+        self.owes_heartbeat: bool | None = False if beats_after_bursts else None
         # Its next tick, set by `Engine.at`; 0 during a tick. Earlier wheel entries are stale.
         self.due = 0.0
         # Bytes that the client has sent after its request.
@@ -321,6 +327,8 @@ class Connection:
             feed.put_back([token for _, token in pieces[begun:]])
             pieces = pieces[:begun]
         feed.written(pieces, 1)
+        if self.owes_heartbeat is False:
+            self.note_burst()
 
     def _rest(self) -> bytes:
         """Take the backlog up to a size limit. The client resumes by cursor for any excess."""
@@ -386,6 +394,7 @@ class Connection:
         self.engine.unblocked(self)
         # The pending tick is the write timeout, but a heartbeat may be due sooner.
         self.engine.at(self, self.written_at + self.options.heartbeat)
+        self.note_burst()
         if self.feed is None:
             self._finish()
         else:
@@ -553,6 +562,12 @@ class Connection:
 
     # -- timers --------------------------------------------------------------------------
 
+    def note_burst(self) -> None:
+        """Schedule a heartbeat after what was just written, if the client has asked for that."""
+        if self.owes_heartbeat is not None and self.fd >= 0:
+            self.owes_heartbeat = True
+            self.engine.at(self, self.engine.now() + BURST_END_SECONDS)
+
     def tick(self, now: float) -> float | None:
         """Handle due deadlines and heartbeats. Return the next due time, or ``None`` if closed."""
         if self.fd < 0:
@@ -585,7 +600,11 @@ class Connection:
         group = self.group
         written_at = self.written_at if group is None else max(self.written_at, group.swept_at)
         beat = written_at + self.options.heartbeat
+        if self.owes_heartbeat:
+            beat = min(beat, written_at + BURST_END_SECONDS)
         if now >= beat:
+            if self.owes_heartbeat:
+                self.owes_heartbeat = False
             # Safe to write: an unblocked connection has no partially written frame.
             self._send_heartbeat()
             # By then a dead peer will have failed to acknowledge the heartbeat.
@@ -634,22 +653,40 @@ class SocketGroup(Group["Connection"]):
     becomes -1 before its descriptor can be reused, and is never reassigned.
     """
 
-    __slots__ = ("_fds",)
+    __slots__ = ("_burst_members", "_fds")
 
     def __init__(
         self, engine: Scheduler, key: int, own: Hashable, feed: WireFeed, *, chunked: bool | None
     ) -> None:
         super().__init__(engine, key, own, feed, chunked=chunked)
         self._fds = array("i")
+        # The members that want a heartbeat after each burst. A pass touches only these.
+        self._burst_members: dict[Connection, None] = {}
 
     def join(self, connection: Connection) -> None:
         """See `Group.join`."""
         super().join(connection)
         self._fds.append(connection.fd)
+        if connection.owes_heartbeat is not None:
+            self._burst_members[connection] = None
+
+    def leave(self, connection: Connection) -> None:
+        """See `Group.leave`."""
+        self._burst_members.pop(connection, None)
+        super().leave(connection)
 
     def _vacate(self, at: int) -> None:
         self._fds[at] = -1
         super()._vacate(at)
+
+    def _slice(self, until: float) -> bool:
+        is_complete = super()._slice(until)
+        if is_complete:
+            # Not at the start: a long pass could reach a member only after its heartbeat.
+            for connection in self._burst_members:
+                if not connection.owes_heartbeat:
+                    connection.note_burst()
+        return is_complete
 
     def _compact(self) -> None:
         super()._compact()

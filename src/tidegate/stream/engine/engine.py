@@ -173,6 +173,7 @@ class Engine:
         with_token: bool = False,
         retry_ms: int = 3000,
         on_end: Callable[[], None] | None = None,
+        beats_after_bursts: bool = False,
     ) -> Connection:
         """Take ownership of a socket and its feed, and start writing. Never raises.
 
@@ -190,6 +191,7 @@ class Engine:
             with_token: report `max_age` to the client as expired credentials.
             retry_ms: reconnect delay sent at `max_age`.
             on_end: called once, after the last write or a disconnect.
+            beats_after_bursts: see `tidegate.stream.bursts`.
         """
         now = self.now()
         create: Callable[..., Connection] = Connection
@@ -208,6 +210,7 @@ class Engine:
             with_token=with_token,
             retry_ms=retry_ms,
             on_end=on_end,
+            beats_after_bursts=beats_after_bursts,
         )
         self._records[taken.fd] = connection
         try:
@@ -218,6 +221,7 @@ class Engine:
             return connection
         heartbeat = options.heartbeat
         self.at(connection, now + (heartbeat if max_age is None else min(heartbeat, max_age)))
+        connection.note_burst()  # the opening frames
         try:
             if group is None:
                 connection.begin(head, first)
