@@ -19,6 +19,7 @@ from tidegate.channel import Channel
 from tidegate.sse.raw import Format, parse_format
 from tidegate.stream.admission import is_withdrawn
 from tidegate.stream.asgi_writer import AsgiWriter
+from tidegate.stream.bursts import asks_for_burst_heartbeats
 from tidegate.stream.cursor import (
     Cursor,
     given_cursor,
@@ -171,6 +172,7 @@ class EventStream(Response):
         self._max_age = None if max_age is None else max_age * jittered(0.9, 1.1, rng)
         self._expires = expires
         self._slot = place
+        self._beats_after_bursts = asks_for_burst_heartbeats(request.scope)
         self._admitted = False  # the slot is held between `open_now` and `open_later`
         self._rng = rng
         self._clock = clock
@@ -441,6 +443,7 @@ class EventStream(Response):
             # Only used at expiry. A separate jittered integer costs 32 bytes per stream.
             retry_ms=self._options.retry_ms if seconds is None else round(self._retry()),
             on_end=self._at_end(taken),
+            beats_after_bursts=self._beats_after_bursts,
         )
         transport = transport_of(scope)
         if transport is not None:
@@ -476,6 +479,7 @@ class EventStream(Response):
             options=self._options,
             clock=self._clock,
             heartbeat_frame=HEARTBEAT if self._writes_sse else b"",
+            beats_after_bursts=self._beats_after_bursts,
         )
         loop = asyncio.get_running_loop()
         old = None
