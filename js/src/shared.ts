@@ -26,15 +26,24 @@ export type SharedStream = Pick<Stream, "status" | "channels" | "setChannels" | 
 type Message = StreamEvent | string[] | "joined" | "reconnecting" | "ping" | "pong";
 
 /** Tabs with different versions use separate connections. */
-const PROTOCOL_VERSION = 2;
+const PROTOCOL_VERSION = 3;
 const MAX_STALL_MS = 9000;
 const TICKS_PER_STALL = 3;
 const LOCK_CHECK_MS = 100;
 /** What an id that has not been loaded looks like as a string. */
 const MISSING_NAME = /^(|undefined|null|NaN|false|\[object .*)$/;
 
-const listChannels = (entry: string) => entry.split("\n").slice(2);
+/** WebKit limits a lock's name to 1,024 characters. This matches the channels that fit in one. */
+const CHANNELS_OF_ENTRY = /\S.{0,800}(?= |$)/g;
+
+const listChannels = (entry: string) => entry.split(" ").slice(2);
 const readSubject = (token: string | null) => readClaims(token)?.sub ?? undefined;
+
+/** Returns a short name for a group of tabs, however long its URL and its user's id are. */
+async function hashGroup(...group: unknown[]): Promise<string> {
+  const bytes = new TextEncoder().encode(JSON.stringify(group));
+  return btoa(String.fromCharCode(...new Uint8Array(await crypto.subtle.digest("SHA-256", bytes))));
+}
 
 /** Like `connect`, which it falls back to where Web Locks are unavailable. */
 export function connectShared(url: string | URL, options: SharedOptions): SharedStream {
@@ -58,7 +67,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
   /** The channels of all tabs that the server last accepted. */
   let accepted: string[] = [];
   /** Registrations: this tab's, those that it reads as the leader, and those that it does not. */
-  let ownEntry = "";
+  let ownEntries: string[] = [];
   let entries: string[] = [];
   let excluded: string[] = [];
   /** Set while this tab is the leader. */
@@ -85,7 +94,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
       if (message === "joined") updateUnion(true).catch(fail);
       else if (message === "reconnecting") setStatus(message);
       else if (message === "ping") connection && broadcast("pong");
-      else if (Array.isArray(message)) message.includes(ownEntry) && leave();
+      else if (Array.isArray(message)) ownEntries.some((own) => message.includes(own)) && leave();
       else if (message !== "pong") deliver(message);
     } catch (cause) {
       fail(wrapError(cause, "handler_failed", true));
@@ -111,25 +120,31 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
     }
   }
 
-  /** Advertises the channels in the name of a lock, which is released even if the tab crashes. */
+  /** Advertises the channels in the names of locks, which are released even if the tab crashes. */
   function register(): void {
     const previous = registration;
     registration = new AbortController();
     const { signal } = registration;
     const released = new Promise((resolve) => signal.addEventListener("abort", resolve));
+    const prefix = `${key} ${crypto.randomUUID()}`;
+    const parts = channels.join(" ").match(CHANNELS_OF_ENTRY);
+    ownEntries = parts?.map((part) => `${prefix} ${part}`) ?? [prefix];
+    let pending = ownEntries.length;
     const hold = () => {
-      previous?.abort();
-      broadcast("joined");
+      pending--;
+      if (pending === 0) {
+        previous?.abort();
+        broadcast("joined");
+      }
       return released;
     };
-    ownEntry = [key, crypto.randomUUID(), ...channels].join("\n");
-    locks.request(ownEntry, { mode: "shared" }, hold).catch(fail);
+    for (const entry of ownEntries) locks.request(entry, { mode: "shared" }, hold).catch(fail);
   }
 
   async function updateUnion(reconnect: boolean): Promise<void> {
     if (!connection) return;
     const { held = [] } = await locks.query();
-    const names = held.map(({ name = "" }) => name).filter((name) => name.startsWith(`${key}\n`));
+    const names = held.map(({ name = "" }) => name).filter((name) => name.startsWith(`${key} `));
     excluded = excluded.filter((name) => names.includes(name));
     entries = names.filter((name) => !excluded.includes(name));
     const union = checkChannels(entries.flatMap(listChannels));
@@ -215,9 +230,9 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
     else if (silentTicks === TICKS_PER_STALL - 1) tabs?.postMessage("ping");
   }
 
-  function join(...group: unknown[]): void {
+  function join(group: string): void {
     if (status === "closed") return;
-    key = JSON.stringify(["tidegate", PROTOCOL_VERSION, address, ...group]);
+    key = `tidegate:${PROTOCOL_VERSION}:${group}`;
     tabs?.close();
     tabs = new BroadcastChannel(key);
     tabs.onmessage = ({ data }) => receive(data);
@@ -242,7 +257,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
       return leave();
     }
     if (subject === undefined && MISSING_NAME.test(String(name))) leave();
-    else join(name, subject);
+    else join(await hashGroup(address, name, subject));
   }
 
   function resign(): void {
@@ -260,7 +275,17 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
     setStatus("closed");
   }
 
+  /** WebKit takes all locks from a page in the back/forward cache, so the tab joins again. */
+  function rejoin({ persisted }: PageTransitionEvent): void {
+    if (!persisted || !key) return;
+    register();
+    requestLeadership();
+    if (status === "open") setStatus("reconnecting");
+  }
+
   function fail(cause: unknown): void {
+    // That is how WebKit rejects the lock requests of a page that enters the back/forward cache.
+    if ((cause as Error | undefined)?.name === "AbortError") return;
     close();
     (options.onError ?? reportError)(wrapError(cause, "sharing_failed", true));
   }
@@ -271,6 +296,8 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
   // A frozen background tab cannot read for the others.
   document.addEventListener("freeze", resign, { signal });
   document.addEventListener("resume", () => key && requestLeadership(), { signal });
+  addEventListener("pagehide", resign, { signal });
+  addEventListener("pageshow", rejoin, { signal });
   start().catch(fail);
 
   return {

@@ -1,7 +1,9 @@
+import { askForBurstHeartbeats, readAhead } from "./bursts.js";
 import { RESYNC } from "./chain.js";
 import { Decoder, type ServerSentEvent } from "./decoder.js";
 import { TidegateError, wrapError } from "./errors.js";
 import { FULL_CLIENT } from "./features.js";
+import { isLeaving, watchLeaving } from "./leaving.js";
 import { describeLogin } from "./login.js";
 import { fetchStream, RedirectGuard } from "./redirects.js";
 import type { ResultText } from "./results.js";
@@ -197,7 +199,7 @@ export class Connection {
         }
         // Other errors reset this, because a refreshed token can expire during a long outage.
         if (error.status !== 401 && error.status !== 403) this.#rejected = undefined;
-        this.#options.onError?.(error);
+        if (error.code !== "network" || !isLeaving()) this.#options.onError?.(error);
       }
       if (signal.aborted || this.#resting) continue;
       this.#setStatus("reconnecting");
@@ -230,6 +232,7 @@ export class Connection {
         this.#interrupt.abort();
       }
     };
+    watchLeaving(signal);
     globalThis.addEventListener?.("pagehide", setFrozen(true), { signal });
     globalThis.addEventListener?.("pageshow", setFrozen(false), { signal });
     document.addEventListener("freeze", setFrozen(true), { signal });
@@ -288,7 +291,7 @@ export class Connection {
       if (!this.#options.avoidsBuffering) timer = setTimeout(finishCatchUp, CATCH_UP_MS);
       // Sessions send this header instead of a stream_open frame.
       if (FULL_CLIENT && response.headers.has("Tidegate-Epoch")) this.#opened();
-      const reader = response.body.getReader();
+      const reader = readAhead(response.body).getReader();
       const decoder = new Decoder(this.cursor);
       const audiences = new Map<string, number>();
       decoder.onComment = (text) => {
@@ -384,6 +387,7 @@ export class Connection {
     if (FULL_CLIENT && /[^\t -\xff]/.test(token)) throw createTokenError(!getToken);
     const headers = new Headers(this.#options.headers);
     headers.set("Accept", this.#accept);
+    askForBurstHeartbeats(headers);
     if (FULL_CLIENT && token) headers.set("Authorization", `Bearer ${token}`);
     if (this.cursor) headers.set("Last-Event-ID", this.cursor);
     if (typeof this.#address === "function") this.#url = buildUrl(this.#address, this.#options);

@@ -74,7 +74,10 @@ export function trackInput(element: Element): (() => void) | undefined {
   if (element instanceof HTMLInputElement && /^(checkbox|radio)$/.test(element.type)) {
     const { defaultChecked } = element;
     return () => {
-      if (element.defaultChecked !== defaultChecked) element.checked = !defaultChecked;
+      // Firefox takes even a needless assignment for the user's input. After a reload it restores
+      // such input by position, and so in another row if the list has changed.
+      const isStale = element.checked === defaultChecked;
+      if (isStale && element.defaultChecked !== defaultChecked) element.checked = !defaultChecked;
     };
   }
   if (element instanceof HTMLInputElement || element instanceof HTMLTextAreaElement) {

@@ -152,8 +152,9 @@ export class Drafts {
   finish(updated: Set<Node>): void {
     for (const form of this.#stale.keys()) form.setAttribute(STALE, "");
     // While rows move, two can briefly have the same radio group, so that one loses its choice.
+    // The others are not assigned, for the reason that `trackInput` gives.
     for (const radio of document.querySelectorAll<Control>("[type=radio][checked]")) {
-      if (radio.form && updated.has(radio) && !this.isPinned(radio.form)) radio.checked = true;
+      if (radio.form && updated.has(radio) && !this.isPinned(radio.form)) radio.checked ||= true;
     }
     for (const { form, newest } of this.#drafts.values()) {
       for (const control of listControls(form)) {

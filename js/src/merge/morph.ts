@@ -430,9 +430,24 @@ export function move(
   before: Node | null,
 ): void {
   const focused = document.activeElement as HTMLElement | null;
+  const restoreCaret = contains(node, focused) && focused?.isContentEditable && trackCaret();
   if (parent.moveBefore && node.isConnected && parent.isConnected) parent.moveBefore(node, before);
   else parent.insertBefore(node, before);
   if (focused !== document.activeElement && contains(node, focused)) {
     focused?.focus({ preventScroll: true });
   }
+  if (restoreCaret) restoreCaret();
+}
+
+/** A field keeps its own caret, but that of a rich text editor belongs to the document. */
+function trackCaret(): () => void {
+  const selection = getSelection() as Selection;
+  const { anchorNode, anchorOffset, focusNode, focusOffset } = selection;
+  return () => {
+    try {
+      selection.setBaseAndExtent(anchorNode as Node, anchorOffset, focusNode as Node, focusOffset);
+    } catch {
+      // There was no caret, or the editor has shortened its text when it lost the focus.
+    }
+  };
 }
