@@ -88,7 +88,7 @@ test-slow: venv-slow ## run the other tests on SQLite, PostgreSQL, Redis and Chr
 	$(SEEDED_PY) $(PYTEST) -m "slow and not backends and not matrix and not long" $(ARGS)
 
 .PHONY: test-backends
-test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster, NATS, proxies, Firefox and other ASGI servers
+test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster, NATS, proxies, Firefox, WebKit and other ASGI servers
 	$(SEEDED_PY) $(PYTEST) -m "backends and not matrix and not long" $(ARGS)
 
 .PHONY: test-orms
@@ -239,7 +239,7 @@ venv-brokers:
 	@scripts/bootstrap.sh databases nats
 
 venv-backends:
-	@scripts/bootstrap.sh compiler browser firefox curl databases backends postgres18 nats promtool proxies uwsgi old-flask npm
+	@scripts/bootstrap.sh compiler browser firefox webkit curl databases backends postgres18 nats promtool proxies uwsgi old-flask npm
 
 venv-bench:
 	@scripts/bootstrap.sh compiler databases nats bench

@@ -22,6 +22,7 @@
 #   compiler    gcc and Python's headers; makes the optional C extension required
 #   browser     Chromium, or an installed Chrome
 #   firefox     Firefox ESR
+#   webkit      WebKitGTK's WebDriver, and Xvfb for its display
 #   curl        curl
 #   databases   PostgreSQL and Redis
 #   backends    MariaDB and PgBouncer
@@ -140,6 +141,13 @@ need_firefox() {
     command -v firefox-esr >/dev/null 2>&1 && return 0
     command -v firefox >/dev/null 2>&1 && return 0
     apt_install firefox-esr || note_missing Firefox
+}
+
+need_webkit() {
+    command -v WebKitWebDriver >/dev/null 2>&1 || apt_install webkit2gtk-driver ||
+        note_missing "WebKitWebDriver (Debian: webkit2gtk-driver)"
+    command -v xvfb-run >/dev/null 2>&1 && command -v xauth >/dev/null 2>&1 && return 0
+    apt_install xvfb xauth || note_missing "xvfb-run and xauth (Debian: xvfb, xauth)"
 }
 
 need_compiler() {
@@ -558,6 +566,7 @@ for need in "$@"; do
             ;;
         browser) need_browser ;;
         firefox) need_firefox ;;
+        webkit) need_webkit ;;
         curl) need_curl ;;
         databases) need_servers initdb:postgresql redis-server:redis-server ;;
         backends) need_servers mariadbd:mariadb-server pgbouncer:pgbouncer ;;

@@ -14,21 +14,28 @@ from tests.support.servers import eventually
 
 TIMEOUT = 120
 
+_ids = itertools.count()
+
 
 class Tab:
-    def __init__(self, socket):
-        self._socket, self._ids, self._context = socket, itertools.count(), None
+    """The tabs of a browser share one socket, so use one at a time."""
+
+    def __init__(self, socket, context=None):
+        self._socket = socket
+        self._context = context
 
     async def open(self, url):
-        await self._send("session.new", capabilities={})
-        self._context = (await self._send("browsingContext.create", type="tab"))["context"]
-        await self._send(
-            "browsingContext.navigate", context=self._context, url=url, wait="complete"
-        )
+        await self.send("browsingContext.navigate", url=url, wait="complete")
+
+    async def open_tab(self, url):
+        context = (await self._send("browsingContext.create", type="window"))["context"]
+        tab = Tab(self._socket, context)
+        await tab.open(url)
+        return tab
 
     async def evaluate(self, expression):
-        """Return the value of an expression, which must be a primitive."""
-        options = {"target": {"context": self._context}, "awaitPromise": False}
+        """Return the value of an expression, or of its promise. It must be a primitive."""
+        options = {"target": {"context": self._context}, "awaitPromise": True}
         reply = await self._send("script.evaluate", expression=expression, **options)
         assert reply["type"] == "success", reply
         return reply["result"].get("value")
@@ -41,10 +48,14 @@ class Tab:
     async def type(self, text):
         keys = [{"type": kind, "value": key} for key in text for kind in ("keyDown", "keyUp")]
         actions = [{"type": "key", "id": "keyboard", "actions": keys}]
-        await self._send("input.performActions", context=self._context, actions=actions)
+        await self.send("input.performActions", actions=actions)
+
+    async def send(self, method, **params):
+        """Send a command about this tab, such as "browsingContext.reload"."""
+        return await self._send(method, context=self._context, **params)
 
     async def _send(self, method, **params):
-        command = {"id": next(self._ids), "method": method, "params": params}
+        command = {"id": next(_ids), "method": method, "params": params}
         async with asyncio.timeout(TIMEOUT):
             await self._socket.send(json.dumps(command))
             reply = json.loads(await self._socket.recv())
@@ -71,9 +82,9 @@ async def open_in_firefox(url, profile):
         await eventually(lambda: "BiDi listening" in log.read_text(), TIMEOUT)
         address = f"ws://127.0.0.1:{port}/session"
         async with connect(address, proxy=None, open_timeout=TIMEOUT, ping_interval=None) as socket:
-            tab = Tab(socket)
-            await tab.open(url)
-            yield tab
+            browser = Tab(socket)
+            await browser._send("session.new", capabilities={})
+            yield await browser.open_tab(url)
     finally:
         process.terminate()
         await asyncio.wait_for(process.wait(), TIMEOUT)
