@@ -58,6 +58,7 @@ export function simulate(t) {
       else write(frame);
     },
     end: () => body.close(),
+    fail: () => body.error(new TypeError("Load failed")),
   };
   t.mock.method(globalThis, "fetch", async (url, { headers, signal }) => {
     server.requests.push({ at: Date.now(), signal });

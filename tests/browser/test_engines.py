@@ -1,6 +1,6 @@
 """The client's main paths, and what engines do differently, in Chromium, Firefox and WebKit.
 
-Firefox and WebKit restore a page from their back/forward cache. Playwright's Chromium loads it again.
+After Back, WebKit restores a page from its back/forward cache. The others may load it again.
 """
 
 import asyncio
@@ -194,7 +194,7 @@ async def test_the_end_of_a_burst_reaches_a_busy_consumer(tab, site):
 
 async def test_leaving_for_a_slow_page_is_no_error(tab, site):
     await open_client(tab, site, "follow")
-    await tab.evaluate("void setTimeout(() => location.assign('/away?seconds=1.5'))")
+    await tab.evaluate("void setTimeout(() => location.assign('/away?seconds=3'))")
     await tab.expect("document.body.id", "away")
     assert await tab.evaluate(ERRORS) == ""
 

@@ -3,7 +3,7 @@ import { RESYNC } from "./chain.js";
 import { Decoder, type ServerSentEvent } from "./decoder.js";
 import { TidegateError, wrapError } from "./errors.js";
 import { FULL_CLIENT } from "./features.js";
-import { isLeaving, watchLeaving } from "./leaving.js";
+import { blameNavigation, noteResponse, watchLeaving } from "./leaving.js";
 import { describeLogin } from "./login.js";
 import { fetchStream, RedirectGuard } from "./redirects.js";
 import type { ResultText } from "./results.js";
@@ -199,7 +199,7 @@ export class Connection {
         }
         // Other errors reset this, because a refreshed token can expire during a long outage.
         if (error.status !== 401 && error.status !== 403) this.#rejected = undefined;
-        if (error.code !== "network" || !isLeaving()) this.#options.onError?.(error);
+        if (error.code !== "network" || !blameNavigation()) this.#options.onError?.(error);
       }
       if (signal.aborted || this.#resting) continue;
       this.#setStatus("reconnecting");
@@ -411,6 +411,7 @@ export class Connection {
       { headers, credentials, signal, cache: "no-store" },
       this.#guard,
     );
+    noteResponse();
     const { status } = response;
     this.#login = describeLogin(token, this.#options, response);
     // While the stream is refused, the page may load the data of another login.

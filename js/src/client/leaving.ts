@@ -1,23 +1,37 @@
-// WebKit and Firefox fail a page's requests as soon as a navigation starts, long before `pagehide`.
-// Such a failure is not reported. It is still retried, because the page stays after a download.
+// WebKit and Firefox abort a page's requests as soon as a navigation starts, long before `pagehide`.
+// WebKit also rejects new requests until the next page has arrived. Such failures are not reported.
+// They are still retried, because the page stays after a download or a cancelled navigation.
 
-/** For how long after the start of a navigation a failure is attributed to it. */
-const LEAVING_MS = 1000;
+/** A failure this soon after the start of a navigation is attributed to it. */
+const ABORT_MS = 1000;
+/** After such a failure, so are the others in this time, unless a request succeeds. */
+const NAVIGATION_MS = 30_000;
 
-let leavingUntil = 0;
+/** When the latest navigation started, and for how long after that failures are attributed to it. */
+let startedAt = 0;
+let excusedMs = 0;
 
 /** Watches for navigations until `signal` aborts. */
 export function watchLeaving(signal: AbortSignal): void {
   const noteLeaving = () => {
-    leavingUntil = Infinity;
+    startedAt = Infinity;
+    excusedMs = ABORT_MS;
     // The page may ask the user to confirm. The timer runs once that dialog has closed.
     setTimeout(() => {
-      leavingUntil = Date.now() + LEAVING_MS;
+      startedAt = Date.now();
     });
   };
   globalThis.addEventListener?.("beforeunload", noteLeaving, { signal });
 }
 
-export function isLeaving(): boolean {
-  return Date.now() < leavingUntil;
+/** Call it when a request has got a response, which shows that the page can make requests. */
+export function noteResponse(): void {
+  excusedMs = Math.min(excusedMs, ABORT_MS);
+}
+
+/** Call it when a request has failed. Returns whether a navigation has probably caused that. */
+export function blameNavigation(): boolean {
+  const isLeaving = Date.now() < startedAt + excusedMs;
+  if (isLeaving) excusedMs = NAVIGATION_MS;
+  return isLeaving;
 }

@@ -5,7 +5,7 @@
 import { type Batch, createBatch } from "./batch.js";
 import { type TidegateError, wrapError } from "./errors.js";
 import { FULL_CLIENT } from "./features.js";
-import { isLeaving } from "./leaving.js";
+import { blameNavigation } from "./leaving.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
 /** The default of `minInterval`. */
@@ -117,7 +117,8 @@ export function createLoader<T>(
       data = await withTimeout(load({ signal }), signal, stallTimeoutMs);
     } catch (cause) {
       loading.abort();
-      if (!closed && !isLeaving()) queueMicrotask(() => report(wrapError(cause, "load_failed")));
+      if (!closed && !blameNavigation())
+        queueMicrotask(() => report(wrapError(cause, "load_failed")));
       if (FULL_CLIENT) answered?.resolve(false);
       return false;
     }

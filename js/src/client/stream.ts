@@ -2,7 +2,7 @@ import { Chain, RESYNC, SNAPSHOT } from "./chain.js";
 import { Connection } from "./connection.js";
 import { wrapError } from "./errors.js";
 import { FULL_CLIENT } from "./features.js";
-import { isLeaving } from "./leaving.js";
+import { blameNavigation } from "./leaving.js";
 import type { Address, Options, Outcome, Snapshot, Status, StreamEvent } from "./types.js";
 import { backoff, sleep, withTimeout } from "./waits.js";
 
@@ -47,7 +47,7 @@ export function connect(url: Address, options: Options = {}): Stream {
         yield { ...resync, type: SNAPSHOT, data: { channel, epoch: data.epoch, state, position } };
         return;
       } catch (cause) {
-        if (!signal.aborted && !isLeaving()) onError?.(wrapError(cause, "load_failed"));
+        if (!signal.aborted && !blameNavigation()) onError?.(wrapError(cause, "load_failed"));
         await sleep(backoff(attempt), signal);
       }
     }

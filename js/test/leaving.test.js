@@ -1,0 +1,67 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { follow } from "./client.js";
+import { simulate } from "./simulation.js";
+
+/** A page with a follower. While `page.isCut` is set, its requests and loads fail. */
+async function openPage(t) {
+  const { server, wait } = simulate(t);
+  const window = new EventTarget();
+  globalThis.document = new EventTarget();
+  globalThis.addEventListener = window.addEventListener.bind(window);
+  globalThis.removeEventListener = window.removeEventListener.bind(window);
+  const page = { errors: [], isCut: false, wait };
+  const load = async () => {
+    if (page.isCut) throw new TypeError("Load failed");
+  };
+  const send = fetch;
+  globalThis.fetch = (...request) => load().then(() => send(...request)); // `simulate` restores it
+  const onError = ({ code }) => page.errors.push(code);
+  page.follower = follow("http://server/live", { load, onError, keepOpen: true });
+  t.after(() => {
+    page.follower.close();
+    delete globalThis.document;
+    delete globalThis.addEventListener;
+    delete globalThis.removeEventListener;
+  });
+  page.navigate = () => window.dispatchEvent(new Event("beforeunload"));
+  page.cut = () => {
+    page.isCut = true;
+    server.fail();
+    page.follower.refresh();
+  };
+  await wait(3000);
+  return page;
+}
+
+test("a failure soon after a navigation that aborted nothing is reported", async (t) => {
+  const page = await openPage(t);
+  page.navigate();
+  await page.wait(1500);
+  page.cut();
+  await page.wait(100);
+  assert.deepEqual(page.errors.sort(), ["load_failed", "network"]);
+});
+
+test("the failures during a slow navigation are not reported, but later ones are", async (t) => {
+  const page = await openPage(t);
+  page.navigate();
+  page.cut();
+  await page.wait(29_000);
+  assert.deepEqual(page.errors, []);
+  await page.wait(40_000);
+  assert.ok(page.errors.includes("network"));
+});
+
+test("a page that stays reports failures again once it has reconnected", async (t) => {
+  const page = await openPage(t);
+  page.navigate();
+  page.cut();
+  await page.wait(100);
+  page.isCut = false;
+  await page.wait(5000);
+  assert.deepEqual([page.follower.status, page.errors], ["open", []]);
+  page.cut();
+  await page.wait(100);
+  assert.ok(page.errors.includes("network"));
+});
