@@ -277,7 +277,8 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
 
   /** WebKit takes all locks from a page in the back/forward cache, so the tab joins again. */
   function rejoin({ persisted }: PageTransitionEvent): void {
-    if (!persisted || !key) return;
+    const hasResigned = candidacy?.signal.aborted;
+    if (!key || !(persisted || hasResigned)) return;
     register();
     requestLeadership();
     if (status === "open") setStatus("reconnecting");
