@@ -41,6 +41,12 @@ def site(running):
     running.close_streams()
 
 
+def test_a_client_can_ask_for_a_heartbeat_after_each_burst(site):
+    accept = "Accept: text/event-stream, text/x-heartbeat"
+    with open_stream(site.server.address, "/live", accept) as sock:
+        read_until(sock, b": hb\n\n", 12)  # an ordinary heartbeat takes 15 s
+
+
 def test_streams_hold_no_worker_and_resume(site):
     streams = [site.follow() for _ in range(8)]
     site.commit("first")
