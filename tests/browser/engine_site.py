@@ -55,10 +55,11 @@ CLIENTS = {
         onError,
       })""",
 }
+# In "choices", a lowercase row is a task, and its uppercase row marks it as done.
 TEMPLATES = {
     "form": """{% live url="/live" %}<h1>{{ rows|join }}</h1><form onsubmit="return false">
         <input name="note" id="note"></form>{% endlive %}""",
-    "choices": """{% live url="/live" %}<ul>{% for row in rows|sort(case_sensitive=True) if row.islower() %}
+    "choices": """{% live url="/live" %}<ul>{% for row in rows|sort if row.islower() %}
         {% set done = row.upper() in rows %}
         <li id="row-{{ row }}">Task {{ row }}<form id="{{ row }}" action="/tasks/{{ row }}">
         <input type="checkbox" name="done" {{ "checked" if done }}>

@@ -204,6 +204,7 @@ async def test_a_page_that_stays_after_all_continues_and_reports_errors(tab, sit
     await tab.evaluate("location.assign('/nothing')")
     site.add("a")
     await tab.expect("seen", ["a"])
+    await asyncio.sleep(1.5)  # a failure in the first second is attributed to the navigation
     await asyncio.to_thread(site.stop)
     await tab.expect(f"({ERRORS}).includes('network')")
 
