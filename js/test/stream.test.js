@@ -47,6 +47,11 @@ async function consume(t, responses, options) {
   return { seen, errors, sent };
 }
 
+test("resumes from a lone id that precedes stream_open", async (t) => {
+  const { sent } = await consume(t, ["id: 7\n\n", ": heartbeat\n\n"], { lastEventId: "5" });
+  assert.deepEqual(sent("last-event-id"), ["5", "7", "7"]);
+});
+
 test("resumes after errors and clean ends, and stops on 204", async (t) => {
   const truncated = open("0") + tick(1) + tick(2).trim();
   const failures = [502, 503, 429, 408, failure("draining"), (response) => response.destroy()];

@@ -368,6 +368,10 @@ export class Connection {
           const isSessionOver = type === "session_closed" && !frame.channel;
           if (FULL_CLIENT && (this.outcome || isSessionOver)) return this.close();
         }
+        // A stream that is slow to join sends a lone id, in case it ends before stream_open.
+        if (FULL_CLIENT && Number.isNaN(replaying) && !messages.length && !signal.aborted) {
+          this.cursor = decoder.lastEventId;
+        }
       }
     } finally {
       release();

@@ -235,6 +235,17 @@ async def test_tail_misses_nothing_if_the_stream_ends_before_it_has_joined(h, ea
             assert second.data == [1, 2]
 
 
+async def test_replay_from_the_beginning_resumes_without_a_resync_before_it_has_joined(h):
+    await h.publish("a", "old")
+    hold(h, "history")
+    async with connect(h, "a", from_beginning=True) as first:
+        await h.publish("a", 1)
+    await release(h, "history")
+    async with connect(h, "a", from_beginning=True, cursor=first.cursor) as second:
+        assert second.data == ["old", 1]
+        assert "state_resync_required" not in second.types
+
+
 # -- marks ---------------------------------------------------------------------------------
 
 STARTS = {

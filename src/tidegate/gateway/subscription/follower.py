@@ -369,9 +369,10 @@ class ChannelFollower:
             if position is None:
                 return self.channel.foreign_location(*self._candidates[0])
             return self.channel.locate(position)
-        if self._subscribed_head is not None and not self._subscribed_head.position:
-            return self._subscribed_head  # an empty channel has no earlier events
-        # Where the earlier events begin is unknown, so the client's next stream has a resync.
+        head = self._subscribed_head
+        if head is not None and (self._start_mode is StartMode.BEGINNING or not head.position):
+            return self.channel.locate("", head.epoch)  # it expects every event of the epoch
+        # Where the tail begins is unknown, so the client's next stream has a resync.
         return self.channel.unknown_location()
 
     def _resume(self) -> None:
