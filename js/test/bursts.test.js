@@ -51,3 +51,10 @@ test("Chromium does neither, although its user agent names WebKit", async (t) =>
   assert.equal(accept, "text/event-stream");
   assert.ok(bytes < MIB, `${bytes} bytes`);
 });
+
+test("jsdom does neither, although it claims Apple as its vendor", async (t) => {
+  const userAgent = "Mozilla/5.0 (linux) AppleWebKit/537.36 (KHTML, like Gecko) jsdom/26.1.0";
+  const { accept, bytes } = await readWhileBusy(t, { vendor: "Apple Computer, Inc.", userAgent });
+  assert.equal(accept, "text/event-stream");
+  assert.ok(bytes < MIB, `${bytes} bytes`);
+});

@@ -10,7 +10,9 @@ function holdsChunks(): boolean {
   // A worker has no vendor, and an app can replace the user agent. Chromium's has AppleWebKit/537.
   const { vendor, userAgent } = globalThis.navigator ?? {};
   const isWebKit = /Apple( Computer|WebKit\/6)/.test(`${vendor} ${userAgent}`);
-  return isWebKit && "ReadableByteStreamController" in globalThis;
+  // jsdom claims Apple as its vendor, and the tests that run in it often replace `fetch`.
+  const isSimulated = /jsdom/.test(userAgent);
+  return isWebKit && !isSimulated && "ReadableByteStreamController" in globalThis;
 }
 
 /** The media type is short, because an Accept header above 128 bytes needs a CORS preflight. */
