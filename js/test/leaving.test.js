@@ -17,7 +17,8 @@ async function openPage(t) {
   const send = fetch;
   globalThis.fetch = (...request) => load().then(() => send(...request)); // `simulate` restores it
   const onError = ({ code }) => page.errors.push(code);
-  page.follower = follow("http://server/live", { load, onError, keepOpen: true });
+  const loadData = () => (page.loadError ? Promise.reject(page.loadError) : load());
+  page.follower = follow("http://server/live", { load: loadData, onError, keepOpen: true });
   t.after(() => {
     page.follower.close();
     delete globalThis.document;
@@ -25,6 +26,7 @@ async function openPage(t) {
     delete globalThis.removeEventListener;
   });
   page.navigate = () => window.dispatchEvent(new Event("beforeunload"));
+  page.restore = () => window.dispatchEvent(new Event("pageshow"));
   page.cut = () => {
     page.isCut = true;
     server.fail();
@@ -63,5 +65,31 @@ test("a page that stays reports failures again once it has reconnected", async (
   assert.deepEqual([page.follower.status, page.errors], ["open", []]);
   page.cut();
   await page.wait(100);
+  assert.ok(page.errors.includes("network"));
+});
+
+for (const [error, expected] of [
+  [new Error("The orders returned HTTP 500."), ["load_failed"]],
+  [new SyntaxError("Unexpected token '<'"), ["load_failed"]],
+  [new DOMException("The operation was aborted.", "AbortError"), []],
+  [Object.assign(new Error("Network Error"), { name: "AxiosError" }), []],
+]) {
+  test(`after a download, a load's ${error.name} reports [${expected}]`, async (t) => {
+    const page = await openPage(t);
+    page.navigate();
+    page.loadError = error;
+    page.follower.refresh();
+    await page.wait(100);
+    assert.deepEqual(page.errors, expected);
+  });
+}
+
+test("a page that returns from the back/forward cache reports an outage", async (t) => {
+  const page = await openPage(t);
+  page.navigate();
+  page.cut();
+  await page.wait(2000);
+  page.restore();
+  await page.wait(10_000);
   assert.ok(page.errors.includes("network"));
 });

@@ -199,7 +199,7 @@ export class Connection {
         }
         // Other errors reset this, because a refreshed token can expire during a long outage.
         if (error.status !== 401 && error.status !== 403) this.#rejected = undefined;
-        if (error.code !== "network" || !blameNavigation()) this.#options.onError?.(error);
+        if (error.code !== "network" || !blameNavigation(cause)) this.#options.onError?.(error);
       }
       if (signal.aborted || this.#resting) continue;
       this.#setStatus("reconnecting");

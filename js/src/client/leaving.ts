@@ -6,6 +6,8 @@
 const ABORT_MS = 1000;
 /** After such a failure, so are the others in this time, unless a request succeeds. */
 const NAVIGATION_MS = 30_000;
+/** How `fetch`, and libraries such as Axios, describe a request that got no response. */
+const NO_RESPONSE = /^TypeError|abort|network/i;
 
 /** When the latest navigation started, and for how long after that failures are attributed to it. */
 let startedAt = 0;
@@ -22,6 +24,8 @@ export function watchLeaving(signal: AbortSignal): void {
     });
   };
   globalThis.addEventListener?.("beforeunload", noteLeaving, { signal });
+  // A page that returns from the back/forward cache can make requests again.
+  globalThis.addEventListener?.("pageshow", noteResponse, { signal });
 }
 
 /** Call it when a request has got a response, which shows that the page can make requests. */
@@ -30,8 +34,8 @@ export function noteResponse(): void {
 }
 
 /** Call it when a request has failed. Returns whether a navigation has probably caused that. */
-export function blameNavigation(): boolean {
-  const isLeaving = Date.now() < startedAt + excusedMs;
+export function blameNavigation(cause: unknown): boolean {
+  const isLeaving = Date.now() < startedAt + excusedMs && NO_RESPONSE.test(String(cause));
   if (isLeaving) excusedMs = NAVIGATION_MS;
   return isLeaving;
 }

@@ -117,7 +117,7 @@ export function createLoader<T>(
       data = await withTimeout(load({ signal }), signal, stallTimeoutMs);
     } catch (cause) {
       loading.abort();
-      if (!closed && !blameNavigation())
+      if (!closed && !blameNavigation(cause))
         queueMicrotask(() => report(wrapError(cause, "load_failed")));
       if (FULL_CLIENT) answered?.resolve(false);
       return false;

@@ -47,7 +47,7 @@ export function connect(url: Address, options: Options = {}): Stream {
         yield { ...resync, type: SNAPSHOT, data: { channel, epoch: data.epoch, state, position } };
         return;
       } catch (cause) {
-        if (!signal.aborted && !blameNavigation()) onError?.(wrapError(cause, "load_failed"));
+        if (!signal.aborted && !blameNavigation(cause)) onError?.(wrapError(cause, "load_failed"));
         await sleep(backoff(attempt), signal);
       }
     }
