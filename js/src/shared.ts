@@ -48,7 +48,8 @@ async function hashGroup(...group: unknown[]): Promise<string> {
 /** Like `connect`, which it falls back to where Web Locks are unavailable. */
 export function connectShared(url: string | URL, options: SharedOptions): SharedStream {
   const locks = globalThis.navigator?.locks;
-  if (!locks || !globalThis.document) return connect(url, { ...options, renewToken: undefined });
+  const canShare = locks && globalThis.document && globalThis.crypto?.subtle;
+  if (!canShare) return connect(url, { ...options, renewToken: undefined });
 
   let channels = checkChannels(options.channels);
   const address = new URL(url, location.href);
@@ -276,7 +277,7 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
   }
 
   /** WebKit takes all locks from a page in the back/forward cache, so the tab joins again. */
-  function rejoin({ persisted }: PageTransitionEvent): void {
+  function rejoin({ persisted }: { persisted: boolean }): void {
     const hasResigned = candidacy?.signal.aborted;
     if (!key || !(persisted || hasResigned)) return;
     register();
@@ -299,6 +300,9 @@ export function connectShared(url: string | URL, options: SharedOptions): Shared
   document.addEventListener("resume", () => key && requestLeadership(), { signal });
   addEventListener("pagehide", resign, { signal });
   addEventListener("pageshow", rejoin, { signal });
+  // As in `Connection`, a visible page continues even if no pageshow has followed its pagehide.
+  const rejoinIfVisible = () => document.hidden || rejoin({ persisted: false });
+  document.addEventListener("visibilitychange", rejoinIfVisible, { signal });
   start().catch(fail);
 
   return {

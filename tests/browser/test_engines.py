@@ -127,6 +127,25 @@ async def test_tabs_share_a_stream_with_many_channels_and_a_long_name(tab, site)
         await second.close()
 
 
+async def test_a_shared_stream_continues_when_its_page_is_shown_without_pageshow(tab, site):
+    await open_client(tab, site, "shared")
+    await tab.evaluate("dispatchEvent(new PageTransitionEvent('pagehide'))")
+    site.add("a")
+    await tab.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+    await tab.expect("[seen, stream.status]", [["a"], "open"])
+
+
+async def test_a_shared_stream_works_without_subtle_crypto(tab, site):
+    """An application's tests may run in jsdom, with a substitute for Web Locks."""
+    await tab.evaluate("delete Crypto.prototype.subtle")
+    connect = "(await import('/v1/client-shared.js')).connectShared"
+    options = "{ name: 'user', channels: 'rows', onEvent: ({ data }) => (window.seen = data) }"
+    await tab.evaluate(f"void (window.stream = {connect}('/live', {options}))")
+    await tab.expect("stream.status", "open")
+    site.add("a")
+    await tab.expect("window.seen", "a")
+
+
 async def test_a_block_keeps_a_half_typed_form(tab, site):
     heading = "document.querySelector('h1').textContent"
     await tab.open(f"{site.url}/blocks/form")
