@@ -58,6 +58,11 @@ async def open_client(tab, site, path):
     await tab.expect("stream.status", "open")
 
 
+async def show(tab, html):
+    patch = "(await import('/live/patch.js')).patch"
+    await tab.evaluate(f"void {patch}(document.body, {json.dumps(html)})")
+
+
 async def leave(tab, site):
     await tab.open(f"{site.url}/away")
 
@@ -245,19 +250,24 @@ async def test_a_reload_moves_no_value_to_another_row(tab, site):
 
 async def test_an_editor_keeps_its_selection_when_its_row_moves(tab, site):
     row = '<li id="card-7">Ash<div id="editor" contenteditable>Note:.</div></li>'
-
-    async def show(html):
-        patch = "(await import('/live/patch.js')).patch"
-        await tab.evaluate(f"void {patch}(document.body, {json.dumps(html)})")
-
-    await show(f'<ul id="open">{row}</ul><ul id="done"></ul>')
+    await show(tab, f'<ul id="open">{row}</ul><ul id="done"></ul>')
     await tab.evaluate("editor.focus(), getSelection().collapse(editor.firstChild, 5)")
     await tab.type("he")
-    await show(f'<ul id="open"></ul><ul id="done">{row}</ul>')
+    await show(tab, f'<ul id="open"></ul><ul id="done">{row}</ul>')
     await tab.type("lx")
     await tab.evaluate("getSelection().modify('extend', 'backward', 'character')")
-    await show(f'<ul id="open">{row}</ul><ul id="done"></ul>')
+    await show(tab, f'<ul id="open">{row}</ul><ul id="done"></ul>')
     await tab.type("l")
-    await show(f'<ul id="open"></ul><ul id="done"></ul><ol id="new">{row}</ol>')
+    await show(tab, f'<ul id="open"></ul><ul id="done"></ul><ol id="new">{row}</ol>')
     await tab.type("o")
     assert await tab.evaluate("document.querySelector('#new div').textContent") == "Note:hello."
+
+
+async def test_a_field_inside_an_editor_keeps_its_caret_when_its_row_moves(tab, site):
+    row = '<li id="card-7">Ash<div contenteditable>Note <input id="field"></div></li>'
+    await show(tab, f'<ul id="open">{row}</ul><ul id="done"></ul>')
+    await tab.evaluate("field.focus()")
+    await tab.type("he")
+    await show(tab, f'<ul id="open"></ul><ul id="done">{row}</ul>')
+    await tab.type("llo")
+    assert await tab.evaluate("field.value") == "hello"

@@ -430,7 +430,9 @@ export function move(
   before: Node | null,
 ): void {
   const focused = document.activeElement as HTMLElement | null;
-  const restoreCaret = contains(node, focused) && focused?.isContentEditable && trackCaret();
+  // A field inside an editor also counts as editable content.
+  const isEditor = focused?.isContentEditable && !focused.matches("input,textarea");
+  const restoreCaret = isEditor && contains(node, focused) && trackCaret();
   if (parent.moveBefore && node.isConnected && parent.isConnected) parent.moveBefore(node, before);
   else parent.insertBefore(node, before);
   if (focused !== document.activeElement && contains(node, focused)) {
