@@ -12,8 +12,8 @@ from tidegate.stream import DetachProtocol, EventStream
 
 pytestmark = pytest.mark.server
 
-ASKS = "Accept: text/event-stream, text/x-heartbeat"
-PLAIN = "Accept: text/event-stream"
+ASKS = "Content-Language: x-heartbeat"
+PLAIN = "Content-Language: en"
 BEAT = b": hb\n\n"
 
 
@@ -23,8 +23,8 @@ class Site:
         self._channel = channel
         self._sockets = sockets
 
-    def connect(self, accept, **options):
-        sock = open_stream(self._url.address, "/", accept, **options)
+    def connect(self, header, **options):
+        sock = open_stream(self._url.address, "/", header, **options)
         return self._sockets.enter_context(sock)
 
     def publish(self, data):

@@ -42,8 +42,8 @@ def site(running):
 
 
 def test_a_client_can_ask_for_a_heartbeat_after_each_burst(site):
-    accept = "Accept: text/event-stream, text/x-heartbeat"
-    with open_stream(site.server.address, "/live", accept) as sock:
+    headers = "Accept: text/event-stream", "Content-Language: x-heartbeat"
+    with open_stream(site.server.address, "/live", *headers) as sock:
         read_until(sock, b": hb\n\n", 12)  # an ordinary heartbeat takes 15 s
 
 

@@ -15,9 +15,9 @@ function holdsChunks(): boolean {
   return isWebKit && !isSimulated && "ReadableByteStreamController" in globalThis;
 }
 
-/** The media type is short, because an Accept header above 128 bytes needs a CORS preflight. */
+/** A header of our own would need a CORS preflight, and routes compare Accept and check the URL. */
 export function askForBurstHeartbeats(headers: Headers): void {
-  if (holdsChunks()) headers.append("Accept", "text/x-heartbeat");
+  if (holdsChunks()) headers.append("Content-Language", "x-heartbeat");
 }
 
 export function readAhead(body: ReadableStream<Uint8Array>): ReadableStream<Uint8Array> {

@@ -17,10 +17,13 @@ if TYPE_CHECKING:
 BURST_END_SECONDS: Final = 0.5
 """A burst has ended when nothing was written for this long."""
 
-_MEDIA_TYPE: Final = b"text/x-heartbeat"
-"""It is short, because an ``Accept`` header above 128 bytes needs a CORS preflight."""
+_TAG: Final = b"x-heartbeat"
 
 
 def asks_for_burst_heartbeats(scope: Mapping[str, Any]) -> bool:
-    """Look in the ``Accept`` header, because a route may validate or sign its URL's parameters."""
-    return _MEDIA_TYPE in (raw_header(scope, b"accept") or b"")
+    """Look for a private language tag in the ``Content-Language`` header.
+
+    That header needs no CORS preflight, and means nothing else in a request without a body. In
+    contrast, a route may compare its ``Accept`` header, and validate or sign its URL's parameters.
+    """
+    return _TAG in (raw_header(scope, b"content-language") or b"")
