@@ -49,7 +49,10 @@ for (const [name, navigator] of [
 }
 
 test("Chromium does neither, although its user agent names WebKit", async (t) => {
-  const { language, bytes } = await readWhileBusy(t, { vendor: "Google Inc.", userAgent: CHROMIUM });
+  const { language, bytes } = await readWhileBusy(t, {
+    vendor: "Google Inc.",
+    userAgent: CHROMIUM,
+  });
   assert.equal(language, null);
   assert.ok(bytes < MIB, `${bytes} bytes`);
 });

@@ -9,7 +9,7 @@ from playwright.async_api import Error as PlaywrightError
 from playwright.async_api import async_playwright
 
 from tests.browser.conftest import ARGUMENTS, find_chromium
-from tests.browser.webkit import open_in_webkit
+from tests.browser.webkitgtk import open_in_webkit
 
 ENGINES = ["chromium", "firefox", "webkit"]
 TIMEOUT = 60
