@@ -4,6 +4,7 @@ import httpx
 
 from tests.live.helpers import on_sqlite, read_stream
 from tests.queries.query_clients import TIMEOUT, poll, receive, serve
+from tidegate.gateway.http.payloads import channel_cursor
 from tidegate.gateway.node import joins
 
 
@@ -25,6 +26,7 @@ def test_queued_stream_sends_nothing_before_its_authorization_is_checked(engine,
     monkeypatch.setattr(joins, "MAX_JOINS", 0)
     monkeypatch.setattr("tidegate.live.streams.source._OPEN_SECONDS", 0.1)
     with serve(engine) as site:
-        refusal = httpx.get(f"{site.url}/1", timeout=TIMEOUT)
+        needs_read = {"Last-Event-ID": channel_cursor("user:ada", "another epoch", "")}
+        refusal = httpx.get(f"{site.url}/1", headers=needs_read, timeout=TIMEOUT)
         assert refusal.json()["code"] == "broker_unavailable"
         assert site.gateway.node.statistics().streams == 0
