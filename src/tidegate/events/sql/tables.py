@@ -11,8 +11,6 @@ from typing import Any, Final
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
-from tidegate.events.alembic_plugin import BUS_OUTBOX, register
-
 SCHEMA_VERSION: Final = 1
 RELAY_VERSION: Final = 1
 """Of `Tables.added`. Separate, because running processes refuse a higher `SCHEMA_VERSION`."""
@@ -158,16 +156,6 @@ class Tables:
 
     def _table(self, name: str, *items: sa.schema.SchemaItem, **options: Any) -> sa.Table:
         return sa.Table(name, self.metadata, *items, keep_existing=True, **_OPTIONS, **options)
-
-
-def outbox_metadata(metadata: sa.MetaData) -> sa.MetaData:
-    """Add the bus's tables to an application's metadata, for Alembic or ``create_all``.
-
-    They are in the metadata's schema. Alembic's autogenerate creates them with one call.
-    """
-    register()
-    Tables(metadata).outbox.info[BUS_OUTBOX] = True
-    return metadata
 
 
 def _event_columns() -> list[sa.Column[Any]]:
