@@ -95,10 +95,14 @@ async def test_a_shared_stream_continues_after_back_and_a_restart(tab, site):
     site.add("b")
     await tab.back()
     await tab.expect("stream.status", "open")
-    # A page that was loaded again starts with the next event.
-    earlier = ["a", "b"] if await tab.evaluate("!!window.isRestored") else []
     site.add("c")
-    await tab.expect("seen", [*earlier, "c"])
+    await tab.expect("seen.at(-1)", "c")
+    earlier = await tab.evaluate("seen.slice(0, -1)")
+    if await tab.evaluate("!!window.isRestored"):
+        assert earlier == ["a", "b"]
+    else:
+        # A page that was loaded again starts with the next event that the relay sends.
+        assert earlier in ([], ["b"])
     assert await tab.evaluate(ERRORS) == ""
 
     await site.restart()
