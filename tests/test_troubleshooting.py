@@ -114,6 +114,7 @@ SELF_EXPLANATORY = {
     "events/consume/subscriptions.py": ["reaches only one of them"],
     "events/outbox/backlog_check.py": ["Events have waited in the outbox of"],
     "events/outbox/handlers/registry.py": [
+        "stay unclaimed, because it is unknown",
         "seems to replace it",
         "and has no successor",
         "is new too, but got none of the jobs",

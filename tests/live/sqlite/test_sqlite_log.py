@@ -6,7 +6,7 @@ import logging
 import os
 import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -91,8 +91,11 @@ async def stop_after_one_event(start, say, **options):
 
 
 def is_open(path):
-    descriptors = Path("/proc/self/fd").iterdir()
-    return str(path) in {os.path.realpath(descriptor) for descriptor in descriptors}
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):  # another thread has just closed it
+            if os.path.realpath(descriptor) == str(path):
+                return True
+    return False
 
 
 @pytest.mark.parametrize("journal", ["delete", "wal"])

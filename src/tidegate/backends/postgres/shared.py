@@ -43,6 +43,9 @@ class _CompactPool(sa.AsyncAdaptedQueuePool):
     connections, every caller would draw it and fail.
     """
 
+    # By default, the pool would log each checkout under Tidegate's logger.
+    _sqla_logger_namespace = "sqlalchemy.pool.impl.AsyncAdaptedQueuePool"
+
     def _do_return_conn(self, record: ConnectionPoolEntry) -> None:
         if record.dbapi_connection is None:
             self._dec_overflow()
