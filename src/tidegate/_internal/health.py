@@ -14,12 +14,16 @@ from tidegate._internal.clock import monotonic
 Problems = Mapping[str, str | None]
 """Why each part is failing, by its name. ``None`` for a part that works."""
 
+WAITING_FOR_RETRIES: Final = "waiting for retries"
+"""The cause of a handler that has stopped reading until some of its retries have ended."""
+
 _MAX_REASON: Final = 500
 _RECENT_SECONDS: Final = 10.0
 _CREDENTIALS: Final = re.compile(r"(?<=://)\S*(?=@)|(?<=password=)\S+|(?<=token=)\S+")
 # Redaction can miss a host name or a secret, so public output quotes only these phrases.
 # The first match wins.
 _CAUSES: Final = (
+    WAITING_FOR_RETRIES,
     *("maxmemory", "out of memory", "no space left", "disk is full", "insufficient resources"),
     *("insufficient storage", "resource limits exceeded", "maximum bytes exceeded", "is full"),
     *("read only", "read-only", "readonly", "misconf", "noreplicas", "clusterdown", "loading"),
@@ -44,6 +48,11 @@ class Fault(msgspec.Struct, frozen=True):
     part: str
     reason: str
     cause: str
+
+    @property
+    def affects_readiness(self) -> bool:
+        """False if a new process would inherit the fault, which would block the deploy of a fix."""
+        return self.cause != WAITING_FOR_RETRIES
 
 
 class Monitored(ABC):

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, Protocol, cast, runtime_checkable
 
 from tidegate._internal.clock import monotonic
+from tidegate._internal.throttle import Throttle
 from tidegate.errors import BusStopped, Permanent, TransportUnavailable
 from tidegate.events.consume.attempts import NOT_AN_ATTEMPT, judge_failure
 from tidegate.events.consume.dispatch import Dispatcher, finish
@@ -45,6 +46,7 @@ _MIN_CRASHES: Final = 3
 _YIELD_INTERVAL: Final = 0.01
 """How often handlers that never suspend yield to acknowledgements and heartbeats."""
 
+_STALL_CHECK_INTERVAL: Final = 0.5
 _MAX_PAUSE: Final = 2.0
 _RECORD_TIMEOUT: Final = 30.0
 _UNDO_TIMEOUT: Final = 0.5
@@ -191,6 +193,8 @@ class Consumer:
         self._wake = wake
         self._recording: set[asyncio.Future[None]] = set()
         self._isolation = asyncio.Semaphore()
+        self._buffered: dict[Message, str | None] = {}  # the key of each unsettled message
+        self._stall_checks = Throttle(_STALL_CHECK_INTERVAL)
         self._recent = 0.0  # completions, decaying over _PREFETCH_SECONDS
         self._measured_at = self._yield_at = monotonic()
 
@@ -204,11 +208,22 @@ class Consumer:
             return 0
         return min(target, self.free_messages)
 
+    def check_stall(self, *, is_source_full: bool) -> None:
+        """Report in `health` whether waiting retries have stopped the reading. Call it each second.
+
+        ``is_source_full`` says that unacknowledged messages have reached a limit of the transport,
+        which also counts those that wait for another consumer.
+        """
+        if self._stall_checks.allow():
+            is_full = is_source_full or min(self.free_messages, self.free_bytes) <= 0
+            self.health.note_stall(is_stalled=is_full and self._is_mostly_retrying())
+
     def submit(self, envelope: Envelope, message: Message) -> None:
         """Queue an event from `codec.decode` behind the earlier events of its key."""
         if not self.dispatcher.closed:
             self.free_messages -= 1
             self.free_bytes -= message.size
+            self._buffered[message] = envelope.key
             message.upcoming = self.dispatcher.upcoming
             self.dispatcher.put(Frame(envelope, bytes(envelope.payload), receipt=message))
 
@@ -229,6 +244,17 @@ class Consumer:
         await finish([self.dispatcher], timeout)
         if self._recording:
             await asyncio.wait(self._recording, timeout=max(0, deadline - monotonic()))
+
+    def _is_mostly_retrying(self) -> bool:
+        """Whether retries and the later events of their keys take most of the used buffer."""
+        retried_keys = {key for message, key in self._buffered.items() if message.due} - {None}
+        used = retrying = 0
+        for message, key in self._buffered.items():
+            share = message.size if self.free_bytes <= 0 else 1
+            used += share
+            if message.due or key in retried_keys:
+                retrying += share
+        return retrying > used / 2
 
     async def _process(self, frame: Frame, _call: int) -> None:
         message = cast("Message", frame.receipt)
@@ -337,6 +363,7 @@ class Consumer:
             self._wake()
 
     def _settle(self, message: Message, outcome: str) -> None:
+        del self._buffered[message]
         self.outcomes[outcome] += 1
         self._recent += 1
         self.free_messages += 1

@@ -7,7 +7,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
-from tidegate._internal.health import Problems, RecentError
+from tidegate._internal.health import WAITING_FOR_RETRIES, Problems, RecentError
 from tidegate._internal.throttle import Throttle
 from tidegate.errors import DatabaseUnavailable, InboxInProgress, TidegateError
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 _WARNING_INTERVAL: Final = 30.0
 _STUCK_SECONDS: Final = 60.0
+_STALL_SECONDS: Final = 1.0
 
 
 class InboxUnavailable(DatabaseUnavailable):
@@ -35,6 +36,9 @@ class HandlerHealth:
         self._own = RecentError()
         self._inbox = RecentError()
         self._warnings = Throttle(_WARNING_INTERVAL)
+        self._stalled_since: float | None = None  # see `note_stall`
+        self._stall: str | None = None  # the problem, once the stall has lasted `_STALL_SECONDS`
+        self._stall_warnings = Throttle(_WARNING_INTERVAL)
 
     def start_call(self, call: object, envelope: Envelope) -> None:
         """Watch a call, which any hashable object identifies, until `end_call`."""
@@ -56,6 +60,22 @@ class HandlerHealth:
             trace = None if isinstance(error, TidegateError) else error
             _LOG.warning("Handler %s is waiting: %s", self._name, error, exc_info=trace)
 
+    def note_stall(self, *, is_stalled: bool) -> None:
+        """Record whether waiting retries keep the subscription from reading."""
+        if not is_stalled:
+            self._stalled_since = self._stall = None
+        elif self._stalled_since is None:
+            self._stalled_since = monotonic()
+        elif monotonic() - self._stalled_since >= _STALL_SECONDS:
+            self._stall = f"It reads no new events, because too many are {WAITING_FOR_RETRIES}."
+            if self._stall_warnings.allow():
+                _LOG.warning(
+                    "Handler %s reads no new events, because too many are waiting for retries or "
+                    "behind them. Fix the handler's error. For long retries, use a durable "
+                    "handler, or use fewer attempts and requeue the dead letters later.",
+                    self._name,
+                )
+
     def find_problems(self) -> Problems:
         """Return the state of the handler, and of the inbox if that is failing."""
         now = monotonic()
@@ -63,6 +83,7 @@ class HandlerHealth:
         inbox = self._inbox.problem
         if (seconds := now - min(self._starts.copy().values(), default=now)) > self._limit:
             problem = problem or f"A call has been stuck for {seconds:.0f} s."
+        problem = problem or self._stall
         return {f"handler {self._name}": problem} | ({"inbox": inbox} if inbox else {})
 
     def _log_stuck_calls(self) -> None:

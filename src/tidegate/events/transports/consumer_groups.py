@@ -8,6 +8,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from tidegate._internal.health import Health, Monitored, Problems
+from tidegate.errors import Permanent
 from tidegate.events.consume.consumer import Consumer
 from tidegate.events.shutdown import combine_errors
 from tidegate.events.transports.base import Capabilities
@@ -15,7 +16,16 @@ from tidegate.events.transports.relay_target import RelayTarget
 
 if TYPE_CHECKING:
     from tidegate.events.consume.dispatch import Dispatcher
-    from tidegate.events.transports.base import Deliver, SubscriptionSpec
+    from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
+
+
+def build_overtaking_error(oversized: Frame) -> Permanent:
+    """Return the error for the later events of a batch that have an oversized event's key."""
+    envelope = oversized.envelope
+    return Permanent(
+        f"This event was not sent, because an earlier event with the same key ({envelope.type} "
+        f"{envelope.id!a}) was rejected as too large. Publish this event again."
+    )
 
 
 class GroupSubscription:

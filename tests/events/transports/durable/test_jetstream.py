@@ -48,6 +48,23 @@ async def test_an_event_above_max_payload_holds_back_its_key():
         assert count_messages(nats) == 0
 
 
+async def test_an_event_behind_an_oversized_one_is_told_the_cause():
+    large, small = item("x" * (2**20 - 2)), item(1)
+    with nats_server() as server:
+        async with make_bus(NatsBackend(server)) as bus:
+            with pytest.raises(EventBusError) as keyed:
+                await bus.publish_batch([small, large, small, large], key="k")
+            with pytest.raises(EventBusError) as unkeyed:
+                await bus.publish_batch([large, small])
+    before, first, behind, second = (results[0].error for results in keyed.value.results)
+    assert before is None
+    assert "max_payload" in str(first)
+    assert "max_payload" in str(second)
+    assert "an earlier event with the same key" in str(behind)
+    assert "bytes" not in str(behind)
+    assert unkeyed.value.results[1][0].accepted
+
+
 async def test_patterns_and_a_group_that_starts_at_the_end(nats):
     types = ["a", "a.", "a.b", "a..b.c", "ab"]
     async with make_bus(nats) as bus:

@@ -29,6 +29,7 @@ KEY = "k" * 40
 APP = """
 import asyncio, pathlib
 from tidegate import EventBus
+from tidegate.events import Retry
 
 bus = EventBus.from_config(pathlib.Path(__file__).with_name("tidegate.toml"))
 
@@ -38,6 +39,10 @@ async def handler(name):
     path.touch()
     while path.exists():
         await asyncio.sleep(0.01)
+
+@bus.on("charge", group="billing", name="charge", retry=Retry(base=3600, cap=3600))
+async def charge():
+    raise ConnectionError
 """
 
 
@@ -182,6 +187,27 @@ async def test_the_worker_finishes_its_handler_on_sigterm(backend, tmp_path):
             marker.unlink()
             assert worker.process.wait(30) == 0
             await drained(bus)
+
+
+@pytest.mark.usefixtures("config")
+@pytest.mark.parametrize("backend", ["redis"], indirect=True)
+async def test_a_worker_that_waits_for_retries_reports_it_and_stays_ready(backend, tmp_path):
+    (tmp_path / "app.py").write_text(APP)
+    port = free_port()
+    arguments = ["worker", "app:bus", f"--app-dir={tmp_path}", f"--metrics-port={port}"]
+    with serve_command(*COMMAND, *arguments, port=port, alive="/readyz") as worker:
+        async with make_bus(backend) as bus, httpx.AsyncClient(timeout=30) as client:
+
+            async def list_faults():
+                return (await client.get(f"{worker}/v1/health")).json()["faults"]
+
+            await bus.publish_batch([RawEvent("charge", 1)] * 1100, key="k")
+            faults = await until(list_faults)
+            assert faults == [{"part": "handler charge", "reason": "waiting for retries"}]
+            assert (await client.get(f"{worker}/readyz")).status_code == 200
+            metrics = (await client.get(f"{worker}/metrics")).text
+    assert 'tidegate_part_up{part="handler charge"} 0' in metrics
+    assert 'tidegate_fault{cause="waiting for retries",part="handler charge"} 1' in metrics
 
 
 @pytest.mark.parametrize(

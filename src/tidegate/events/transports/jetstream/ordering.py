@@ -2,14 +2,15 @@
 
 Each type and key has its own subject. A message is ready when its predecessor on that subject is
 acknowledged or already queued in this worker. Workers announce their acknowledgements to each
-other. One that missed an announcement gets the answer from the consumer's acknowledgement floor or,
-while a retry holds the floor back, from a `Survey`.
+other. One that missed or forgot an announcement gets the answer from the consumer's acknowledgement
+floor or, while a retry holds the floor back, from a `Survey`.
 """
 
 from __future__ import annotations
 
 import secrets
 import zlib
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -58,9 +59,10 @@ class Survey:
 
     def __init__(self, delivered: int, pending: int) -> None:
         self.id = secrets.token_hex(8)
-        self._delivered = delivered
+        self.delivered = delivered
         self._pending = pending
         self._held: dict[int, int] = {}
+        self._floors: dict[int, int] = {}  # by the hash of each subject that has held messages
 
     @staticmethod
     def build_response(held: Iterable[HeldMessage]) -> dict[int, int]:
@@ -69,17 +71,18 @@ class Survey:
             message.seq: zlib.crc32(message.subject.encode()) for message in held if message.seq
         }
 
-    def add(self, response: dict[int, int], subjects: Iterable[str]) -> dict[str, int]:
-        """Return up to where each subject is acknowledged, if this response was the last one."""
-        self._held |= {seq: code for seq, code in response.items() if seq <= self._delivered}
+    def add(self, response: dict[int, int]) -> bool:
+        """Count a worker's response, and return whether it has completed the survey."""
+        self._held |= {seq: code for seq, code in response.items() if seq <= self.delivered}
         if len(self._held) != self._pending:
-            return {}
+            return False
         # In descending order, so that each subject's oldest held message sets its floor.
-        floors = {code: seq - 1 for seq, code in sorted(self._held.items(), reverse=True)}
-        return {
-            subject: floors.get(zlib.crc32(subject.encode()), self._delivered)
-            for subject in subjects
-        }
+        self._floors = {code: seq - 1 for seq, code in sorted(self._held.items(), reverse=True)}
+        return True
+
+    def get_floor(self, subject: str) -> int:
+        """Return up to where a subject is acknowledged. The survey must be complete."""
+        return self._floors.get(zlib.crc32(subject.encode()), self.delivered)
 
 
 class KeyOrder:
@@ -87,12 +90,16 @@ class KeyOrder:
 
     Attributes:
         floor: the group has acknowledged everything up to this sequence.
+        survey: the last complete one, until the floor has passed it.
     """
 
     def __init__(self, stream: Stream, floor: int = 0) -> None:
         self.floor = floor
+        self.survey: Survey | None = None
         self._stream = stream
-        self._passed: dict[str, int] = {}  # by subject, the newest sequence that `mark_passed` got
+        # By subject, the newest sequence that `mark_passed` got. The last subject is the latest.
+        self._passed: dict[str, int] = {}
+        self._pruned_to = floor
         # This worker has received every delivery after `_after`, up to the sequence `_last_seq`.
         self._after = self._last_seq = self._last_serial = 0
 
@@ -109,8 +116,10 @@ class KeyOrder:
 
     def mark_passed(self, subject: str, seq: int) -> None:
         """Note that a message is acknowledged, or queued in this worker."""
-        if subject in self._passed or len(self._passed) < _MAX_SUBJECTS:
-            self._passed[subject] = max(seq, self._passed.get(subject, 0))
+        self._passed[subject] = max(seq, self._passed.pop(subject, 0))
+        if len(self._passed) > _MAX_SUBJECTS:
+            # One survey makes up for all the subjects that are forgotten here.
+            self._passed = dict(islice(self._passed.items(), _MAX_SUBJECTS // 2, None))
 
     def mark_idle(self) -> None:
         """Note that this worker has acknowledged everything it received."""
@@ -121,7 +130,11 @@ class KeyOrder:
     def set_floor(self, floor: int) -> None:
         """Adopt the server's floor."""
         self.floor = floor
-        self._passed = {subject: seq for subject, seq in self._passed.items() if seq > floor}
+        if floor != self._pruned_to:
+            self._pruned_to = floor
+            self._passed = {subject: seq for subject, seq in self._passed.items() if seq > floor}
+        if self.survey and self.survey.delivered <= floor:
+            self.survey = None
 
     def check(self, delivery: HeldMessage) -> bool | None:
         """Return whether a subject's oldest waiting message is ready; ``None`` needs `look_up`."""
@@ -141,4 +154,5 @@ class KeyOrder:
         delivery.blocker = found.seq if found else delivery.seq
 
     def _get_passed(self, delivery: HeldMessage) -> int:
-        return max(self.floor, self._passed.get(delivery.subject, 0))
+        surveyed = self.survey.get_floor(delivery.subject) if self.survey else 0
+        return max(self.floor, surveyed, self._passed.get(delivery.subject, 0))

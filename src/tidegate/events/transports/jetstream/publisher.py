@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from tidegate.backends.nats.jetstream import MESSAGE_ID, ApiError, BatchTooLarge, map_concurrently
 from tidegate.errors import BrokerUnavailable, Permanent, TransportUnavailable
 from tidegate.events.dlq import deduplication_id
+from tidegate.events.transports.consumer_groups import build_overtaking_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -75,17 +76,18 @@ async def _reject_oversized(
     connection = store.connection
     if any(len(message.data) + _HEADER_BYTES > stream.max_message for _, message in queue):
         await stream.read_size_limit()
-    rejected: dict[str | None, BaseException] = {}
+    rejected: dict[str, BaseException] = {}  # by key, the error for its later events
     for index, message in queue:
         key = frames[index].envelope.key
         size = len(message.data)
         if size + _DEAD_LETTER_BYTES > connection.max_data:
-            rejected[key] = Permanent(connection.describe_oversize(size + _DEAD_LETTER_BYTES))
+            results[index] = Permanent(connection.describe_oversize(size + _DEAD_LETTER_BYTES))
         elif size + _HEADER_BYTES > stream.max_message:
-            rejected[key] = Permanent(stream.describe_oversize(size + _HEADER_BYTES))
-        elif not key or key not in rejected:
-            continue  # it fits, and would overtake no rejected event of its key
-        results[index] = rejected[key]
+            results[index] = Permanent(stream.describe_oversize(size + _HEADER_BYTES))
+        elif key in rejected:
+            results[index] = rejected[key]
+        if key and results[index] and key not in rejected:
+            rejected[key] = build_overtaking_error(frames[index])
     return deque(queued for queued in queue if results[queued[0]] is None)
 
 

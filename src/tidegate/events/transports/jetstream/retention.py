@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from datetime import UTC, datetime
@@ -13,7 +12,6 @@ import msgspec
 from tidegate._internal.clock import monotonic
 from tidegate.backends.nats.connection import Outgoing
 from tidegate.backends.nats.jetstream import StoreFull, map_concurrently
-from tidegate.errors import BrokerUnavailable
 from tidegate.events.transports.jetstream.dead_letters import fill_reserve
 from tidegate.events.transports.jetstream.store import read_floor
 
@@ -132,7 +130,7 @@ class Retention:
         store = self._store
         name = consumer["name"]
         key = store.build_idle_key(name)
-        if await self._has_workers(name):
+        if await store.has_workers(name, _WORKER_TIMEOUT):
             await store.attempts.delete(key)
             return None
         progress = [
@@ -159,15 +157,6 @@ class Retention:
             )
         await store.attempts.delete(key)
         return None
-
-    async def _has_workers(self, name: str) -> bool:
-        """Send an empty announcement. Only the server responds, if no worker subscribes."""
-        message = Outgoing(self._store.build_announcement_subject(name), b'["",{}]')
-        deadline = asyncio.get_running_loop().time() + _WORKER_TIMEOUT
-        try:
-            return not (await self._store.connection.request([message], deadline)).status
-        except BrokerUnavailable:
-            return True
 
 
 def _overlap(first: str, second: str) -> bool:

@@ -115,6 +115,10 @@ class JetStreamStore:
         """Return the subject on which a consumer's workers announce acknowledgements."""
         return f"{self.connection.url.prefix}.acked.{consumer}"
 
+    def build_survey_subject(self, consumer: str) -> str:
+        """Return the subject on which a consumer's workers ask each other what they hold."""
+        return f"{self.connection.url.prefix}.held.v1.{consumer}"
+
     def build_idle_key(self, consumer: str) -> str:
         """Return the key that marks a consumer without workers."""
         return f"{self.attempts.root}.idle.{consumer}"
@@ -142,6 +146,15 @@ class JetStreamStore:
     async def read_consumer(self, name: str) -> Any:
         """Return a consumer's state, or ``None``."""
         return await self._call_consumer("CONSUMER.INFO", name)
+
+    async def has_workers(self, name: str, seconds: float) -> bool:
+        """Send an empty announcement. Only the server responds, if no worker subscribes."""
+        message = Outgoing(self.build_announcement_subject(name), b'["",{}]')
+        deadline = asyncio.get_running_loop().time() + seconds
+        try:
+            return not (await self.connection.request([message], deadline)).status
+        except BrokerUnavailable:
+            return True
 
     async def delete_consumer(self, name: str) -> bool:
         """Delete a consumer, and return whether it existed."""

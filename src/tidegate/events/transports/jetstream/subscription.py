@@ -30,6 +30,7 @@ from tidegate.events.dlq import describe_error
 from tidegate.events.dlq_admin import DeadLetter
 from tidegate.events.model.patterns import Pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
+from tidegate.events.transports.jetstream.ack_wait import AckWait
 from tidegate.events.transports.jetstream.dead_letters import store_letter
 from tidegate.events.transports.jetstream.ordering import HeldMessage, KeyOrder, Survey
 from tidegate.events.transports.jetstream.store import ONLY_FOR, read_floor, translate_errors
@@ -76,7 +77,7 @@ class JetStreamSubscription(GroupSubscription):
         self._name = f"{re.sub(r'[^A-Za-z0-9-]', '_', identity)[:48]}_{digest(identity)[:12]}"
         self._inbox = f"{store.connection.inbox}.pull.{secrets.token_hex(6)}"
         self._announcements = store.build_announcement_subject(self._name)
-        self._surveys = f"{store.connection.url.prefix}.held.v1.{self._name}"
+        self._surveys = store.build_survey_subject(self._name)
         self._survey: Survey | None = None
         self._order = KeyOrder(store.events)
         self._held: dict[bytes, HeldMessage] = {}
@@ -84,7 +85,8 @@ class JetStreamSubscription(GroupSubscription):
         self._acks: list[bytes] = []
         self._waiting_bytes = self._requested = 0
         self._pulled_at = self._refreshed_at = self._surveyed_at = 0.0
-        self._ack_wait = config.claim_idle
+        self._ack_wait = AckWait(store, self._name, config.claim_idle)
+        self._is_group_full = False  # the server delivers no more until some are acknowledged
         self._stream_created = self._instance = self._floor_time = ""
         self._generation = self._floor_generation = store.events.generation
         self._pull_limits: dict[str, int] = {}
@@ -92,10 +94,7 @@ class JetStreamSubscription(GroupSubscription):
     async def join(self) -> None:
         """Create the durable consumer if it is new, and apply ``claim_idle``."""
         await self._store.attempts.delete(self._store.build_idle_key(self._name))
-        config = (await self._refresh())["config"]
-        if config["ack_wait"] != (ack_wait := round(self._config.claim_idle * 1e9)):
-            await self._store.configure_consumer("update", config | {"ack_wait": ack_wait})
-            self._ack_wait = self._config.claim_idle
+        await self._ack_wait.apply((await self._refresh())["config"])
 
     async def run(self) -> None:
         """Read until the subscription ends, then release what was not handled."""
@@ -105,6 +104,7 @@ class JetStreamSubscription(GroupSubscription):
         await connection.subscribe(self._announcements, self._on_announcement, self._inbox)
         await connection.subscribe(self._surveys, self._on_survey, self._inbox)
         heartbeat = connection.spawn(self._report_progress())
+        lowering = connection.spawn(self._ack_wait.lower())
         while not self._leaving and (consumer.busy or not consumer.dispatcher.closed):
             self._wakeup.clear()
             try:
@@ -112,12 +112,14 @@ class JetStreamSubscription(GroupSubscription):
             except Exception as error:  # noqa: BLE001 - a subscription outlives every failure
                 consumer.warn(error)
                 await asyncio.sleep(_ERROR_PAUSE)
+            consumer.check_stall(is_source_full=self._is_group_full)
             # Queued events can turn out to be behind a busy key, which creates demand silently.
             await asyncio.sleep(0)
             with suppress(TimeoutError):
                 async with asyncio.timeout(_RECHECK_SECONDS if self._held else _PULL_SECONDS):
                     await self._wakeup.wait()
         heartbeat.cancel()
+        lowering.cancel()
         await self._release()
 
     def ack(self, message_id: bytes) -> None:
@@ -236,6 +238,9 @@ class JetStreamSubscription(GroupSubscription):
 
     async def _on_survey(self, message: Incoming) -> None:
         instance, survey_id, held = msgspec.msgpack.decode(message.data)
+        if isinstance(survey_id, float):
+            self._ack_wait.note_notice(survey_id, is_response=held is not None)
+            return
         if (instance, self._generation) != (self._instance, self._store.events.generation):
             return
         if held is None:
@@ -244,10 +249,9 @@ class JetStreamSubscription(GroupSubscription):
                 await self._connection.send(
                     Outgoing(self._surveys, msgspec.msgpack.encode(response))
                 )
-        elif self._survey and self._survey.id == survey_id:
-            subjects = {message.subject for message in self._waiting.values()}
-            for subject, seq in self._survey.add(held, subjects).items():
-                self._order.mark_passed(subject, seq)
+        elif self._survey and self._survey.id == survey_id and self._survey.add(held):
+            self._order.survey = self._survey
+            self._survey = None
             self._wakeup.set()
 
     async def _pull(self) -> None:
@@ -375,7 +379,7 @@ class JetStreamSubscription(GroupSubscription):
 
     async def _report_progress(self) -> None:
         while True:
-            await asyncio.sleep(self._ack_wait / 4)
+            await self._ack_wait.wait_for_renewal()
             with suppress(BrokerUnavailable):
                 await self._respond_to_all(b"+WPI")
 
@@ -408,7 +412,10 @@ class JetStreamSubscription(GroupSubscription):
             self._order = KeyOrder(events)
             self._requested = 0
         self._order.set_floor(read_floor(info))
-        self._ack_wait = info["config"]["ack_wait"] / 1e9
+        self._ack_wait.note_server_value(info["config"]["ack_wait"] / 1e9)
+        self._is_group_full = (
+            0 < info["config"].get("max_ack_pending", 0) <= info["num_ack_pending"]
+        )
         self._refreshed_at = monotonic()
         self._floor_time = info["ts"]
         self._floor_generation = generation

@@ -8,7 +8,8 @@ crashes, lost replies and partitions that change hands.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, Final
+import math
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -21,8 +22,7 @@ from tidegate.events.transports.redis_stream.dead_letters import LetterMetadata
 from tidegate.events.transports.redis_stream.store import MAX_SEQUENCE
 
 if TYPE_CHECKING:
-    import asyncio
-
+    from tidegate.config.events import RedisStreamTransportConfig
     from tidegate.events.consume.consumer import Consumer
     from tidegate.events.model.envelope import Envelope
     from tidegate.events.transports.base import Frame
@@ -30,13 +30,29 @@ if TYPE_CHECKING:
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
-_MAX_HEARTBEAT: Final = 1.0
+_MAX_HEARTBEAT: Final = 1.0  # other processes rely on it; see MIN_SILENCE in ``common.lua``
 _ERROR_PAUSE: Final = 0.25
 _ACK_DELAY: Final = 0.02
 """While handlers have more to do, acknowledgements are collected for this long."""
 _MIN_RECHECK: Final = 0.002
 _MAX_RECHECK: Final = 0.25
 _READ_PAST_AFTER: Final = 0.1
+
+
+def get_heartbeat_interval(config: RedisStreamTransportConfig) -> float:
+    """Return the seconds between a consumer's heartbeats."""
+    return min(_MAX_HEARTBEAT, config.claim_idle / 4, config.block_timeout)
+
+
+class Heartbeat(NamedTuple):
+    """What ``heartbeat.lua`` has found in one stream."""
+
+    owned: int  # the number of entries that are pending for this consumer
+    reclaimed: list[bytes]  # those that it has just taken from dead consumers
+    live: list[bytes]  # the names of the live consumers, if there are partitions
+    oldest_pending: bytes | None
+    last_delivered: bytes
+    has_moved: int | None  # the reader's tail is no longer the end of the stream and of the group
 
 
 class GroupReader:
@@ -71,7 +87,8 @@ class GroupReader:
         self._reclaimed: set[bytes] = set()
         self._in_sync = False  # whether _active covers everything pending for this consumer
         self._waiting_since = self._recheck_at = self._ack_at = 0.0
-        self._heartbeat_at = self._claim_at = self._paused_until = 0.0
+        self._paused_until = 0.0
+        self._must_poll = True  # Redis may have pending entries that this reader does not know
 
     async def join(self, start_id: str | None = None) -> None:
         """Create the group if it is missing: at ``start_id``, or where it last was."""
@@ -84,32 +101,53 @@ class GroupReader:
             self._origin = self._floor
         self._joined = True
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the entries that wait for other consumers leave no room to read more."""
+        return len(self._waiting) >= self._consumer.free_messages
+
+    @property
+    def only_waits(self) -> bool:
+        """Whether `step` would only check again on entries that are blocked."""
+        return bool(self._waiting) and not self._acks and not self._is_urgent()
+
     def due_at(self) -> float:
         """Return the monotonic time at which `step` has work to do."""
-        if self._dead or (self.tail is None and self._demand()):
+        if self._is_urgent():
             return self._paused_until
-        due = min(self._heartbeat_at, self._recheck_at) if self._waiting else self._heartbeat_at
+        if not self._waiting and not self._acks:
+            return math.inf
+        due = self._recheck_at if self._waiting else math.inf
         if self._acks:
             due = min(due, self._ack_at if self._consumer.dispatcher.runnable else 0.0)
         return max(due, self._paused_until)
 
-    async def step(self, reapers: asyncio.Semaphore) -> None:
-        """Send the heartbeat if it is due, acknowledge, and read."""
+    async def step(self) -> None:
+        """Acknowledge, and read."""
         try:
             if not self._joined:
                 await self.join()
-            if monotonic() >= self._claim_at and not self._consumer.dispatcher.closed:
-                async with reapers:
-                    await self._heartbeat(self._store.config.claim_batch_size)
-            elif monotonic() >= self._heartbeat_at:
-                await self._heartbeat(0)
             await self._poll()
         except Exception as error:  # noqa: BLE001 - a subscription outlives every failure
-            self._consumer.warn(error)
-            # Redis may have lost the group, or handed out entries in a reply that was lost.
-            self._joined = self._in_sync = False
+            self._fail(error)
+
+    def note_heartbeat(self, found: Heartbeat) -> None:
+        """Take this consumer's share of the partitions, and poll if anything is unexpected."""
+        if found.live:
+            self.assigned = sorted(found.live)[self._partition % len(found.live)] == self._name
+        self._reclaimed.update(found.reclaimed)
+        self._move_floor(found.oldest_pending, found.last_delivered)
+        if found.has_moved:
             self.tail = None
-            self._paused_until = monotonic() + _ERROR_PAUSE
+        is_expected = found.owned == len(self._active) + len(self._waiting) and not found.reclaimed
+        if not is_expected or self._generation != self._store.generation:
+            self._in_sync = False
+            self._must_poll = True
+
+    def note_failed_heartbeat(self, reason: str) -> None:
+        """Report why Redis rejected the heartbeat for this stream, and join again."""
+        if self._joined:  # otherwise the next `step` creates the group, or reports why it cannot
+            self._fail(TransportUnavailable(f"Cannot use Redis at {self._store.url}: {reason}"))
 
     async def leave(self) -> None:
         """Acknowledge what was handled, and release the rest to the group."""
@@ -151,6 +189,17 @@ class GroupReader:
     async def _run(self, script: str, *args: bytes | int) -> Any:
         return await self._store.run(script, [self.stream, self._store.retries], self._group, *args)
 
+    def _fail(self, error: Exception) -> None:
+        self._consumer.warn(error)
+        # Redis may have lost the group, or handed out entries in a reply that was lost.
+        self._joined = self._in_sync = False
+        self._must_poll = True
+        self.tail = None
+        self._paused_until = monotonic() + _ERROR_PAUSE
+
+    def _is_urgent(self) -> bool:
+        return bool(self._must_poll or self._dead or (self.tail is None and self._demand()))
+
     def _demand(self) -> int:
         if not self.assigned or self._consumer.dispatcher.closed:
             return 0
@@ -159,22 +208,6 @@ class GroupReader:
             return 0
         room = self._consumer.free_messages - len(self._waiting)
         return max(0, min(self._consumer.demand(), room))
-
-    async def _heartbeat(self, claim_limit: int) -> None:
-        config = self._store.config
-        now = monotonic()
-        idle = max(1, round(config.claim_idle * 1000))
-        claimed, live = await self._run("heartbeat", self._name, idle, claim_limit)
-        self._reclaimed.update(claimed)
-        self._in_sync = False
-        if config.partitions > 1 and live:
-            self.assigned = sorted(live)[self._partition % len(live)] == self._name
-        # After a full batch more entries may be claimable, so the next claim stays due.
-        if len(claimed) < claim_limit:
-            self._claim_at = now + config.claim_interval
-        self._heartbeat_at = now + min(_MAX_HEARTBEAT, config.claim_idle / 4, config.block_timeout)
-        if not self._consumer.dispatcher.closed:
-            self._heartbeat_at = min(self._heartbeat_at, self._claim_at)
 
     async def _poll(self) -> None:
         # Entries leave _active only here, so a pending list in flight cannot resubmit them.
@@ -190,6 +223,7 @@ class GroupReader:
             "poll", self._name, b" ".join(acks), active, count, self._consumer.free_bytes
         )
         del self._acks[: len(acks)]
+        self._must_poll = False
         self._ack_at = monotonic() + _ACK_DELAY
         if count:
             self.tail = tail
@@ -198,7 +232,7 @@ class GroupReader:
             # After a failover, the same number of pending entries may not be the same entries.
             self._generation = self._store.generation
             self._in_sync = False
-            self._heartbeat_at = 0.0
+            self._must_poll = True
         elif pending is None:  # No other consumer has a pending entry, so nothing blocks these.
             await self._submit(messages, {})
         else:

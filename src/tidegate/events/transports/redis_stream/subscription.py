@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
 import math
+import secrets
 from typing import TYPE_CHECKING, Final
-from uuid import uuid4
+from zlib import crc32
 
 from tidegate._internal.clock import monotonic
 from tidegate.events.model.patterns import Pattern, is_pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
-from tidegate.events.transports.redis_stream.reader import GroupReader
+from tidegate.events.transports.redis_stream.reader import (
+    GroupReader,
+    Heartbeat,
+    get_heartbeat_interval,
+)
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -23,6 +29,9 @@ if TYPE_CHECKING:
 
 
 _BUSY_RECHECK: Final = 0.05
+_ERROR_PAUSE: Final = 0.25
+_STREAMS_PER_HEARTBEAT: Final = 500
+_RECHECKS_PER_ROUND: Final = 2
 
 
 class RedisStreamSubscription(GroupSubscription):
@@ -40,8 +49,11 @@ class RedisStreamSubscription(GroupSubscription):
         self.group = group
         self.readers: dict[str, GroupReader] = {}
         self._store = store
-        self._name = f"{store.config.consumer_id}-{uuid4().hex}"
+        # The tag tells ``heartbeat.lua`` which other consumers have the same ``claim_idle``.
+        tag = crc32(b"%f" % store.config.claim_idle)
+        self._name = f"{store.config.consumer_id}-{tag:08x}{secrets.token_hex(12)}"
         self._pattern = Pattern(spec.pattern)
+        self._heartbeat_at = self._claim_at = 0.0
 
     async def join(self) -> None:
         """Create the group on the streams that are known now."""
@@ -50,8 +62,10 @@ class RedisStreamSubscription(GroupSubscription):
         self.discover(await store.list_streams())
         if not is_pattern(pattern):
             self.discover(store.stream_key(pattern, n) for n in range(store.config.partitions))
-        for reader in self.readers.values():
-            await reader.join(store.config.start_id)
+        joins = [reader.join(store.config.start_id) for reader in self.readers.values()]
+        for error in await asyncio.gather(*joins, return_exceptions=True):
+            if error is not None:
+                raise error
 
     def discover(self, streams: Iterable[str]) -> None:
         """Add the matching streams. Those that appear after `join` are read from their start."""
@@ -61,6 +75,7 @@ class RedisStreamSubscription(GroupSubscription):
                 self.readers[stream] = GroupReader(
                     store, stream, self.group, self._name, self.consumer
                 )
+                self._heartbeat_at = 0.0  # to learn whose partition it is
                 self._wakeup.set()
 
     async def run(self, reapers: asyncio.Semaphore, watcher: StreamWatcher) -> None:
@@ -71,22 +86,84 @@ class RedisStreamSubscription(GroupSubscription):
             # acknowledgements, or another consumer would claim them.
             while not self._leaving and (consumer.busy or not consumer.dispatcher.closed):
                 self._wakeup.clear()
-                for reader in list(self.readers.values()):
-                    if reader.due_at() <= monotonic():
-                        had_turn = consumer.demand()
-                        await reader.step(reapers)
+                await self._send_due_heartbeat(reapers, watcher)
+                due_readers = self._choose_readers()
+                for reader in due_readers:
+                    had_turn = consumer.demand()
+                    if reader.due_at() <= monotonic():  # an earlier one may have met the demand
+                        await reader.step()
                         if had_turn:  # move it to the back, so that no backlog starves the others
                             self.readers[reader.stream] = self.readers.pop(reader.stream)
-                for reader in self.readers.values():
+                        await self._send_due_heartbeat(reapers, watcher)  # a round can be long
+                for reader in due_readers:
                     watcher.watch(reader, self._wakeup)
                 # Queued events can turn out to be behind a busy key, which creates demand silently.
                 await asyncio.sleep(0)
                 longest = _BUSY_RECHECK if consumer.dispatcher.runnable else 1.0
                 due = min((reader.due_at() for reader in self.readers.values()), default=math.inf)
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(min(longest, due - monotonic())):
+                    async with asyncio.timeout(
+                        min(longest, min(due, self._heartbeat_at) - monotonic())
+                    ):
                         await self._wakeup.wait()
             await asyncio.gather(*(reader.leave() for reader in self.readers.values()))
         finally:
             for reader in self.readers.values():
                 watcher.forget(reader)
+
+    def _choose_readers(self) -> list[GroupReader]:
+        """Return the readers of the next round. Those that only wait must not slow the others."""
+        now = monotonic()
+        due = [reader for reader in self.readers.values() if reader.due_at() <= now]
+        waiting = [reader for reader in due if reader.only_waits]
+        rechecks = heapq.nsmallest(_RECHECKS_PER_ROUND, waiting, key=GroupReader.due_at)
+        return [reader for reader in due if not reader.only_waits] + rechecks
+
+    async def _send_due_heartbeat(self, reapers: asyncio.Semaphore, watcher: StreamWatcher) -> None:
+        """Send one heartbeat for all streams, so that only those with work cost a request."""
+        now = monotonic()
+        if now < self._heartbeat_at:
+            return
+        config = self._store.config
+        self._heartbeat_at = now + get_heartbeat_interval(config)
+        readers = list(self.readers.values())
+        try:
+            if now >= self._claim_at and not self.consumer.dispatcher.closed:
+                async with reapers:
+                    await self._send_heartbeat(readers, config.claim_batch_size)
+            else:
+                await self._send_heartbeat(readers, 0)
+        except Exception as error:  # noqa: BLE001 - a subscription outlives every failure
+            self.consumer.warn(error)
+            self._heartbeat_at = monotonic() + _ERROR_PAUSE
+        if now < self._claim_at and not self.consumer.dispatcher.closed:
+            self._heartbeat_at = min(self._heartbeat_at, self._claim_at)
+        for reader in readers:
+            watcher.watch(reader, self._wakeup)
+        self.consumer.check_stall(is_source_full=any(reader.is_full for reader in readers))
+
+    async def _send_heartbeat(self, readers: list[GroupReader], claim_limit: int) -> None:
+        config = self._store.config
+        claim_idle = max(1, round(config.claim_idle * 1000))
+        lists_live = int(config.partitions > 1)
+        left = claim_limit
+        suspects = 0
+        for start in range(0, len(readers), _STREAMS_PER_HEARTBEAT):
+            batch = readers[start : start + _STREAMS_PER_HEARTBEAT]
+            streams = [reader.stream for reader in batch]
+            tails = [reader.tail or b"" for reader in batch]
+            suspect, results = await self._store.run(
+                "heartbeat", streams, self.group, self._name, claim_idle, left, lists_live, *tails
+            )
+            suspects += suspect
+            for reader, result in zip(batch, results, strict=True):
+                if isinstance(result, bytes):
+                    reader.note_failed_heartbeat(result.decode(errors="replace"))
+                else:
+                    found = Heartbeat(*result)
+                    reader.note_heartbeat(found)
+                    left -= len(found.reclaimed)
+        if claim_limit and not left:
+            self._heartbeat_at = 0.0  # after a full batch, more entries may be claimable
+        elif claim_limit and not suspects:  # otherwise the next heartbeat claims again
+            self._claim_at = monotonic() + config.claim_interval

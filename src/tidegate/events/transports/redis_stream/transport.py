@@ -28,7 +28,7 @@ from tidegate.errors import (
 )
 from tidegate.events.codec import encode
 from tidegate.events.transports.base import GroupInfo, StreamInfo
-from tidegate.events.transports.consumer_groups import GroupTransport
+from tidegate.events.transports.consumer_groups import GroupTransport, build_overtaking_error
 from tidegate.events.transports.redis_stream.dead_letters import RedisDeadLetters
 from tidegate.events.transports.redis_stream.store import RedisFull, RedisStreamStore
 from tidegate.events.transports.redis_stream.subscription import RedisStreamSubscription
@@ -125,7 +125,7 @@ class RedisStreamTransport(GroupTransport[RedisStreamSubscription]):
         value: str = "",
     ) -> list[BaseException | None]:
         results: list[BaseException | None] = [None] * len(frames)
-        # An event must not overtake a failed event of its key, so it fails with the same error.
+        # An event must not overtake a failed event of its key, so it fails too.
         rejected: dict[str | None, BaseException] = {}
         queue = deque(range(len(frames)))
         while True:  # An append without items still sets the checkpoint.
@@ -140,8 +140,11 @@ class RedisStreamTransport(GroupTransport[RedisStreamSubscription]):
                 if refusal is None:
                     batch.append(index)
                     size += len(frames[index].body)
-                elif key:
-                    rejected[key] = refusal
+                elif key and key not in rejected:
+                    is_oversized = isinstance(refusal, Permanent)
+                    rejected[key] = (
+                        build_overtaking_error(frames[index]) if is_oversized else refusal
+                    )
             fence = ("", "", "", "")
             following = None
             if expected is not None:

@@ -6,6 +6,9 @@ local MAX_TRIM = 100000
 local NODE_SIZE = 100
 -- Owns the entries that a stopped consumer had read but not handled.
 local RELEASED = 'released'
+-- Whatever its settings, a consumer sends a heartbeat every second. One that has been silent for
+-- up to this many ms is alive, even if another process has shorter timeouts.
+local MIN_SILENCE = 3000
 
 local function to_map(list)
   local map = {}

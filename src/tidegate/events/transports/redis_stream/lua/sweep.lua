@@ -6,7 +6,8 @@ for i = 2, #ARGV do keep[ARGV[i]] = true end
 
 local function is_retired(group, field)
   for _, consumer in ipairs(xinfo('CONSUMERS', stream, group.name)) do
-    if consumer.name ~= RELEASED and (consumer.pending > 0 or consumer.idle <= retention) then return false end
+    local is_recent = consumer.idle <= math.max(retention, MIN_SILENCE)
+    if consumer.name ~= RELEASED and (consumer.pending > 0 or is_recent) then return false end
   end
   local position = group['last-delivered-id']
   local since, stopped_at = string.match(redis.call('HGET', KEYS[2], field) or '', '(%d+) (.+)')
