@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from tests.events.transports.durable.support import drained, item, make_bus, record, until
-from tests.events.transports.durable.test_redis_stream import STREAM, read_as_peer
+from tests.events.transports.durable.test_redis_stream import STREAM
 from tidegate.backends.nats.connection import Connection, NatsUrl, Outgoing
 
 
@@ -43,14 +43,15 @@ async def test_running_calls_stay_with_their_worker(backend):
 
 
 async def test_a_live_consumer_keeps_entries_that_it_does_not_renew(redis):
-    bus = make_bus(redis, claim_idle=0.05, claim_interval=3600)
-    async with bus:
+    old_worker = "tidegate-" + "0123456789abcdef" * 2
+    read = ("XREADGROUP", "GROUP", "g", old_worker, "STREAMS", STREAM)
+    async with make_bus(redis, claim_idle=0.05, claim_interval=0.05) as bus:
         await bus.publish(item(1))
-        (entry,) = read_as_peer(redis)
-        redis.server.command("XCLAIM", STREAM, "g", "peer", 0, entry, "IDLE", 10_000, "JUSTID")
+        redis.server.command("XGROUP", "CREATE", STREAM, "g", 0)
+        entry = redis.server.command(*read, ">")[0][1][0][0]
         seen = record(bus)
-        for _ in range(4):  # the heartbeats of a worker of 0.9.0
-            redis.server.command("XREADGROUP", "GROUP", "g", "peer", "STREAMS", STREAM, entry)
+        for _ in range(4):
+            redis.server.command(*read, entry)  # the heartbeat of 0.9.0
             await asyncio.sleep(0.2)
         assert seen == []
         await until(lambda: seen == [1])

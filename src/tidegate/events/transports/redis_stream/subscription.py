@@ -147,15 +147,13 @@ class RedisStreamSubscription(GroupSubscription):
         claim_idle = max(1, round(config.claim_idle * 1000))
         lists_live = int(config.partitions > 1)
         left = claim_limit
-        suspects = 0
         for start in range(0, len(readers), _STREAMS_PER_HEARTBEAT):
             batch = readers[start : start + _STREAMS_PER_HEARTBEAT]
             streams = [reader.stream for reader in batch]
             tails = [reader.tail or b"" for reader in batch]
-            suspect, results = await self._store.run(
+            results = await self._store.run(
                 "heartbeat", streams, self.group, self._name, claim_idle, left, lists_live, *tails
             )
-            suspects += suspect
             for reader, result in zip(batch, results, strict=True):
                 if isinstance(result, bytes):
                     reader.note_failed_heartbeat(result.decode(errors="replace"))
@@ -165,5 +163,5 @@ class RedisStreamSubscription(GroupSubscription):
                     left -= len(found.reclaimed)
         if claim_limit and not left:
             self._heartbeat_at = 0.0  # after a full batch, more entries may be claimable
-        elif claim_limit and not suspects:  # otherwise the next heartbeat claims again
+        elif claim_limit:
             self._claim_at = monotonic() + config.claim_interval

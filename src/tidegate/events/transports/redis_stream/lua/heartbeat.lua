@@ -1,17 +1,19 @@
 -- Keeps a consumer and its entries alive, and claims entries of stopped and dead consumers.
 -- KEYS: streams. ARGV: group, consumer, claim_idle in ms, most entries to claim from dead consumers,
 -- 1 to list the live consumers, then for each stream the last id if the consumer has read it all, or ''.
--- Returns {1 if a consumer with overdue entries may yet turn out dead, a result for each stream}.
--- A result is an error message, or the fields of `Heartbeat` in reader.py.
+-- Returns for each stream an error message, or the fields of `Heartbeat` in reader.py.
 local name, me = ARGV[1], ARGV[2]
 local claim_idle, limit, lists_live = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5] == '1'
-local max_silence = math.min(claim_idle, 5000)
-local has_suspect = 0
+local TAG = '%-(' .. string.rep('%x', 8) .. ')' .. string.rep('%x', 24) .. '$'
 
--- Only a consumer whose name has this consumer's tag is known to send heartbeats as often.
+-- Whether it is a Tidegate consumer that may have another claim_idle, and so other intervals.
+local function has_other_tag(consumer)
+  local tag = string.match(consumer.name, TAG)
+  return tag and tag ~= string.match(me, TAG)
+end
+
 local function is_silent(consumer, ms)
-  local has_same_tag = string.sub(consumer.name, -32, -25) == string.sub(me, -32, -25)
-  return consumer.idle > (has_same_tag and ms or math.max(ms, MIN_SILENCE))
+  return consumer.idle > ms and (consumer.idle > MIN_SILENCE or not has_other_tag(consumer))
 end
 
 local function claim(stream, owner, idle, count, ids)
@@ -33,13 +35,10 @@ local function take(stream, consumer, reclaimed)
   if consumer.name == RELEASED then return claim(stream, RELEASED, 0, ALL, {}) end
   if limit == 0 then return 0 end
   -- A live owner with a longer claim_idle may renew its entries rarely, so it must be silent too.
-  if is_silent(consumer, max_silence) then
-    local count = claim(stream, consumer.name, claim_idle, limit, reclaimed)
-    limit = limit - count
-    return count
-  end
-  if redis.call('XPENDING', stream, name, 'IDLE', claim_idle, '-', '+', 1, consumer.name)[1] then has_suspect = 1 end
-  return 0
+  if has_other_tag(consumer) and not is_silent(consumer, claim_idle) then return 0 end
+  local count = claim(stream, consumer.name, claim_idle, limit, reclaimed)
+  limit = limit - count
+  return count
 end
 
 local function beat(stream, tail)
@@ -52,7 +51,7 @@ local function beat(stream, tail)
     owned = owned + taken
     if is_gone and taken == consumer.pending then
       redis.call('XGROUP', 'DELCONSUMER', stream, name, consumer.name)
-    elseif lists_live and not is_silent(consumer, max_silence) then
+    elseif lists_live and not is_silent(consumer, math.min(claim_idle, 5000)) then
       live[#live + 1] = consumer.name
     end
   end
@@ -71,4 +70,4 @@ for i, stream in ipairs(KEYS) do
   local ok, result = pcall(beat, stream, ARGV[i + 5])
   results[i] = not ok and type(result) == 'table' and result.err or result
 end
-return {has_suspect, results}
+return results
