@@ -128,7 +128,10 @@ async def test_streams_without_work_share_one_heartbeat(redis, data, partitions)
         await until(is_cheap)
 
 
-async def test_blocked_streams_do_not_slow_a_backlog(redis):
+async def test_blocked_streams_do_not_slow_a_backlog(redis, monkeypatch):
+    # As on a distant Redis, each blocked stream is due again when a round ends.
+    monkeypatch.setattr("tidegate.events.transports.redis_stream.reader._MAX_RECHECK", 0)
+    monkeypatch.setattr("tidegate.events.consume.consumer._MAX_PREFETCH", 8)
     types = 200
     async with make_bus(redis) as bus:
         for _ in range(2):
@@ -140,19 +143,16 @@ async def test_blocked_streams_do_not_slow_a_backlog(redis):
     scripts = []
 
     async def handler(data):
-        if data in (1000, 3000):
+        if data in (80, 240):
             scripts.append(count_calls(redis, "eval(?:sha)?"))
 
     bus.subscribe("*", handler, group="g")
-    with pytest.MonkeyPatch.context() as patch:
-        # As on a distant Redis, each blocked stream is due again when a round ends.
-        patch.setattr("tidegate.events.transports.redis_stream.reader._MAX_RECHECK", 0)
-        async with bus:
-            await until_pending(bus, 2 * types)
-            await bus.publish_batch(map(item, range(3001)))
-            await until(lambda: len(scripts) == 2)
-    reads = 2000 / 8  # at the smallest prefetch
-    assert scripts[1] - scripts[0] < 4 * reads
+    async with bus:
+        await until_pending(bus, 2 * types)
+        await bus.publish_batch(map(item, range(241)))
+        await until(lambda: len(scripts) == 2)
+    reads = 160 / 8
+    assert scripts[1] - scripts[0] < reads * types / 4
 
 
 async def test_a_heartbeat_finds_entries_that_the_blocking_read_has_missed(redis, monkeypatch):

@@ -6,8 +6,9 @@ import msgspec
 import pytest
 
 from tests.events.transports.durable.support import drained, item, make_bus, record, until
-from tests.events.transports.durable.test_redis_stream import STREAM
 from tidegate.backends.nats.connection import Connection, NatsUrl, Outgoing
+
+STREAM = "tidegate:events:item"
 
 
 def read_consumer(nats):
@@ -73,7 +74,7 @@ async def test_held_entries_are_renewed_for_consumers_that_judge_by_them(redis):
 
 
 async def test_a_short_retention_keeps_the_group_of_a_live_worker(redis, caplog):
-    old = make_bus(redis, block_timeout=0.5)
+    old = make_bus(redis, block_timeout=0.8)
     record(old)
     timers = {"idle_group_retention": 0.2, "idle_group_sweep_interval": 0.05}
     async with old, make_bus(redis, block_timeout=0.05, **timers):
