@@ -9,6 +9,7 @@ Module                Part
 ``claims.py``         Decides whether a start creates a run, and which run it stops
 ``sources.py``        Adapts the application's iterable to an async iterator
 ``producer.py``       Drives that iterator, and writes its events
+``backpressure.py``   Limits the writes and reads that all producers queue together
 ``log.py``            The format of runs in the broker
 ``reader.py``         Reads one run, and detects missing events or a dead producer
 ``streams.py``        Sends one run to a client as SSE

@@ -36,9 +36,9 @@ from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.publish.publishing import Publishable, encode_event, published
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 
-    from tidegate.gateway.brokers.base import Publication, PublishRequest
+    from tidegate.gateway.brokers.base import HistoryPage, Publication, PublishRequest
     from tidegate.gateway.service import GatewayService
 
 
@@ -274,13 +274,16 @@ class RunLog:
                         return
                     await asyncio.sleep(_POLL_SECONDS)
 
-    async def is_complete(self, channel: str, last: int) -> bool:
-        """Return whether all records up to a version are stored."""
+    async def is_complete(
+        self, channel: str, last: int, read: Callable[..., Awaitable[HistoryPage]] | None = None
+    ) -> bool:
+        """Return whether all records up to a version are stored. `read` replaces ``history``."""
+        read = read or self.gateway.node.broker.history
         count = 0
         after = None
         while True:
             limit = min(last + 1 - count, HISTORY_LIMIT)
-            page = await self.gateway.node.broker.history(channel, after=after, limit=limit)
+            page = await read(channel, after=after, limit=limit)
             for record in page.publications:
                 if record.version != count:
                     return False

@@ -158,8 +158,12 @@ def _parse_revocation(subject: bytes, until: float, revoked: int, lifted: int) -
 class PostgresPresence:
     """A `PresenceStore`. Updates do not wait for the disk, because `audit` finds lost ones."""
 
-    def __init__(self, pool: Pool) -> None:
+    max_page_reads: Final = 1
+    """A page counts all members, so pages leave the other connection of ``read_pool`` free."""
+
+    def __init__(self, pool: Pool, read_pool: Pool) -> None:
         self._pool = pool
+        self._read_pool = read_pool
         self._nonces: dict[str, object] = {}
         self._damaged: set[str] = set()
 
@@ -180,7 +184,7 @@ class PostgresPresence:
     async def page(self, group: str, after: str, limit: int) -> PresencePage:
         """See `PresenceStore.page`."""
         after = after.partition("\0")[0]  # text cannot hold NUL
-        ((keys, count, users),) = await self._pool.fetch(_PAGE, group.encode(), after, limit)
+        ((keys, count, users),) = await self._read_pool.fetch(_PAGE, group.encode(), after, limit)
         return PresencePage([*map(Member.from_key, keys)], count, users)
 
     async def owned_by(self, owner: str) -> list[Membership]:

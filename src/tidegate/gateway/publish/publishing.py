@@ -346,6 +346,38 @@ TURN_BYTES: Final = 512 * 1024
 """The byte limit per iteration. The first chunk is always admitted."""
 
 
+_RUN_WEIGHT: Final = 1 / 16
+"""How much a run's record counts towards a `DeliveryBudget`."""
+
+
+class DeliveryBudget:
+    """Tells a shared broker when to let streams write, or a burst would overflow their backlogs.
+
+    The budget is half of what a node may publish per iteration. Runs can publish at the full rate
+    for minutes, so their readers would fall ever further behind. A burst does not evict those
+    readers, and so their records count for much less.
+    """
+
+    def __init__(self) -> None:
+        self._events = 0.0
+        self._bytes = 0.0
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether nothing was delivered since the last pause."""
+        return not self._events
+
+    def spend(self, channel: str, size: int) -> bool:
+        """Count a delivered event. If this returns true, the caller must yield to the loop."""
+        weight = _RUN_WEIGHT if channel.startswith("$run:") else 1
+        self._events += weight
+        self._bytes += weight * size
+        if self._events < TURN_EVENTS // 2 and self._bytes < TURN_BYTES // 2:
+            return False
+        self._events = self._bytes = 0
+        return True
+
+
 class Pacer:
     """Makes publishers yield to local readers, preserving call order. Bound to one event loop.
 

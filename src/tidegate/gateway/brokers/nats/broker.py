@@ -28,7 +28,7 @@ from tidegate.gateway.brokers.nats.records import decode_record
 from tidegate.gateway.brokers.nats.retention import Retention
 from tidegate.gateway.brokers.nats.store import ChannelStore
 from tidegate.gateway.cluster.nats import open_nats_stores
-from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.publish.publishing import DeliveryBudget
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -80,7 +80,7 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         self.url = NatsUrl.parse(url)
         self._timeout = timeout
         self._state: _Running | None = None
-        self._turn_events = self._turn_bytes = 0
+        self._budget = DeliveryBudget()
 
     @property
     def _running(self) -> _Running:
@@ -252,14 +252,10 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         events = record.decode_events()
         on_burst = getattr(sink, "on_burst", None)
         for event in events:
-            if on_burst and (event is events[0] or not self._turn_events):
+            if on_burst and (event is events[0] or self._budget.is_unused):
                 on_burst(channel, len(events))
             sink.on_publication(channel, event)
-            self._turn_events += 1
-            self._turn_bytes += len(event.payload)
-            if self._turn_events >= TURN_EVENTS // 2 or self._turn_bytes >= TURN_BYTES // 2:
-                # Let streams write, or a burst would overflow the backlog of even a fast client.
-                self._turn_events = self._turn_bytes = 0
+            if self._budget.spend(channel, len(event.payload)):
                 await asyncio.sleep(0)
 
 

@@ -325,9 +325,8 @@ class PostgresBroker(
         """Open the node registry, presence and revocations on the broker's connections."""
         state = self._running
         controller = PostgresController(state.pool, state.publisher, state.tail)
-        return nullcontext(
-            ClusterStores(controller, PostgresPresence(state.pool), PostgresRevocations(state.pool))
-        )
+        presence = PostgresPresence(state.pool, state.read_pool)
+        return nullcontext(ClusterStores(controller, presence, PostgresRevocations(state.pool)))
 
     async def open_stage(self, connection: AsyncConnection) -> Stage | None:
         """See `StagingStore.open_stage`. URLs prove nothing, but a lock is seen only there."""
@@ -410,8 +409,7 @@ class PostgresBroker(
 
     async def has_channel(self, channel: str) -> bool:
         """Return whether a channel exists, without creating it."""
-        query = "SELECT 1 FROM @channel WHERE name = $1"
-        return bool(await self._running.read_pool.fetch(query, channel))
+        return await self._running.reader.has_channel(channel)
 
     async def remove_history(self, channel: str) -> Head:
         """Start a new epoch and notify all nodes; see `Broker.remove_history`."""

@@ -45,6 +45,7 @@ _SYNTAX_ERROR: Final = "42601"
 _READ_HEADS: Final = """
 SELECT name, epoch, head FROM @check() LEFT JOIN @channel
 ON name = ANY ($1::text[]) AND used + keep / 2 >= date_part('epoch', now())"""
+_FIND_CHANNELS: Final = "SELECT name FROM @channel WHERE name = ANY ($1::text[])"
 # It inserts in the same order as a publish, and before it renews, so the two cannot deadlock.
 _OPEN_CHANNELS: Final = """
 WITH created AS (
@@ -106,7 +107,8 @@ class BatchReader:
         self._pages = ReadQueue(self._fetch_pages)
         self._unopened = ReadQueue(open_channels, open_at_once)
         self._locked = ReadQueue(open_at_once)
-        self.queues = self._heads, self._pages, self._unopened, self._locked
+        self._existing = ReadQueue(self._fetch_existing)
+        self.queues = self._heads, self._pages, self._unopened, self._locked, self._existing
         self._combined_reads = 0  # in progress
 
     async def read_heads(self, names: list[str]) -> dict[str, Head]:
@@ -136,6 +138,10 @@ class BatchReader:
                 raise
         # Until `tidegate db upgrade`, an early release's page function takes no list of columns.
         return await self._call_history(request)
+
+    async def has_channel(self, name: str) -> bool:
+        """Return whether a channel exists, without creating it."""
+        return await self._combine(self._existing.read, name)
 
     @property
     def _is_idle(self) -> bool:
@@ -201,6 +207,10 @@ class BatchReader:
                 break
         heads = _decode_heads(await self._pool.fetch(statement, list(channels), *arguments))
         return [{name: heads[name] for name in names if name in heads} for names in batch]
+
+    async def _fetch_existing(self, names: list[str]) -> list[bool]:
+        found = {name for (name,) in await self._pool.fetch(_FIND_CHANNELS, names)}
+        return [name in found for name in names]
 
     async def _fetch_pages(self, requests: list[PageRequest]) -> list[Sequence[Any]]:
         return list(await self._pool.fetch(_READ_PAGES, *zip(*requests, strict=True), PAGE_BYTES))

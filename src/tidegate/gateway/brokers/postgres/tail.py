@@ -15,7 +15,7 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head
 from tidegate.gateway.brokers.postgres.rows import decode_event
 from tidegate.gateway.brokers.postgres.summary import decode_summary, hash_channel
-from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.publish.publishing import DeliveryBudget
 from tidegate.gateway.wire.position import NONE
 
 if TYPE_CHECKING:
@@ -240,7 +240,7 @@ class Tail:
         large = dict(await self._pool.call("payloads", numbers)) if numbers else {}
         counts = Counter(row[1] for row in rows)
         announced: set[str] = set()
-        turn_events = turn_bytes = 0
+        budget = DeliveryBudget()
         for number, channel, size, epoch, position, prev, attributes, small in rows:
             if (payload := large.get(number, small)) is None or channel not in self._channels:
                 continue  # if it was swept meanwhile, the node detects the gap
@@ -254,10 +254,6 @@ class Tail:
                     self._on_burst(channel, counts[channel])
                 event = decode_event(epoch, position, prev, attributes, payload)
                 self._sink.on_publication(channel, event)
-            turn_events = turn_events + 1
-            turn_bytes = turn_bytes + size
-            if turn_events >= TURN_EVENTS // 2 or turn_bytes >= TURN_BYTES // 2:
-                # Let streams write, or a burst would overflow the backlog of even a fast client.
-                turn_events = turn_bytes = 0
+            if budget.spend(channel, size):
                 announced.clear()
                 await asyncio.sleep(0)

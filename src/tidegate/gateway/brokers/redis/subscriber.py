@@ -13,7 +13,7 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.brokers.redis.layout import decode_message
 from tidegate.gateway.brokers.redis.router import gather_all
-from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.publish.publishing import TURN_EVENTS, DeliveryBudget
 from tidegate.gateway.wire.position import NONE
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class Subscriber:
         self._change_cursors: dict[Partition, list[Any]] = {}
         self._generation = 0
         self._interrupted = asyncio.Event()
-        self._turn_events = self._turn_bytes = 0  # delivered since the last pause
+        self._budget = DeliveryBudget()
         self._pauses = 0  # how many there have been
 
     async def subscribe(self, channels: Iterable[str]) -> None:
@@ -177,14 +177,10 @@ class Subscriber:
         if not publications:  # A message without events announces a new epoch.
             self._sink.on_reset(channel, Head(epoch, NONE))
         for publication in publications:
-            if self._on_burst and (publication is publications[0] or not self._turn_events):
+            if self._on_burst and (publication is publications[0] or self._budget.is_unused):
                 self._on_burst(channel, len(publications))
             self._sink.on_publication(channel, publication)
-            self._turn_events += 1
-            self._turn_bytes += len(publication.payload)
-            if self._turn_events >= TURN_EVENTS // 2 or self._turn_bytes >= TURN_BYTES // 2:
-                # Let streams write, or a burst would overflow the backlog of even a fast client.
-                self._turn_events = self._turn_bytes = 0
+            if self._budget.spend(channel, len(publication.payload)):
                 self._pauses += 1
                 yield
 

@@ -28,7 +28,7 @@ from tidegate.gateway.cluster.sqlite import (
     SqlitePresence,
     SqliteRevocations,
 )
-from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
+from tidegate.gateway.publish.publishing import DeliveryBudget
 
 if TYPE_CHECKING:
     import os
@@ -214,7 +214,7 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
         on_burst = getattr(sink, "on_burst", None)
         counts = Counter(channel for channel, _ in entries)
         announced: set[str] = set()
-        turn_events = turn_bytes = 0
+        budget = DeliveryBudget()
         for channel, entry in entries:
             if receive := self._receivers.get(channel):
                 receive(entry.message)
@@ -225,10 +225,6 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
                     announced.add(channel)
                     on_burst(channel, counts[channel])
                 sink.on_publication(channel, entry.event)
-                turn_events = turn_events + 1
-                turn_bytes = turn_bytes + entry.event.size
-            if turn_events >= TURN_EVENTS // 2 or turn_bytes >= TURN_BYTES // 2:
-                # Let streams write, or a burst would overflow the backlog of even a fast client.
-                turn_events = turn_bytes = 0
-                announced.clear()
-                await asyncio.sleep(0)
+                if budget.spend(channel, entry.event.size):
+                    announced.clear()
+                    await asyncio.sleep(0)

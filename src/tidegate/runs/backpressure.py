@@ -1,0 +1,72 @@
+"""Limits what a node's runs ask of the broker at once.
+
+The broker serves requests in order, and a run is cancelled if its next one takes
+``producer_timeout``. So the work that is queued must stay small, however many runs there are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack, asynccontextmanager
+from typing import TYPE_CHECKING, Final
+
+from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterable
+
+    from tidegate.gateway.brokers.base import PublishRequest
+
+
+_NODE_RECORDS: Final = 2048
+"""The records that all runs together may queue. Each run may always queue one."""
+
+_RECORD_BYTES: Final = TURN_BYTES // TURN_EVENTS
+"""A record counts once more for each time that it has this size."""
+
+_MAX_READS: Final = 16
+
+
+class Backpressure:
+    """Shared by the producers of one `Runs`, which it identifies by their channels."""
+
+    def __init__(self) -> None:
+        self._queued: dict[str, int] = {}  # The records of each run that has any.
+        self._total = 0
+        self._reads = asyncio.Semaphore(_MAX_READS)
+
+    def add(self, channel: str, record: PublishRequest) -> None:
+        """Count a record that waits for the broker."""
+        weight = _weigh(record)
+        self._queued[channel] = self._queued.get(channel, 0) + weight
+        self._total += weight
+
+    def remove(self, channel: str, records: Iterable[PublishRequest]) -> None:
+        """Stop counting records that were stored or given up."""
+        weight = sum(map(_weigh, records))
+        self._total -= weight
+        if remaining := self._queued.pop(channel, 0) - weight:
+            self._queued[channel] = remaining
+
+    def is_full(self, channel: str) -> bool:
+        """Return whether a run's generator must wait for the run's next write."""
+        if channel not in self._queued:
+            return False
+        share = _NODE_RECORDS / len(self._queued)
+        return self._total >= _NODE_RECORDS or self._queued[channel] >= share
+
+    @asynccontextmanager
+    async def take_read_turn(self, seconds: float) -> AsyncIterator[None]:
+        """Wait for a turn to read a page of history. The run's deadlines end this wait.
+
+        The turn lasts ``seconds`` at most, so that a silent shard does not hold up other runs.
+        """
+        await self._reads.acquire()
+        with ExitStack() as turn:
+            turn.callback(self._reads.release)
+            turn.callback(asyncio.get_running_loop().call_later(seconds, turn.close).cancel)
+            yield
+
+
+def _weigh(record: PublishRequest) -> int:
+    return 1 + len(record.payload) // _RECORD_BYTES

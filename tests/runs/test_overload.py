@@ -1,0 +1,167 @@
+"""A node with more work than it can do slows its runs, but a silent broker still ends them."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from tests.runs.support import Save, node, read, script
+from tests.support.postgres_servers import postgres_broker
+from tests.support.servers import eventually
+from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.brokers.memory import MemoryBroker
+from tidegate.gateway.brokers.postgres.pool import Pool
+from tidegate.gateway.publish.publishing import DeliveryBudget
+from tidegate.runs import producer
+
+
+class Gated(MemoryBroker):
+    """Holds writes, and reads from a run's start, while their gates are closed."""
+
+    def __init__(self):
+        super().__init__()
+        self.writes, self.reads = asyncio.Event(), asyncio.Event()
+        self.writes.set()
+        self.reads.set()
+        self.held_reads = 0
+        self.failures = 0
+        self.types = Counter()
+
+    async def publish(self, batch):
+        await self.writes.wait()
+        self.types.update(request.type for request in batch)
+        return await super().publish(batch)
+
+    async def history(self, channel, **options):
+        if not options.get("newest_first"):
+            self.held_reads += 1
+            await self.reads.wait()
+            if self.failures:
+                self.failures -= 1
+                raise BrokerUnavailable("the read failed")
+        return await super().history(channel, **options)
+
+
+@pytest.mark.parametrize(("size", "tokens", "limit"), [(1, 70, 2500), (17_000, 12, 900)])
+async def test_runs_share_a_bounded_queue(size, tokens, limit):
+    store, start, counts = Gated(), asyncio.Event(), Counter()
+
+    async def answer(key):
+        await start.wait()
+        for _ in range(tokens):
+            counts[key] += 1
+            yield "x" * size
+
+    async with node(store, producer_timeout=500) as runs:
+        started = [await runs.start(str(key), answer(key), user=1) for key in range(100)]
+        store.writes.clear()
+        start.set()
+        await eventually(lambda: len(counts) == 100)
+        queued = counts.total()
+        store.writes.set()
+        assert {await run.wait() for run in started} == {"finished"}
+    assert queued < limit
+
+
+@pytest.mark.long
+async def test_readers_keep_up_with_their_producers(broker, key):
+    counts, start = Counter(), asyncio.Event()
+
+    async def answer():
+        yield "first"
+        await start.wait()
+        for _ in range(200):
+            await asyncio.sleep(0)
+            counts["yielded"] += 1
+            counts["behind"] = max(counts["behind"], counts["yielded"] - counts["token"])
+            yield "token"
+
+    async def count_events(run):
+        async for event in run.events():
+            counts[event.data] += 1
+
+    async with node(broker) as runs:
+        started = [await runs.start(f"{key}{n}", answer(), user=1) for n in range(150)]
+        readers = asyncio.gather(*map(count_events, started))
+        await eventually(lambda: counts["first"] == 150, 60)
+        start.set()
+        await readers
+    assert counts["token"] == 30_000
+    assert counts["behind"] < 6000
+
+
+def test_only_runs_are_delivered_faster_than_a_node_publishes():
+    def count_until_pause(channel, size):
+        budget = DeliveryBudget()
+        return next(number for number in range(1, 10_000) if budget.spend(channel, size))
+
+    assert [count_until_pause("room:1", size) for size in (1, 65_536)] == [32, 4]
+    assert [count_until_pause("$run:1:a:b", size) for size in (1, 65_536)] == [512, 64]
+
+
+async def test_finished_runs_are_verified_in_turns_with_heartbeats(monkeypatch):
+    monkeypatch.setattr(producer, "_READ_TURN_SECONDS", 600)
+    store = Gated()
+    async with node(store) as runs:
+        store.reads.clear()
+        started = [await runs.start(str(key), script("a"), user=1) for key in range(40)]
+        await eventually(lambda: store.types["run_heartbeat"] >= 40 + 40)
+        held = store.held_reads
+        store.failures = 1
+        store.reads.set()
+        assert [await read(run) for run in started] == [(["a"], None)] * 40
+    assert held == 16
+
+
+async def test_silent_reads_do_not_keep_their_turns(monkeypatch):
+    monkeypatch.setattr(producer, "_READ_TURN_SECONDS", 0.01)
+    store = Gated()
+    async with node(store, producer_timeout=500) as runs:
+        store.reads.clear()
+        for key in range(40):
+            await runs.start(str(key), script("a"), user=1)
+        await eventually(lambda: store.held_reads == 40)
+        store.reads.set()
+
+
+@pytest.mark.parametrize(
+    ("options", "code"),
+    [({"producer_timeout": 0.5}, "producer_lost"), ({"timeout": 0.1}, "timeout")],
+)
+async def test_the_deadlines_end_a_run_that_cannot_be_verified(options, code):
+    store, save = Gated(), Save()
+    async with node(store, **options) as runs:
+        store.reads.clear()
+        run = await runs.start("k", script("a"), user=1, on_end=save)
+        await eventually(lambda: save.saved)
+        store.reads.set()
+        assert (save.saved, await read(run)) == ([("failed", ["a"])], (["a"], code))
+
+
+async def test_a_shutdown_does_not_fail_a_run_that_is_being_verified():
+    store = Gated()
+    async with node(store) as runs:
+        store.reads.clear()
+        run = await runs.start("k", script("a"), user=1)
+        await eventually(lambda: store.held_reads)
+        runs.disconnect()
+        store.reads.set()
+        assert await run.wait() == "finished"
+
+
+@pytest.mark.slow
+async def test_lookups_share_statements_on_postgres(monkeypatch):
+    statements = []
+    fetch = Pool.fetch
+
+    def record(pool, statement, *arguments, **options):
+        statements.append(statement)
+        return fetch(pool, statement, *arguments, **options)
+
+    with postgres_broker() as server:
+        async with node(server.url) as runs:
+            await (await runs.start("0", script("a"), user=1)).wait()
+            monkeypatch.setattr(Pool, "fetch", record)
+            found = await asyncio.gather(*(runs.get(str(n % 2), user=1) for n in range(200)))
+    assert [run and run.status for run in found] == ["finished", None] * 100
+    assert len(statements) < 100
