@@ -82,3 +82,13 @@ def test_notify_off(create_project):
             notification.payload
             for notification in listener.notifies(timeout=TIMEOUT, stop_after=1)
         ] == ["end"]
+
+
+def test_no_login_runs_for_a_client_that_has_left(create_project):
+    project = create_project("sqlite")
+    project.set_up()
+    project.execute(
+        f"import asyncio, sys; sys.path.append({str(Path(__file__).parents[2])!r})\n"
+        "from tests.django_live.login_queue import main\n"
+        "asyncio.run(main())"
+    )

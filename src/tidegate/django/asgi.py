@@ -15,7 +15,7 @@ from tidegate.django.runtime import get_runtime
 from tidegate.django.streaming import OWN_STREAM
 from tidegate.gateway.publish.reauthorization import note_request_start
 from tidegate.integrations.django import StreamMiddleware
-from tidegate.live.asgi.routes import wait_for_login_turn
+from tidegate.live.asgi.login_queue import ReadAhead, wait_for_login_turn
 from tidegate.stream.responses import accepts_event_stream
 
 # isort: split
@@ -57,7 +57,7 @@ class _LoginLimiter:
         if scope.get("method") != "GET" or not accepts_event_stream(accept):
             return await self._app(scope, receive, send)
         find_route = cache(partial(_find_route, scope))
-        with ExitStack() as turn:
+        with ReadAhead(scope, receive) as messages, ExitStack() as turn:
 
             async def end_turn_and_send(message: Message) -> None:
                 if message.get("status") == HTTPStatus.OK and (route := find_route()):
@@ -66,14 +66,15 @@ class _LoginLimiter:
                 turn.close()
                 await send(message)
 
-            refusal = None
             if self._needs_turn(find_route):
-                refusal = await wait_for_login_turn(scope, turn, _MAX_LOGINS)
+                if refusal := await wait_for_login_turn(scope, turn, _MAX_LOGINS):
+                    # Its status can be 200, which must not count as the route's own answer.
+                    return await refusal(scope, messages, send)
                 seconds = _TURN_SECONDS if self._needs_turn(find_route) else 0
                 turn.callback(asyncio.get_running_loop().call_later(seconds, turn.close).cancel)
             else:
                 note_request_start(scope)
-            return await (refusal or self._app)(scope, receive, end_turn_and_send)
+            return await self._app(scope, messages, end_turn_and_send)
 
     def _needs_turn(self, find_route: Callable[[], str | None]) -> bool:
         # Before the first answer, resolving could import the URLconf on the event loop.

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
+from contextlib import ExitStack
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth import SESSION_KEY
 from django.core.signing import BadSignature
 from django.db import connections, router
@@ -67,14 +70,34 @@ def _authorize_and_respond(request: Any) -> Any:
         user, channels = _authorize(request)
         return _respond_to_page(request, user, channels)
     # Each of these requests has its own thread, so a burst would open a connection per stream.
-    if not _logins.acquire(timeout=_LOGIN_WAIT_SECONDS):
-        return refuse(503, "rate_limited", "Too many streams are opening. Retry later.")
-    try:
+    with ExitStack() as turn:
+        if not _take_turn(request, turn):
+            return refuse(503, "rate_limited", "Too many streams are opening. Retry later.")
         user, channels = _authorize(request)
         connections.close_all()
-    finally:
-        _logins.release()
     return _respond_to_page(request, user, channels)
+
+
+def _take_turn(request: Any, turn: ExitStack) -> bool:
+    """Hold a turn until ``turn`` closes. Return false after a timeout, or if the client left."""
+
+    def acquire(seconds: float) -> bool:
+        is_acquired = _logins.acquire(timeout=seconds)
+        if is_acquired:
+            turn.callback(_logins.release)
+        return is_acquired
+
+    # When a client leaves, Django cancels its request. A view's thread does not notice that, but a
+    # coroutine that the thread calls does. The wait itself still takes place in the view's thread.
+    async def acquire_unless_cancelled() -> bool:
+        try:
+            return await sync_to_async(acquire)(_LOGIN_WAIT_SECONDS)
+        except asyncio.CancelledError:
+            return False
+
+    if not hasattr(request, "scope"):
+        return acquire(_LOGIN_WAIT_SECONDS)
+    return acquire(0) or async_to_sync(acquire_unless_cancelled)()
 
 
 def _authorize(request: Any) -> tuple[object, list[str]]:

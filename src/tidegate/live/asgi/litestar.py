@@ -19,6 +19,7 @@ from starlette.requests import Request as StarletteRequest
 from tidegate.errors import ConfigError
 from tidegate.live.asgi import routes
 from tidegate.live.asgi.litestar_sessions import SessionGuard
+from tidegate.live.asgi.login_queue import ReadAhead, wait_for_login_turn
 from tidegate.live.asgi.requests import RequestHook, note_stream, serve_script
 from tidegate.live.pages.submissions import list_asgi_fields
 from tidegate.live.service import serve_client
@@ -183,10 +184,10 @@ def _wrap_stream(app: ASGIApp) -> ASGIApp:
             header for header in scope["headers"] if header[0] != b"accept-encoding"
         ]
         ScopeState.from_scope(cast("Any", scope)).headers = Empty  # its cache of them
-        with ExitStack() as turn:
+        with ReadAhead(scope, receive) as messages, ExitStack() as turn:
             scope[_TURN] = turn
-            refusal = await routes.wait_for_login_turn(scope, turn, _MAX_LOGINS)
-            await (refusal or app)(scope, receive, send)
+            refusal = await wait_for_login_turn(scope, turn, _MAX_LOGINS)
+            await (refusal or app)(scope, messages, send)
 
     return handle
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -11,15 +10,14 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
-from anyio.lowlevel import RunVar
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request  # noqa: TC002 - FastAPI evaluates the annotations
 from starlette.responses import Response
-from starlette.routing import Mount, NoMatchFound, Router
+from starlette.routing import Mount, NoMatchFound, Router, request_response
 
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant
-from tidegate.gateway.publish.reauthorization import note_request_start
+from tidegate.live.asgi.login_queue import ReadAhead, wait_for_login_turn
 from tidegate.live.asgi.requests import describe_route, note_stream, serve_script, track_requests
 from tidegate.live.pages.blocks import PageRequest
 from tidegate.live.pages.requests import find_tracked
@@ -28,13 +26,13 @@ from tidegate.live.service import serve_client
 from tidegate.live.streams.grants import to_grant
 from tidegate.queries.declaration import UnbindableArgument
 from tidegate.stream.dependencies import release_dependencies
-from tidegate.stream.responses import deny, refuse
+from tidegate.stream.responses import deny
 from tidegate.web import build_blocks_route, build_patch_route
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 
-    from starlette.types import Scope
+    from starlette.types import ASGIApp, Receive, Scope, Send
 
     from tidegate.live.service import LiveService
 
@@ -42,9 +40,6 @@ if TYPE_CHECKING:
 _MAX_LOGINS: Final = 16
 """Well below FastAPI's 40 threads. If all of those wait for a database connection, the requests
 that hold one cannot finish, so clients that reconnect after a restart would block the process."""
-
-_LOGIN_WAIT_SECONDS: Final = 30.0
-_logins: Final[RunVar[asyncio.Semaphore]] = RunVar("tidegate logins")
 
 _blocks_scripts: Final[WeakKeyDictionary[object, tuple[str, str]]] = WeakKeyDictionary()
 """For the endpoint of each ``live.js``: its route's name, and what it adds to the stream's path."""
@@ -105,18 +100,13 @@ def add_routes(
     else:
 
         async def stream(request: Request) -> Response:
-            note_route(request.scope)
-            note_request_start(request.scope)
-            try:
-                chosen = await run_in_threadpool(choose, request)
-                if inspect.isawaitable(chosen):
-                    chosen = await chosen
-                chosen = await read_choice(chosen)
-            except UnbindableArgument as error:
-                return deny(request.scope, 400, "bad_request", str(error))
-            return await respond(request, chosen)
+            chosen = await run_in_threadpool(choose, request)
+            if inspect.isawaitable(chosen):
+                chosen = await chosen
+            return await respond(request, await read_choice(chosen))
 
-        router.add_route(path, stream, methods=["GET"])
+        app = _StarletteStream(request_response(partial(_limit_logins, stream, note_route)))
+        router.add_route(path, app, methods=["GET"], name="stream")
         for script, serve, name in scripts:
             endpoint = partial(serve_script, serve)
             router.add_route(script, endpoint, methods=["GET"], name=name, include_in_schema=False)
@@ -130,6 +120,17 @@ def add_routes(
             yield state
 
     router.lifespan_context = lifespan
+
+
+class _StarletteStream:
+    """Adds `ReadAhead` to an endpoint. Starlette would pass a plain function only the request."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        with ReadAhead(scope, receive) as messages:
+            await self._app(scope, messages, send)
 
 
 def list_route_urls(request: Request) -> set[str]:
@@ -202,6 +203,10 @@ def _add_fastapi_route(
         def get_route_handler(self) -> Callable[[Request], Awaitable[Response]]:
             return partial(_limit_logins, super().get_route_handler(), note_route)
 
+        async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+            with ReadAhead(scope, receive) as messages:
+                await super().handle(scope, messages, send)
+
     # Not in the OpenAPI schema, whose generated clients could not read a stream.
     name = getattr(choose, "__name__", "live")
     router.add_api_route(
@@ -254,21 +259,6 @@ async def _limit_logins(
             return await handle(request)
         except UnbindableArgument as error:
             return deny(request.scope, 400, "bad_request", str(error))
-
-
-async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Response | None:
-    """Take one of the event loop's ``limit`` turns until ``turn`` closes, or return a refusal."""
-    if (logins := _logins.get(None)) is None:
-        logins = asyncio.Semaphore(limit)
-        _logins.set(logins)
-    try:
-        async with asyncio.timeout(_LOGIN_WAIT_SECONDS):
-            await logins.acquire()
-    except TimeoutError:
-        return refuse(scope, "rate_limited", "too many streams are opening; retry later")
-    turn.callback(logins.release)
-    note_request_start(scope)
-    return None
 
 
 async def read_choice(chosen: object) -> Grant | Response | None:

@@ -1,0 +1,124 @@
+"""Lets a few stream requests log in at a time, and skips those whose client has left.
+
+A client gives a silent request up before the queue does, and sends another. If the queue ran both
+logins, it would grow faster than it drains.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING, Final, Self
+
+from anyio.lowlevel import RunVar
+
+from tidegate.gateway.publish.reauthorization import note_request_start
+from tidegate.stream.responses import refuse
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import ExitStack
+
+    from starlette.responses import Response
+    from starlette.types import Message, Receive, Scope
+
+
+_WAIT_SECONDS: Final = 30.0
+_MAX_MESSAGES: Final = 4
+"""A GET has one message before its disconnect, but middleware may repeat that message forever."""
+
+_SCOPE_KEY: Final = "tidegate.read_ahead"
+_logins: Final[RunVar[asyncio.Semaphore]] = RunVar("tidegate logins")
+
+
+class ReadAhead:
+    """Replaces a request's ``receive``, so that `wait_for_login_turn` can notice a disconnect.
+
+    The application still gets every message. It also takes over a pending call, because cancelling
+    one makes some servers report a disconnect. Use the ``with`` block for the whole response.
+    """
+
+    __slots__ = ("_calls", "_on_disconnect", "_receive", "_scope")
+
+    def __init__(self, scope: Scope, receive: Receive) -> None:
+        self._scope = scope
+        self._receive = receive
+        self._calls: deque[asyncio.Future[Message]] | None = None  # most requests never wait
+        self._on_disconnect: Callable[[], None] | None = None  # set while it reads ahead
+
+    def __enter__(self) -> Self:
+        self._scope[_SCOPE_KEY] = self
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._scope.pop(_SCOPE_KEY, None)
+        for call in self._calls or ():
+            call.cancel()
+
+    async def __call__(self) -> Message:
+        """Return the next message."""
+        while self._calls:
+            if self._calls[0].done():
+                return self._calls.popleft().result()
+            await asyncio.wait([self._calls[0]])
+        return await self._receive()
+
+    def start(self, on_disconnect: Callable[[], None]) -> None:
+        """Read in the background until `stop`. Nothing else may receive meanwhile."""
+        self._on_disconnect = on_disconnect
+        self._calls = deque()
+        self._read(self._calls)
+
+    def stop(self) -> None:
+        """Start no further call."""
+        self._on_disconnect = None
+
+    def _read(self, calls: deque[asyncio.Future[Message]]) -> None:
+        def check(call: asyncio.Future[Message]) -> None:
+            if call.cancelled() or call.exception() or self._on_disconnect is None:
+                return
+            if call.result()["type"] == "http.disconnect":
+                self._on_disconnect()
+            elif len(calls) < _MAX_MESSAGES:
+                self._read(calls)
+
+        async def receive() -> Message:
+            return await self._receive()
+
+        calls.append(asyncio.create_task(receive()))
+        calls[-1].add_done_callback(check)
+
+
+async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Response | None:
+    """Take one of the event loop's ``limit`` turns until ``turn`` closes, or return a refusal.
+
+    Call it inside the request's `ReadAhead`.
+    """
+    if (logins := _logins.get(None)) is None:
+        logins = asyncio.Semaphore(limit)
+        _logins.set(logins)
+    if not await _acquire(logins, scope.pop(_SCOPE_KEY, None)):
+        return refuse(scope, "rate_limited", "too many streams are opening; retry later")
+    turn.callback(logins.release)
+    note_request_start(scope)
+    return None
+
+
+async def _acquire(logins: asyncio.Semaphore, messages: ReadAhead | None) -> bool:
+    """Return false if the wait takes too long, or if the client leaves during it."""
+    deadline = asyncio.timeout(_WAIT_SECONDS)
+
+    def give_up() -> None:
+        if not deadline.expired():
+            deadline.reschedule(0)
+
+    try:
+        async with deadline:
+            if messages is not None and logins.locked():
+                messages.start(give_up)
+            return await logins.acquire()
+    except TimeoutError:
+        return False
+    finally:
+        if messages is not None:
+            messages.stop()
