@@ -1,6 +1,6 @@
 """A process's query results, each evaluated once for all its viewers.
 
-A `SharedResult` counts the changes that it learns of: from its own subscription while streams
+A `SharedResult` counts the changes that it learns of: from its `Watcher` while streams
 follow it, and from the heads that polls read. Reaching its maximum age counts as one too. It is
 current if its last evaluation started after the last change. One task evaluates it until it is.
 
@@ -23,8 +23,6 @@ import msgspec
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.tasks import wait_for_event
-from tidegate.gateway.subscription.stream_request import StreamRequest
-from tidegate.gateway.wire.audience import AudienceFrame
 from tidegate.queries.errors import ResultError
 from tidegate.queries.evaluation.calls import ThreadFailure, start_evaluation, start_thread
 from tidegate.queries.evaluation.outcomes import (
@@ -35,6 +33,7 @@ from tidegate.queries.evaluation.outcomes import (
     extend_edits,
 )
 from tidegate.queries.evaluation.scheduler import STALL_SECONDS, Scheduler, Stalled
+from tidegate.queries.evaluation.watchers import Watcher, Watchers
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import Head
@@ -102,6 +101,7 @@ class Results:
             The responder sets it to that of its streams.
         scheduler: has a slot for each evaluation in progress, even if that has timed out.
         size: the bytes of all outcomes, with their edits.
+        watchers: the subscriptions of the results that have viewers, by their channels.
     """
 
     def __init__(self, node: Node, limits: QueryLimits, scopes: Scopes) -> None:
@@ -114,6 +114,7 @@ class Results:
         """Start without results, possibly in another event loop than before."""
         self.scheduler = Scheduler(self.limits.concurrency)
         self.size = 0
+        self.watchers: Watchers = {}
         self._edited: dict[SharedResult, None] = {}  # those that may have edits
         self._shared: dict[BoundQuery, SharedResult] = {}
         self._polled: OrderedDict[SharedResult, float] = OrderedDict()  # the least recent first
@@ -228,8 +229,7 @@ class SharedResult:
         self.keeps_edits = False
         self.task: asyncio.Task[None] | None = None
         self._results = results
-        self._watcher: Subscription | None = None  # of the query's channels, while it has viewers
-        self._reading: asyncio.Handle | None = None  # a scheduled call of `read_changes`
+        self._watcher: Watcher | None = None  # of the query's channels, while it has viewers
         self._heads: dict[str, Head] | None = None  # as the last poll read them
         self._heads_ms = 0  # the Unix time at which a poll last found new heads
         self._ages_at = math.inf  # set by each successful evaluation, and cleared by the next one
@@ -257,7 +257,7 @@ class SharedResult:
     def refresh(self) -> None:
         """Evaluate again, unless an evaluation is running or due."""
         if self.seen == self.changes:
-            self._note_change()
+            self.note_change()
 
     def hurry(self) -> None:
         """If an evaluation is due, let it overtake those of the function's other bindings."""
@@ -273,7 +273,7 @@ class SharedResult:
         """
         if since_ms is not None and self._last_start.time_ms >= since_ms:
             return self._last_start.changes
-        self._note_change()
+        self.note_change()
         self.hurry()
         return self.changes
 
@@ -282,13 +282,14 @@ class SharedResult:
     def watch(self) -> Subscription:
         """Return the subscription to the query's channels, which may still be joining."""
         if self._watcher is None:
-            self._watcher = self._results.node.subscribe(
-                StreamRequest(channels=self.query.channels), urgent=True
-            )
-            self._watcher.lead()
-            self._watcher.has_client = True
-            self._watcher.on_ready = self._read_soon
-        return self._watcher
+            watchers = self._results.watchers
+            watcher = watchers.get(frozenset(self.query.channels))
+            if watcher is None or not watcher.can_be_joined:
+                # At a channel's limit, the node denies this new subscription.
+                watcher = Watcher(self._results.node, self.query.channels, watchers)
+            self._watcher = watcher
+            watcher.add(self)
+        return self._watcher.subscription
 
     def remove(self, viewer: Viewer) -> None:
         """Remove a viewer. Idempotent."""
@@ -299,19 +300,8 @@ class SharedResult:
 
     def read_changes(self) -> None:
         """Count what the subscription has received, starting with its ``stream_open``."""
-        self._reading = None
-        watcher = self._watcher
-        if watcher is None:
-            return
-        changed = False
-        while (entry := watcher.take_entry()) is not None:
-            changed = changed or not isinstance(entry.frame, AudienceFrame)
-        if watcher.ended:  # for reauthorization, or by a fault; the clients reconnect
-            self.end_streams()
-        elif changed:
-            self._note_change()
-        if not watcher.ended and not watcher.arm():
-            self._read_soon()
+        if self._watcher is not None:
+            self._watcher.read_changes()
 
     def end_streams(self) -> None:
         """Make every viewer reconnect."""
@@ -319,16 +309,15 @@ class SharedResult:
         for viewer in list(self.viewers):
             viewer.stream.end()
 
-    def _read_soon(self) -> None:
-        if self._reading is None:
-            self._reading = asyncio.get_running_loop().call_soon(self.read_changes)
+    def _arm_watcher(self) -> None:
+        if self._watcher is not None:
+            self._watcher.arm(self)
 
     def _stop_watching(self) -> None:
         watcher = self._watcher
         self._watcher = None
         if watcher is not None:
-            watcher.on_ready = None
-            watcher.abort()
+            watcher.remove(self)
 
     # -- polls -----------------------------------------------------------------------------
 
@@ -337,7 +326,7 @@ class SharedResult:
         if heads != self._heads:
             self._heads = heads
             self._heads_ms = self._results.node.now_ms()
-            self._note_change()
+            self.note_change()
         elif monotonic() >= self._ages_at:
             self.refresh()
 
@@ -382,7 +371,8 @@ class SharedResult:
 
     # -- evaluation ------------------------------------------------------------------------
 
-    def _note_change(self) -> None:
+    def note_change(self) -> None:
+        """Count a change, and evaluate."""
         if self.seen == self.changes:
             self._outdated_at = monotonic()
         self.changes += 1
@@ -409,6 +399,7 @@ class SharedResult:
                     await asyncio.sleep(max(2 * self._cost, _MIN_PAUSE))
         finally:
             self.task = None
+            self._arm_watcher()  # it may have been cancelled before its evaluation
             self._results.release(self)
 
     async def _evaluate_in_turn(self) -> None:
@@ -433,6 +424,7 @@ class SharedResult:
         self._is_evaluating = True
         self._is_urgent = False
         self._last_start = _Start(started_ms, changes)
+        self._arm_watcher()
         self.stop_aging()
         encoded = await self._evaluate()
         finished_ms = node.now_ms() + 1
