@@ -85,6 +85,7 @@ CASES = [
     ),
     (
         errors.SnapshotAhead("p2", "p1"),
+        errors.RevocationLimitExceeded(3),
         (
             "a snapshot at position 'p2' is out of range: the channel's head is at 'p1', "
             "and a stored snapshot only moves forward"

@@ -45,6 +45,7 @@ __all__ = [
     "Permanent",
     "PublishRefused",
     "QueueFull",
+    "RevocationLimitExceeded",
     "RunCancelled",
     "RunFailed",
     "RunRefused",
@@ -319,6 +320,20 @@ class BrokerUnavailable(GatewayError):
 
     def __str__(self) -> str:
         return self.problem
+
+
+class RevocationLimitExceeded(GatewayError):
+    """A node holds `limit` revocations that all end later than a new one, which was not kept."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__(limit)
+        self.limit = limit
+
+    def __str__(self) -> str:
+        return (
+            f"the revocation was not kept, because the node already holds {self.limit} that end "
+            "later; revoke with a later until, lift other revocations, or rotate the signing key"
+        )
 
 
 class RunRefused(GatewayError):

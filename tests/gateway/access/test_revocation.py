@@ -1,7 +1,13 @@
+import math
+import random
+import sys
+
 import pytest
 
+from tidegate.errors import RevocationLimitExceeded
 from tidegate.gateway.access.grant import Grant
 from tidegate.gateway.access.revocation import Revocations
+from tidegate.gateway.cluster import Revocation
 
 
 class Clock:
@@ -74,3 +80,56 @@ def test_a_lift_covers_only_the_revocations_it_has_seen():
         node.revoke(user="ada", until=900)
         node.merge([tombstone])
         assert node.covers(None, "ada")
+
+
+def test_a_full_list_drops_the_oldest_of_equal_expiries_and_refuses_an_earlier_one():
+    revocations = Revocations(2, clock=Clock())
+    for user in "cba":
+        revocations.revoke(user=user, until=math.inf)
+    with pytest.raises(RevocationLimitExceeded):
+        revocations.revoke(user="early", until=200)
+    revocations.revoke(user="lapsed", until=50)
+    assert {entry.name for entry in revocations.entries()} == {"a", "b"}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_full_list_agrees_with_sorting_all_entries(seed):
+    rng, clock = random.Random(seed), Clock()
+    revocations, model = Revocations(8, clock=clock), {}
+    for number in range(1, 1000):
+        clock.now += rng.choice([0, 0, 1])
+        until = rng.choice([math.inf, 5000, clock.now + rng.randint(1, 9), clock.now + 99])
+        name = str(rng.randrange(14))
+        entry = Revocation("user", name, until, number, rng.choice([0, 0, number + 1]))
+        revocations.merge([entry])
+        model = {name: known for name, known in model.items() if known.until > clock.now}
+        model[name] = entry.merge(model.get(name, entry))
+        if len(model) > 8:
+            first = min(model.values(), key=lambda e: (not e.lifted, e.until, e.revoked_at))
+            del model[first.name]
+        if number % 5 == 0:
+            assert set(revocations.entries()) == set(model.values())
+
+
+def test_a_revocation_does_not_visit_a_full_list():
+    revocations, steps = Revocations(5000), []
+    revocations.merge(Revocation("token", str(number), math.inf) for number in range(5000))
+
+    def trace(*_):
+        steps.append(None)
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        revocations.revoke(user="ada", until=math.inf)
+    finally:
+        sys.settrace(previous)
+    assert len(steps) < 2500
+
+
+def test_repeated_revocations_are_not_retained():
+    revocations = Revocations()
+    for number in range(100):
+        revocations.merge([Revocation("user", "ada", math.inf, number)])
+    assert len(revocations._in_force) <= 2

@@ -4,10 +4,11 @@ import math
 import time
 from contextlib import nullcontext
 
+import httpx
 import pytest
 
-from tests.support.servers import eventually
-from tidegate.errors import BrokerUnavailable
+from tests.support.servers import eventually, open_stream, read_to_end, read_until, serve_app
+from tidegate.errors import BrokerUnavailable, RevocationLimitExceeded
 from tidegate.gateway import Gateway, Grant
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.cluster import ClusterStores, Revocation
@@ -116,3 +117,50 @@ async def test_a_refused_load_is_repeated(store):
         store.faults.add("refuse load")
         store.restore({"ada": Revocation("user", "ada", math.inf)})
         await eventually(lambda: node.revocations.is_revoked(ADA))
+
+
+async def test_a_reload_merges_only_the_differences(store, monkeypatch):
+    store.entries = {str(n): Revocation("token", str(n), math.inf) for n in range(50)}
+    async with create_node(store) as node:
+        merged, merge = set(), node.revocations.merge
+        monkeypatch.setattr(node.revocations, "merge", lambda new: merged.update(new) or merge(new))
+        store.entries["ada"] = Revocation("user", "ada", math.inf)
+        assert await node.unrevoke(user="ada")
+    assert {entry.name for entry in merged} == {"ada"}
+
+
+async def test_a_revocation_without_room_raises_and_is_not_stored(store):
+    node = create_node(store)
+    node.revocations.size = 1
+    await node.revoke(user="bob")
+    with pytest.raises(RevocationLimitExceeded):
+        await node.revoke(user="ada", until=time.time() + 3600)
+    async with node:
+        with pytest.raises(RevocationLimitExceeded):
+            await node.revoke(user="ada", until=time.time() + 3600)
+    assert set(store.entries) == {"bob"}
+
+
+@pytest.mark.slow
+def test_a_revocation_without_room_closes_streams_on_all_nodes(tmp_path):
+    async def authorize(request, channels):
+        is_stream = request.method == "GET"
+        return Grant(user="ada", subscribe=("**",)) if is_stream else Grant.everything()
+
+    url = f"sqlite:///{tmp_path}/history.db?shared=true&synchronous=normal"
+    nodes = [Gateway(url, authorize=authorize, drain_seconds=0) for _ in range(2)]
+    nodes[0].revocations.size = 1
+    nodes[0].revocations.revoke(user="bob", until=math.inf)
+    with (
+        serve_app(nodes[0]) as first,
+        serve_app(nodes[1]) as second,
+        open_stream(first.address, "/v1/stream?channel=news", "Connection: close") as here,
+        open_stream(second.address, "/v1/stream?channel=news", "Connection: close") as there,
+    ):
+        for stream in here, there:
+            read_until(stream, b"stream_open")
+        body = {"user": "ada", "until": time.time() + 3600}
+        response = httpx.post(f"{first}/v1/tokens/revoke", json=body, timeout=60)
+        assert (response.status_code, response.json()["code"]) == (409, "revocation_limit")
+        for stream in here, there:
+            assert b"revoked" in read_to_end(stream)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import heapq
 import logging
 import time
+from itertools import count
 from typing import TYPE_CHECKING, Final
 
 from tidegate.channel.options import checked_integer
+from tidegate.errors import RevocationLimitExceeded
 from tidegate.gateway.cluster.base import Revocation
 
 if TYPE_CHECKING:
@@ -20,18 +22,25 @@ _log = logging.getLogger("tidegate.gateway")
 
 _SIZE: Final = 100_000
 
+_Heap = list[tuple[float, int, int, Revocation]]
+"""Entries by expiry, then by the time of their revocation, then by their arrival."""
+
 
 class Revocations:
     """Keeps each revocation until the credentials would have expired.
 
     It does not close open streams; the stream registry does. Above ``size`` entries, lifted ones
-    are dropped, and then those that lapse first.
+    are dropped, and then those that lapse first, starting with the oldest.
     """
 
     def __init__(self, size: int = _SIZE, *, clock: Callable[[], float] = time.time) -> None:
-        self._size = checked_integer("size", size, 1)
+        self.size = checked_integer("size", size, 1)
         self._clock = clock
         self._entries: dict[tuple[str, str], Revocation] = {}
+        # Each entry is in one of these. A replaced entry stays until it is popped or compacted.
+        self._lifted: _Heap = []
+        self._in_force: _Heap = []
+        self._arrivals = count()
 
     def __len__(self) -> int:
         return sum(not entry.lifted for entry in self.entries())
@@ -46,11 +55,13 @@ class Revocations:
 
         Raises:
             ValueError: not exactly one of ``token_id`` and ``user`` is given.
+            RevocationLimitExceeded: the list is full of revocations that end later.
         """
         if (token_id is None) == (user is None):
             raise ValueError("give either token_id or user")
         kind, name = ("user", user) if token_id is None else ("token", token_id)
-        self.merge([self.build_revocation(kind, str(name), until)])
+        if not self.add(self.build_revocation(kind, str(name), until)):
+            raise RevocationLimitExceeded(self.size)
 
     def build_revocation(self, kind: str, name: str, until: float) -> Revocation:
         """Return a revocation that overrides every known lift, even if clocks disagree."""
@@ -68,6 +79,11 @@ class Revocations:
         # Not the current time: it must not cover a later revocation that this node has not seen.
         return known._replace(lifted_before=known.revoked_at + 1)
 
+    def add(self, entry: Revocation) -> bool:
+        """Merge one entry. Return false if it was dropped at once, for lack of room."""
+        self.merge([entry])
+        return entry[:2] in self._entries or entry.until <= self._clock()
+
     def merge(self, entries: Iterable[Revocation]) -> bool:
         """Add entries and return whether anything changed."""
         now = self._clock()
@@ -77,21 +93,13 @@ class Revocations:
                 known = self._entries.get(entry[:2])
                 # A known entry that has lapsed counts as absent, although it is not pruned yet.
                 merged = entry.merge(known) if known and known.until > now else entry
-                self._entries[entry[:2]] = merged
                 if merged != known:
+                    self._store(merged)
                     changed = True
-        if len(self._entries) > self._size:
-            self._prune(now)
-        if (excess := len(self._entries) - self._size) > 0:
-            _log.error(
-                "more than %d revocations: dropping the %d that lapse first. "
-                "Pass until when revoking, or rotate the signing key.",
-                self._size,
-                excess,
-            )
-            ranks = ((not entry.lifted, entry.until, key) for key, entry in self._entries.items())
-            for _, _, key in heapq.nsmallest(excess, ranks):
-                del self._entries[key]
+        if len(self._entries) > self.size:
+            self._make_room(now)
+        if len(self._lifted) + len(self._in_force) > 2 * len(self._entries):
+            self._compact()
         return changed
 
     def entries(self) -> list[Revocation]:
@@ -115,6 +123,37 @@ class Revocations:
         entry = self._entries.get((kind, name))
         return entry is not None and not entry.lifted and entry.until > self._clock()
 
+    def _store(self, entry: Revocation) -> None:
+        self._entries[entry[:2]] = entry
+        heap = self._lifted if entry.lifted else self._in_force
+        heapq.heappush(heap, (entry.until, entry.revoked_at, next(self._arrivals), entry))
+
+    def _make_room(self, now: float) -> None:
+        self._prune(now)
+        if (excess := len(self._entries) - self.size) > 0:
+            _log.error(
+                "more than %d revocations: dropping the %d that lapse first. "
+                "Pass until when revoking, or rotate the signing key.",
+                self.size,
+                excess,
+            )
+        while len(self._entries) > self.size:
+            self._drop_first(self._lifted or self._in_force)
+
     def _prune(self, now: float) -> None:
-        for key in [key for key, entry in self._entries.items() if entry.until <= now]:
-            del self._entries[key]
+        for heap in self._lifted, self._in_force:
+            while heap and heap[0][-1].until <= now:
+                self._drop_first(heap)
+
+    def _drop_first(self, heap: _Heap) -> None:
+        entry = heapq.heappop(heap)[-1]
+        if self._is_current(entry):
+            del self._entries[entry[:2]]
+
+    def _compact(self) -> None:
+        for heap in self._lifted, self._in_force:
+            heap[:] = [item for item in heap if self._is_current(item[-1])]
+            heapq.heapify(heap)
+
+    def _is_current(self, entry: Revocation) -> bool:
+        return self._entries.get(entry[:2]) is entry

@@ -18,8 +18,9 @@ import msgspec
 from tidegate._internal.activity import Sleeper
 from tidegate._internal.annotations import read_signature
 from tidegate._internal.tasks import Jobs
-from tidegate.errors import BrokerUnavailable
+from tidegate.errors import BrokerUnavailable, RevocationLimitExceeded
 from tidegate.gateway.cluster.base import ClusterStores, NodeInfo, Revocation, RevocationStore
+from tidegate.gateway.cluster.member_lists import MemberLists
 from tidegate.gateway.cluster.memory import MemoryController, MemoryPresence
 from tidegate.gateway.cluster.messages import (
     Disconnect,
@@ -104,6 +105,7 @@ class Coordinator(Sleeper):
         since: float,
     ) -> None:
         self.stores = stores
+        self.member_lists = MemberLists(stores.presence)
         self._id = secrets.token_hex(6)
         self._node = node
         self._streams = streams
@@ -248,11 +250,21 @@ class Coordinator(Sleeper):
         until = None if entry.until == math.inf else entry.until
         request = Revoke(entry.kind, entry.name, until, entry.revoked_at, entry.lifted_before)
         # This node goes first, so that it is protected even if the broker is unavailable.
-        local = await self._handle(request)
+        is_kept = self._access.revocations.add(entry)
+        closed = await self._dismiss(entry)
+        if not is_kept:
+            with suppress(BrokerUnavailable):  # that error would say that the revocation applies
+                await self._ask_peers(request)
+            raise RevocationLimitExceeded(self._access.revocations.size)
         if self._revocations is not None:
             await self._revocations.save(entry)
         replies, _ = await self._ask_peers(request)
-        return local.count + sum(reply.count for reply in replies)
+        return closed + sum(reply.count for reply in replies)
+
+    async def _dismiss(self, entry: Revocation) -> int:
+        """Close this node's streams that an entry revokes, and return their number."""
+        find = self._streams.of_user if entry.kind == "user" else self._streams.of_token
+        return 0 if entry.lifted else await self._streams.dismiss(find(entry.name))
 
     def _repeat(
         self, jobs: Jobs, pause: float, what: str, job: Callable[[], Awaitable[None]]
@@ -346,6 +358,7 @@ class Coordinator(Sleeper):
             _log.warning("stopping with presence updates or callbacks unfinished")
         finally:
             self._tasks.cancel()
+            await self.member_lists.close()
             await self._timers.cancel_tasks()
             await self._tasks.cancel_tasks()
 
@@ -445,5 +458,4 @@ class Coordinator(Sleeper):
                     request.kind, request.name, until, request.revoked_at, request.lifted_before
                 )
                 self._access.revocations.merge([entry])
-                find = streams.of_user if request.kind == "user" else streams.of_token
-                return Reply(0 if entry.lifted else await streams.dismiss(find(request.name)))
+                return Reply(await self._dismiss(entry))

@@ -55,9 +55,14 @@ class RevocationSync:
     async def reload(self) -> None:
         """Load all revocations, and store those that the store lacks."""
         stored = await self._store.load_revocations()
-        await self._apply(stored)
-        copies = {entry[:2]: entry for entry in stored}
+        # Almost all entries are equal on both sides, and merging those would block the event loop.
+        equal = set(self._local.entries()).intersection(stored)
+        different = [entry for entry in stored if entry not in equal]
+        await self._apply(different)
+        copies = {entry[:2]: entry for entry in different}
         for entry in self._local.entries():
+            if entry in equal:
+                continue
             copy = copies.get(entry[:2])
             is_stored = copy is not None and copy.merge(entry) == copy
             if not is_stored:

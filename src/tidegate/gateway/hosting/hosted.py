@@ -24,7 +24,7 @@ from typing import (
     cast,
 )
 
-from tidegate.errors import BrokerUnavailable, TidegateError
+from tidegate.errors import BrokerUnavailable, RevocationLimitExceeded, TidegateError
 from tidegate.gateway.gateway import Gateway
 from tidegate.gateway.hosting.framework_views import Views
 from tidegate.gateway.publish.side_effects import context_origin, find_origin
@@ -72,6 +72,8 @@ def _forwarded(method: _Method[_P, _T], *, works_stopped: bool = False) -> _Meth
     async def call(self: HostedGateway, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         try:
             return await self.run(lambda gateway: method(gateway, *args, **kwargs))
+        except RevocationLimitExceeded:
+            raise  # the gateway did start, if only for this call
         except TidegateError as error:
             if self.is_running or not works_stopped:
                 raise

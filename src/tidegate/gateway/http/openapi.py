@@ -426,7 +426,7 @@ def _admin_paths() -> dict[str, Any]:
                 "Revoke a token or a user, and close their streams.",
                 ended,
                 body=_ref("RevokeBody"),
-                errors=(400, 403, 408, 413),
+                errors=(400, 403, 408, 409, 413),
             )
         },
         "/v1/tokens/unrevoke": {
