@@ -138,6 +138,33 @@ async def test_the_deadlines_end_a_run_that_cannot_be_verified(options, code):
         assert (save.saved, await read(run)) == ([("failed", ["a"])], (["a"], code))
 
 
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_slow_page_is_awaited_while_other_runs_get_theirs(fails, monkeypatch):
+    monkeypatch.setattr(producer, "_RETRY_SECONDS", 0.01)
+    released, slow_channels = asyncio.Event(), []
+
+    class OneSlowChannel(MemoryBroker):
+        async def history(self, channel, **options):
+            if not options.get("newest_first"):
+                slow_channels.append(channel)
+                if channel == slow_channels[0]:
+                    if fails:
+                        raise BrokerUnavailable("the read failed")
+                    await released.wait()
+            return await super().history(channel, **options)
+
+    async with node(OneSlowChannel(), producer_timeout=1) as runs:
+        slow = await runs.start("slow", script("a"), user=1)
+        await eventually(lambda: slow_channels)
+        outcome = asyncio.create_task(slow.wait())
+        for _ in range(150):
+            await (await runs.start("other", script("a", 0.01), user=1)).wait()
+        while fails and not outcome.done():
+            await (await runs.start("other", script("a", 0.01), user=1)).wait()
+        released.set()
+        assert await outcome == ("failed" if fails else "finished")
+
+
 async def test_a_shutdown_does_not_fail_a_run_that_is_being_verified():
     store = Gated()
     async with node(store) as runs:

@@ -28,11 +28,16 @@ _MAX_READS: Final = 16
 
 
 class Backpressure:
-    """Shared by the producers of one `Runs`, which it identifies by their channels."""
+    """Shared by the producers of one `Runs`, which it identifies by their channels.
+
+    Attributes:
+        page_at: the event loop's time at which a run last received a page of history.
+    """
 
     def __init__(self) -> None:
         self._queued: dict[str, int] = {}  # The records of each run that has any.
         self._total = 0
+        self.page_at = 0.0
         self._reads = asyncio.Semaphore(_MAX_READS)
 
     def add(self, channel: str, record: PublishRequest) -> None:
@@ -59,13 +64,27 @@ class Backpressure:
     async def take_read_turn(self, seconds: float) -> AsyncIterator[None]:
         """Wait for a turn to read a page of history. The run's deadlines end this wait.
 
-        The turn lasts ``seconds`` at most, so that a silent shard does not hold up other runs.
+        The turn ends early if no run has received a page for ``seconds``, so that a silent shard
+        does not hold up the other runs. A broker that is only slow gets no further reads.
         """
+        loop = asyncio.get_running_loop()
+
+        def end_if_silent() -> None:
+            nonlocal timer
+            if loop.time() - self.page_at >= seconds:
+                turn.close()
+            else:
+                timer = loop.call_later(seconds, end_if_silent)
+
         await self._reads.acquire()
         with ExitStack() as turn:
             turn.callback(self._reads.release)
-            turn.callback(asyncio.get_running_loop().call_later(seconds, turn.close).cancel)
-            yield
+            timer = loop.call_later(seconds, end_if_silent)
+            try:
+                yield
+            finally:
+                timer.cancel()
+        self.page_at = loop.time()
 
 
 def _weigh(record: PublishRequest) -> int:
