@@ -84,8 +84,15 @@ CASES = [
         {"code": "invalid_data", "problem": "the event is nested too deeply"},
     ),
     (
-        errors.SnapshotAhead("p2", "p1"),
         errors.RevocationLimitExceeded(3),
+        (
+            "the revocation was not kept, because the node already holds 3 that end later; "
+            "revoke with a later until, lift other revocations, or rotate the signing key"
+        ),
+        {"limit": 3},
+    ),
+    (
+        errors.SnapshotAhead("p2", "p1"),
         (
             "a snapshot at position 'p2' is out of range: the channel's head is at 'p1', "
             "and a stored snapshot only moves forward"

@@ -68,6 +68,7 @@ class Backpressure:
         does not hold up the other runs. A broker that is only slow gets no further reads.
         """
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def end_if_silent() -> None:
             nonlocal timer
