@@ -118,6 +118,15 @@ class WireFeed(ReadFeed, Protocol):
         """
 
 
+def find_lagging(feed: ReadFeed | None) -> Hashable | None:
+    """Return the channel on which a feed is catching up from history, if any.
+
+    A feed reports it through an optional ``lagging`` property.
+    """
+    channel: Hashable | None = getattr(feed, "lagging", None)
+    return channel
+
+
 def adapt_closing(feed: ReadFeed | None, frame: bytes) -> bytes:
     """Return the last bytes of a stream that is closed early, normally `frame`.
 

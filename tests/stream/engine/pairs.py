@@ -72,12 +72,12 @@ class Client:
 
 def dechunked(raw):
     """Remove the chunked encoding from the part of a body that was read."""
-    body, at = b"", 0
+    parts, at = [], 0
     while (end := raw.find(b"\r\n", at)) >= 0:
         size = int(raw[at:end], 16)
-        body += raw[end + 2 : end + 2 + size]
+        parts.append(raw[end + 2 : end + 2 + size])
         at = end + 2 + size + 2
-    return body
+    return b"".join(parts)
 
 
 def feed_of(channel, **options):

@@ -27,6 +27,7 @@ from tidegate.gateway.node.losses import LossMonitor
 from tidegate.gateway.node.reader import CALL_SECONDS
 from tidegate.gateway.node.ring import BURST, UNKNOWN_EPOCH, Phase
 from tidegate.gateway.node.snapshots import fetch_snapshot
+from tidegate.gateway.subscription.batches import BatchCache
 from tidegate.gateway.subscription.counts import NodeCounts
 from tidegate.gateway.subscription.follower import ChannelFollower, StartMode
 from tidegate.gateway.subscription.stream_request import StreamRequest
@@ -111,6 +112,7 @@ class Node:
         self._hub = self._create_hub()
         self.joins = JoinQueue(self._hub, monotonic)
         self._caching: list[ChannelRing] = []  # those with cached pages, until these expire
+        self.batches = BatchCache()
         self._streams: dict[Subscription, None] = {}  # open subscriptions; see `forget`
         self._sharing = 0  # further streams that share one of them
         # Streams that owe their client a cursor frame. The housekeeper queues it, and the event
@@ -577,6 +579,7 @@ class Node:
         if self._moved:
             self._has_moved.set()
         self.joins.expire()
+        self.batches.expire()
         self.activity.check()
         if self.activity.awake:
             self._check_idle()

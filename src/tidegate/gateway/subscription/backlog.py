@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
+from itertools import repeat
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -11,13 +13,14 @@ from tidegate.channel.watermarks import Watermarks
 from tidegate.gateway.wire.frames import EventFrame
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from tidegate.channel.frames import EvictionReason
     from tidegate.gateway.wire.frames import ChannelLocation, ControlFrame
 
 
 _UNCOUNTED: Final = -1
+_location: Final = attrgetter("location")
 
 
 class _Follower(Protocol):
@@ -52,6 +55,16 @@ class Entry(msgspec.Struct, Generic[C], eq=False):
 
 class ReplayEntry(Entry[C]):
     """A replayed event. It is excluded from latency metrics and never conflated."""
+
+
+def build_dequeued_entries(
+    follower: C, events: Iterable[EventFrame], before: Iterable[ChannelLocation], *, replayed: bool
+) -> list[Entry[C]]:
+    """Return entries for pulled events, given the location before each. Runs no Python loop."""
+    frames = list(events)
+    kind = ReplayEntry if replayed else Entry
+    locations = map(_location, frames)
+    return list(map(kind, repeat(follower), frames, locations, repeat(_UNCOUNTED), before))
 
 
 class StreamBacklog(Watermarks, Generic[C]):

@@ -31,6 +31,7 @@ How a resume joins live delivery:
    history page. That read starts after the subscription, so history and ring leave no gap.
 3. `pull` returns the page's events one by one, and advances ``_seen``. After the page, `_next`
    continues in the ring, or requests another page if the ring does not reach back to ``_seen``.
+   Where nothing needs a decision, the stream takes a whole batch with `list_next` and `skip`.
 4. When ``_seen`` is the ring's head, `_go_live` sets ``live`` and queues ``replay_complete``.
    Nothing suspends between that check and the switch. So each event was either in the ring before,
    and has been pulled, or arrives afterwards, and is pushed.
@@ -523,6 +524,33 @@ class ChannelFollower:
         first, *others = self._controls
         self._controls = others or ()
         return first
+
+    def list_next(self, limit: int) -> Sequence[EventFrame]:
+        """Return some of the events that are at hand, if `pull` would simply continue with them.
+
+        Only the first is checked. The caller may take them up to a gap or a gap mark; see `skip`.
+        """
+        seen = self._seen
+        chain = self.channel.chain
+        if seen is None or self._controls or not self.pullable or self._conflates:
+            return ()
+        if self._page_next < self._page_end:
+            events = self._page[self._page_next : self._page_next + limit]
+        elif seen.epoch == chain.epoch and chain.holds(seen.position):
+            events = chain.list_after(seen.position, limit)
+        else:
+            return ()
+        if not events or events[0].prev != seen.position or events[0].publication.type == GAP:
+            return ()
+        return events
+
+    def skip(self, events: Sequence[EventFrame], delivered: int) -> None:
+        """Advance as if the first events of `list_next` had been pulled, and some delivered."""
+        if self._page_next < self._page_end:
+            self._page_next += len(events)
+            self.catching_up = True
+        self._seen = events[-1].location
+        self._replayed += delivered
 
     def _next(self) -> EventFrame | None:
         """Continue where the page does not: in the ring, live, with a read or with a resync."""

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import sys
+from itertools import compress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tidegate.channel.names import REPLAY_COMPLETE
-from tidegate.gateway.subscription.backlog import Entry
+from tidegate.gateway.subscription.backlog import Entry, build_dequeued_entries
+from tidegate.gateway.subscription.batches import MAX_EVENTS
 from tidegate.gateway.subscription.delivery import (
     BaseSubscription,
     BaseSubscriptionHost,
@@ -24,6 +27,7 @@ from tidegate.stream.feed import LEADING_BYTES, LEADING_FRAMES
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Mapping, Sequence
 
+    from tidegate.gateway.subscription.batches import BatchCache
     from tidegate.gateway.subscription.follower import ChannelFollower, FollowerSource
     from tidegate.gateway.wire.cursor import CursorWriter
 
@@ -38,6 +42,7 @@ __all__ = [
 ]
 
 _channel: Final = attrgetter("channel")
+_location: Final = attrgetter("location")
 _REST_BYTES: Final = 2 * 1024 * 1024
 _CHUNK_BYTES: Final = 65536
 _BATCH_FRAMES: Final = 512
@@ -46,6 +51,8 @@ _BATCH_BYTES: Final = 32 * 1024
 
 class SubscriptionHost(BaseSubscriptionHost, Protocol):
     """The node operations that a subscription uses."""
+
+    batches: BatchCache
 
     def new_stream_id(self) -> str:
         """Generate a random stream id."""
@@ -90,12 +97,16 @@ class Subscription(BaseSubscription[SubscriptionHost]):
         return b"".join([frame for frame, _ in self.take_frames(None, max_bytes)])
 
     def take_frames(
-        self, max_frames: int | None = 64, max_bytes: int = 65536
+        self, max_frames: int | None = 64, max_bytes: int = 65536, *, in_batches: bool = False
     ) -> list[tuple[bytes, Entry[ChannelFollower]]]:
-        """Dequeue available SSE frames with their entries, until either limit is reached."""
+        """Dequeue available SSE frames with their entries, until either limit is reached.
+
+        With ``in_batches``, a stream that is behind may exceed the limits by a shared batch.
+        """
         taken: list[tuple[bytes, Entry[ChannelFollower]]] = []
-        size = count = 0
-        while size < max_bytes and count != max_frames and (entry := self.take_entry()):
+        size = 0
+        max_frames = sys.maxsize if max_frames is None else max_frames
+        while size < max_bytes and len(taken) < max_frames and (entry := self.take_entry()):
             frame = entry.frame
             assert frame is not None  # noqa: S101 - guaranteed by `take_entry`
             body = frame.raw if self.raw and type(frame) is EventFrame else frame.sse
@@ -105,8 +116,45 @@ class Subscription(BaseSubscription[SubscriptionHost]):
                 body = append_id(body, cursor)
             taken.append((body, entry))
             size += len(body)
-            count += 1
+            if self._pulling and in_batches and type(frame) is EventFrame:
+                assert entry.follower is not None  # noqa: S101 - an event has a channel
+                size += self._take_batch(entry.follower, taken)
         return taken
+
+    def _take_batch(
+        self, follower: ChannelFollower, taken: list[tuple[bytes, Entry[ChannelFollower]]]
+    ) -> int:
+        """Append a channel's next events to ``taken`` from the node's cache. Return their size."""
+        # Queued frames come first. A group encodes once anyway, and a lone reader shares nothing.
+        if self.backlog.queue or self._sharing or len(follower.channel.followers) < 2:
+            return 0
+        events = follower.list_next(MAX_EVENTS)
+        if not events:
+            return 0
+        batch = self._node.batches.encode(
+            events, self._writer(), follower.index, self.tags, raw=self.raw
+        )
+        events = events[: len(batch.passes)]
+        assert follower.location is not None  # noqa: S101 - joined
+        entries = build_dequeued_entries(
+            follower,
+            compress(events, batch.passes),
+            compress([follower.location, *map(_location, events)], batch.passes),
+            replayed=follower.is_replaying,
+        )
+        taken += zip(batch.frames, entries, strict=True)
+        self._delivered += len(entries)
+        follower.skip(events, len(entries))
+        if batch.passes[-1]:
+            self._set_location(follower, events[-1].location)
+        else:
+            self.move(follower, events[-1].location)
+        return batch.size
+
+    @property
+    def lagging(self) -> Hashable | None:
+        """See `find_lagging`."""
+        return self._pulling[0].channel if self._pulling else None
 
     @property
     def waiting_bytes(self) -> int:
@@ -122,14 +170,14 @@ class Subscription(BaseSubscription[SubscriptionHost]):
         return self._chunk(_REST_BYTES)
 
     def _chunk(self, max_bytes: int) -> bytes:
-        batch = self.take_frames(None, max_bytes)
+        batch = self.take_frames(None, max_bytes, in_batches=True)
         # Frames count as delivered once they are handed to the ASGI server.
         self._node.counts.written(batch, 1)
         return b"".join([frame for frame, _ in batch])
 
     def frames(self) -> list[tuple[bytes, object]]:
         """See `WireFeed.frames`. Each frame's handle is its backlog entry."""
-        return list(self.take_frames(_BATCH_FRAMES, _BATCH_BYTES))
+        return list(self.take_frames(_BATCH_FRAMES, _BATCH_BYTES, in_batches=True))
 
     def written(self, batch: Sequence[tuple[bytes, Any]], streams: int, ago: float = 0.0) -> None:
         """See `WireFeed.written`."""
@@ -270,10 +318,10 @@ class ReplaySubscription(PollSubscription):
     __slots__ = ()
 
     def take_frames(
-        self, max_frames: int | None = 64, max_bytes: int = 65536
+        self, max_frames: int | None = 64, max_bytes: int = 65536, *, in_batches: bool = False
     ) -> list[tuple[bytes, Entry[ChannelFollower]]]:
         """See `Subscription.take_frames`."""
-        taken = super().take_frames(max_frames, max_bytes)
+        taken = super().take_frames(max_frames, max_bytes, in_batches=in_batches)
         if self._opened and not self._pulling and not self.backlog.closed:
             self.flush_cursor()
             self.end()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from bisect import bisect_right
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -149,6 +149,11 @@ class Chain(Generic[E]):
         """Return the event after a position in the chain, or ``None`` at the head."""
         where = self._next_serial(position) - self._offset
         return self._items[where] if where < len(self._items) else None
+
+    def list_after(self, position: str, limit: int) -> list[E]:
+        """Return up to ``limit`` events after a position in the chain."""
+        where = self._next_serial(position) - self._offset
+        return cast("list[E]", self._items[where : where + limit])
 
     def newest(self) -> E | None:
         """Return the newest event held."""

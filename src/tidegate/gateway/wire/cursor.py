@@ -115,6 +115,17 @@ class CursorWriter:
         self._sum = (self._sum + slot.check - slots[index].check) % PRIME
         slots[index] = slot
 
+    def encode_each(self, index: int, slots: Sequence[CursorSlot]) -> list[bytes]:
+        """Return the cursor that each of ``slots`` would give in place of one channel's slot."""
+        texts = [slot.text for slot in self._slots]
+        before = b"".join(texts[:index])
+        after = b"".join(texts[index + 1 :])
+        others = self._sum - self._slots[index].check
+        return [
+            encode_cursor((others + slot.check) % PRIME, before + slot.text + after)
+            for slot in slots
+        ]
+
     def text(self) -> str:
         """Return the cursor: 7 characters and 24 for each channel."""
         return encode_cursor(self._sum, b"".join([slot.text for slot in self._slots])).decode()

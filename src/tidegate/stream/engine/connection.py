@@ -84,6 +84,8 @@ class _SocketScheduler(Scheduler, Protocol):
 
     clock: Callable[[], float]
 
+    def wake(self, connection: Connection) -> None: ...
+
     def share(self, connection: Member) -> None: ...
 
     def unshare(self, connection: Member) -> None: ...
@@ -264,7 +266,7 @@ class Connection:
 
     def __call__(self) -> None:
         """Schedule the connection because its feed has data or has ended."""
-        self.engine.enqueue(self)
+        self.engine.wake(self)
 
     def work(self, _until: float) -> bool:
         """Write one batch from the private feed. Return whether no work remains."""
@@ -305,7 +307,7 @@ class Connection:
             return
         self._write_batch(feed, feed.frames(), head)
         if self.fd >= 0 and self.blocked is None and not self._arm(feed):
-            self.engine.enqueue(self)
+            self.engine.wake(self)
 
     def _write_batch(
         self, feed: WireFeed, pieces: list[tuple[bytes, object]], head: bytes = b""
@@ -398,7 +400,7 @@ class Connection:
         if self.feed is None:
             self._finish()
         else:
-            self.engine.enqueue(self)
+            self.engine.wake(self)
 
     def _write_final_frames(self, closing_frame: bytes = b"") -> None:
         """Drop a blocked client's backlog and try to send its final frames.

@@ -2,8 +2,9 @@
 
 All sockets share one epoll set, which the loop watches as a single reader. Streams and groups with
 pending output enter one work queue, at most once each. The queue runs in 1.5 ms slices and yields
-to the loop between them. Heartbeats, write timeouts and deadlines share one timing wheel and one
-timer.
+to the loop between them. Streams that catch up from history have a second queue, and each queue
+gets half of a slice if both have work. So a crowd that is behind starves no group. Heartbeats,
+write timeouts and deadlines share one timing wheel and one timer.
 
 The path of an event to a socket:
 
@@ -18,7 +19,7 @@ The modules ``connection`` and ``group`` describe the states of each.
 
 Invariants:
 
-- A work item is in the queue, or waits for `enqueue_at`'s timer, exactly while ``queued`` is set.
+- A work item is in a queue, or waits for `enqueue_at`'s timer, exactly while ``queued`` is set.
 - A descriptor is in ``_records`` and in the epoll set from `add` until `closed`, which precedes
   closing it. So a reused descriptor number never reaches an old connection.
 - Every open connection has an entry in the wheel, so none can miss its heartbeat or deadline.
@@ -40,6 +41,7 @@ from weakref import WeakKeyDictionary, ref
 import msgspec
 
 from tidegate._internal.clock import monotonic
+from tidegate.stream.engine.catch_up import CatchUpQueue
 from tidegate.stream.engine.connection import BLOCKED_EVENTS, EVENTS, Connection, SocketGroup
 from tidegate.stream.engine.framing import framed
 from tidegate.stream.engine.group import Group, Member, Work
@@ -47,6 +49,7 @@ from tidegate.stream.engine.paced import PacedConnection, PacedSocket
 from tidegate.stream.engine.pressure import Pressure
 from tidegate.stream.engine.wheel import Wheel
 from tidegate.stream.engine.writes import COMPILED
+from tidegate.stream.feed import find_lagging
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator, Sequence
@@ -124,7 +127,8 @@ class Engine:
         # `share` adds entries; `unshare` and `remove_group` delete them.
         self._shared: dict[int, Member | Group[Any]] = {}
         self._queue: deque[Work] = deque()
-        # `_run` is scheduled or running. Set by `enqueue`, cleared when the queue is empty.
+        self._catch_ups = CatchUpQueue()
+        # `_run` is scheduled or running. Set by `_start`, cleared when both queues are empty.
         self._running = False
         # Opened for the first connection, and closed with the last.
         self._epoll: select.epoll | None = None
@@ -242,8 +246,24 @@ class Engine:
             work.queued = True
             self._queue.append(work)
             if not self._running:
-                self._running = True
-                self._loop.call_soon(self._run)
+                self._start()
+
+    def wake(self, connection: Connection, *, keeps_turn: bool = False) -> None:
+        """Like `enqueue`, but a stream that is behind waits among those of its channel."""
+        if connection.queued:
+            return
+        connection.queued = True
+        channel = find_lagging(connection.feed)
+        if channel is None:
+            self._queue.append(connection)
+        else:
+            self._catch_ups.add(connection, channel, keeps_turn=keeps_turn)
+        if not self._running:
+            self._start()
+
+    def _start(self) -> None:
+        self._running = True
+        self._loop.call_soon(self._run)
 
     def enqueue_at(self, work: Work, due: float) -> None:
         """Schedule work for a time a few milliseconds ahead."""
@@ -257,25 +277,35 @@ class Engine:
 
     def _run(self) -> None:
         queue = self._queue
-        until = self.now() + _SLICE
+        catch_ups = self._catch_ups
+        end = self.now() + _SLICE
+        until = end - _SLICE / 2 if catch_ups else end
         while queue:
-            work = queue.popleft()
-            work.queued = False
-            try:
-                done = work.work(until)
-            except Exception:  # noqa: BLE001 - isolate the failure to this item
-                _log.exception("a stream failed")
-                work.disconnect()
-                done = True
-            if not done and not work.queued:
-                work.queued = True
-                queue.append(work)
+            self._give_turn(queue.popleft(), until)
             if self.now() >= until:
                 break
-        if queue:
+        while catch_ups:
+            self._give_turn(catch_ups.pop(), end)
+            if self.now() >= end:
+                break
+        if queue or catch_ups:
             self._loop.call_soon(self._run)
         else:
             self._running = False
+
+    def _give_turn(self, work: Work, until: float) -> None:
+        work.queued = False
+        try:
+            if work.work(until):
+                return
+        except Exception:  # noqa: BLE001 - isolate the failure to this item
+            _log.exception("a stream failed")
+            work.disconnect()
+            return
+        if isinstance(work, Connection):
+            self.wake(work, keeps_turn=True)
+        else:
+            self.enqueue(work)
 
     # -- groups ----------------------------------------------------------------------------
 
@@ -311,7 +341,11 @@ class Engine:
                 self._join(connection, other)
         elif other is not connection and other.feed is not None and not other.full:
             if other.feed.share_key() != own:
-                # The other stream has pending output and will call share() afterwards.
+                # The other stream has pending output and will call share() afterwards. That can
+                # take long, so the next stream is offered this one instead.
+                other.key = None
+                connection.key = key
+                self._shared[key] = connection
                 return
             group = other.new_group(key, own, other.feed)
             other.feed = None
@@ -326,8 +360,15 @@ class Engine:
         feed = connection.feed
         assert feed is not None  # noqa: S101 - checked by share()
         if not group.feed.idle:
-            group.wait(connection)
-            return
+            self.enqueue(group)  # an emptied feed would not wake it
+            # A failure loses the members' frames, and none of this stream's.
+            with _disconnect_on_error(group):
+                group.read_ahead()
+            if group.over:
+                return
+            if not group.feed.idle:
+                group.wait(connection)
+                return
         connection.feed = None
         feed.on_ready = None
         # Abort before joining, or subscriber limits would count the stream twice.
@@ -572,10 +613,10 @@ class _EndBatch:
 
 
 @contextmanager
-def _disconnect_on_error(connection: Member) -> Iterator[None]:
-    """Log an exception and disconnect only the affected stream."""
+def _disconnect_on_error(work: Work) -> Iterator[None]:
+    """Log an exception and disconnect only the affected streams."""
     try:
         yield
-    except Exception:  # noqa: BLE001 - isolate the failure to this stream
+    except Exception:  # noqa: BLE001 - isolate the failure to these streams
         _log.exception("a stream failed")
-        connection.disconnect()
+        work.disconnect()

@@ -18,19 +18,23 @@ ended
 
 Invariants:
 
-- Between passes, every member has received every frame that the feed has returned. During a pass,
-  the members from ``_at`` up to ``_stop`` lack the current batch, and no others do.
 - A stream joins only while both its own feed and the group's are idle. They are then at the same
-  cursor, so the stream neither misses nor repeats a frame. Otherwise it waits as a candidate.
+  cursor, so the stream neither misses nor repeats a frame. The feed of a busy channel is rarely
+  idle, so `read_ahead` empties it into ``_ahead``. If that fails, the stream waits as a candidate.
+- Members lack the frames in ``_ahead``, except those that were there when they joined. So the next
+  pass has several legs: each writes a shorter tail of the batch to members that joined later.
+- During a pass, the members from ``_at`` up to ``_stop`` also lack the current leg's frames, and
+  those of ``_legs`` lack theirs. Members have received every other frame that the feed returned.
 - A member that leaves takes a fork with exactly the frames that it lacks.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from tidegate.stream.engine.framing import framed_batch, unsent_from
+from tidegate.stream.feed import find_lagging
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
@@ -137,6 +141,16 @@ _MAX_REST: Final = 0.01
 _SHORT: Final = 0.002
 """No pause follows a pass shorter than this, since it would add latency for little gain."""
 
+_AHEAD_BYTES: Final = 32 * 1024
+"""A group stops reading ahead at this size, so that a pass does not fill the members' sockets."""
+
+
+class _Leg(NamedTuple):
+    """Part of a pass: the frames for the members after the previous leg's, up to index `stop`."""
+
+    stop: int
+    pieces: list[tuple[bytes, object]]
+
 
 class Group(Generic[M]):
     """A shared feed and the streams that receive its frames.
@@ -155,12 +169,16 @@ class Group(Generic[M]):
     """
 
     __slots__ = (
+        "_ahead",
+        "_ahead_bytes",
         "_at",
         "_began",
         "_candidates",
         "_data",
         "_ended",
         "_given",
+        "_late",
+        "_legs",
         "_pieces",
         "_records",
         "_rests_until",
@@ -190,12 +208,19 @@ class Group(Generic[M]):
         self._records: list[M | None] = []  # members; `_vacate` leaves holes until `_compact`
         # Caught-up streams that found the feed busy. `_admit` lets them try again.
         self._candidates: dict[M, None] = {}
-        # The current pass, set by `_begin`: the feed's batch, each frame's size on the wire, and
-        # the bytes to write. `work` empties ``_data`` when the pass is complete.
+        # Frames that were taken early for the next pass, and their size. See `read_ahead`.
+        self._ahead: list[tuple[bytes, object]] = []
+        self._ahead_bytes = 0
+        # The members that joined since then, in order, and how many of those frames each has.
+        self._late: dict[M, int] = {}
+        # The legs that follow the current one.
+        self._legs: list[_Leg] = []
+        # The current leg, set by `_start_leg`: its frames, the size of each on the wire, and the
+        # bytes to write. `work` empties ``_data`` when the pass is complete.
         self._pieces: list[tuple[bytes, object]] = []
         self._sizes: list[int] = []
         self._data = b""
-        # The index of the pass's next member, and the end of its range.
+        # The index of the pass's next member, and the end of the leg's range.
         self._at = 0
         self._stop = 0
         # The time and the number of complete writes of each slice, until `_notify` reports them.
@@ -223,8 +248,18 @@ class Group(Generic[M]):
 
     # -- membership ----------------------------------------------------------------------
 
+    def read_ahead(self) -> None:
+        """Take the feed's queued frames for the next pass, so that a stream can join now."""
+        # A feed that catches up from history keeps its events: a fork would count them as queued.
+        if self._ahead_bytes < _AHEAD_BYTES and find_lagging(self.feed) is None:
+            pieces = self.feed.frames()
+            self._ahead += pieces
+            self._ahead_bytes += sum([len(frame) for frame, _ in pieces])
+
     def join(self, connection: M) -> None:
         """Add a member that has received everything the feed has produced."""
+        if self._ahead:
+            self._late[connection] = len(self._ahead)
         self._candidates.pop(connection, None)
         connection.key = None
         connection.group = self
@@ -250,6 +285,7 @@ class Group(Generic[M]):
         """Remove a member. Removing the last one aborts the feed."""
         if connection.group is self:
             connection.group = None
+            self._late.pop(connection, None)
             if not self._ended:
                 self._vacate(connection.at)
             self.live -= 1
@@ -268,7 +304,7 @@ class Group(Generic[M]):
 
     def dismiss(self, connection: M) -> None:
         """Remove a closing member, forking the feed only if it has frames left to receive."""
-        if not self._data and self.feed.idle:
+        if not self._data and not self._ahead and self.feed.idle:
             self.leave(connection)
         else:
             self.release(connection)
@@ -279,12 +315,17 @@ class Group(Generic[M]):
             # The member has already received everything.
             connection.group = None
             return
-        unsent = self._pieces if self._data and self._at <= connection.at < self._stop else []
-        self._fork(connection, [token for _, token in unsent])
+        unsent: list[tuple[bytes, object]] = []
+        if self._data and connection.at >= self._at:
+            legs = _Leg(self._stop, self._pieces), *self._legs
+            unsent = next((leg.pieces for leg in legs if connection.at < leg.stop), [])
+        self._fork(connection, unsent)
 
-    def _fork(self, connection: M, unsent: list[object]) -> None:
+    def _fork(self, connection: M, unsent: list[tuple[bytes, object]]) -> None:
+        """Give a member its own feed, with the `unsent` frames of this pass and the later ones."""
+        unsent = unsent + self._ahead[self._late.get(connection, 0) :]
         # Fork first: the feed is aborted when the last member leaves.
-        feed = self.feed.fork(unsent)
+        feed = self.feed.fork([token for _, token in unsent])
         self.leave(connection)
         connection.feed = feed
         feed.on_ready = connection.on_ready
@@ -306,12 +347,15 @@ class Group(Generic[M]):
             if self.engine.now() >= until:
                 # Encoding a megabyte can use up the slice.
                 return False
-        if self._slice(until):
-            self._data = b""
-            self._pieces = []
-            self._rest()
-            # Usually no event arrived during the pass, so arming saves a wakeup.
-            return not self._candidates and self.feed.arm()
+        while self._slice(until):
+            if self._ended or not self._legs:
+                self.engine.writes += self._at
+                self._data = b""
+                self._pieces = []
+                self._rest()
+                # Usually no event arrived during the pass, so arming saves a wakeup.
+                return not (self._candidates or self._ahead) and self.feed.arm()
+            self._start_leg(self._legs.pop(0))
         return self._ended
 
     def disconnect(self) -> None:
@@ -327,25 +371,46 @@ class Group(Generic[M]):
             self._rests_until = now + min(took * _REST, _MAX_REST)
 
     def _begin(self) -> bool:
-        pieces = self.feed.frames()
+        if self._ahead:
+            self.read_ahead()
+        pieces = self._ahead or self.feed.frames()
         if not pieces:
             if self.feed.done:
                 self._end()
             else:
                 self._admit()
             return False
-        frames = framed_batch(pieces, chunked=bool(self.chunked))
-        self._pieces = pieces
-        self._sizes = [len(frame) for frame in frames]
-        self._data = b"".join(frames)
         if 2 * self.live < len(self._records):
             self._compact()
+        first, *self._legs = self._plan_legs(pieces)
         self._at = 0
-        self._stop = len(self._records)
+        self._start_leg(first)
+        if self._ahead:
+            self._ahead = []
+            self._ahead_bytes = 0
+            self._late = {}
         self.swept_at = self.engine.now()
         self.engine.sweeps += 1
         self._admit()
         return True
+
+    def _plan_legs(self, pieces: list[tuple[bytes, object]]) -> list[_Leg]:
+        """Split a pass among the members. Those that already have all its frames get no leg."""
+        legs = []
+        skipped = 0
+        for connection, received in self._late.items():
+            if received > skipped:
+                legs.append(_Leg(connection.at, pieces[skipped:]))
+                skipped = received
+        if skipped < len(pieces):
+            legs.append(_Leg(len(self._records), pieces[skipped:]))
+        return legs
+
+    def _start_leg(self, leg: _Leg) -> None:
+        self._stop, self._pieces = leg
+        frames = framed_batch(self._pieces, chunked=bool(self.chunked))
+        self._sizes = [len(frame) for frame in frames]
+        self._data = b"".join(frames)
 
     def _compact(self) -> None:
         """Remove empty slots. Call only between passes."""
@@ -355,7 +420,7 @@ class Group(Generic[M]):
             connection.at = at
 
     def _slice(self, until: float) -> bool:
-        """Write to members until the slice ends. Return whether the pass is complete."""
+        """Write to members until the slice ends. Return whether the leg is complete."""
         engine = self.engine
         given = 0
         while self._at < self._stop and (not self._at or engine.now() < until):
@@ -366,12 +431,11 @@ class Group(Generic[M]):
         self._given.append((engine.now(), given))
         if self._at < self._stop and not self._ended:
             return False
-        engine.writes += self._at
         self._notify()
         return True
 
     def _notify(self) -> None:
-        """Report the pass's deliveries to the feed.
+        """Report the leg's deliveries to the feed.
 
         Reporting after every slice would be slower, because system calls leave the CPU caches cold.
         """
@@ -394,7 +458,7 @@ class Group(Generic[M]):
         # Use a view: copying a large event for many slow clients could take gigabytes.
         rest = memoryview(self._data)[sent : sent + missing]
         self.feed.written(self._pieces[:first], 1)
-        self._fork(connection, [token for _, token in self._pieces[first:]])
+        self._fork(connection, self._pieces[first:])
         connection.block(rest)
 
     def _admit(self) -> None:
