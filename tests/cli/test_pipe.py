@@ -216,15 +216,18 @@ async def test_lines_are_published_while_running(served, session_id, fifo, capfd
 
 
 def catching(number):
-    """A shell and its child in one process group. Only the child handles the signal."""
+    """A shell and its child in one process group. Only the child handles the signal.
+
+    The signal can come while `print` still flushes, and a handler that prints would then fail.
+    """
     source = (
         "import os, signal, sys, time\n"
-        "def bye(number, frame):\n"
-        "    print('bye from', os.getppid() != 1, flush=True)\n"
-        "    sys.exit(5)\n"
-        f"signal.signal({int(number)}, bye)\n"
+        "caught = []\n"
+        f"signal.signal({int(number)}, lambda *_: caught.append(True))\n"
         "print('ready', flush=True)\n"
-        "time.sleep(1000)\n"
+        "while not caught: time.sleep(0.01)\n"
+        "print('bye from', os.getppid() != 1, flush=True)\n"
+        "sys.exit(5)\n"
     )
     return shell(f'trap "" {int(number)}; "$0" -c "$1"; exit $?', sys.executable, source)
 

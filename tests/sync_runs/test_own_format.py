@@ -1,7 +1,8 @@
 """With ``media_type``, a converted view sends the bytes that it sent before its conversion."""
 
 import signal
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 import httpx
 import pytest
@@ -34,6 +35,17 @@ def serve(folder, server, *arguments, **env):
 def create_site(folder, framework):
     write_site(folder, framework)
     run_python(folder, "main.py")
+
+
+def list_workers(server):
+    """Return the ids of a server's workers, without the helper that `multiprocessing` starts."""
+    master = server.process.pid
+    workers = set()
+    for child in Path(f"/proc/{master}/task/{master}/children").read_text().split():
+        with suppress(OSError):  # it has just exited
+            if b"resource_tracker" not in Path(f"/proc/{child}/cmdline").read_bytes():
+                workers.add(child)
+    return workers
 
 
 def build_cookie(media_type):
@@ -171,6 +183,9 @@ async def test_a_fetch_reader_behind_nginx(page, tmp_path, redis_url, framework,
         await page.reload()
         await wait_for_first_item()
 
+    async def wait_until_replaced(workers):
+        await eventually(lambda: not workers & (list_workers(first) | list_workers(second)), 120)
+
     create_site(tmp_path, framework)
     (tmp_path / "index.html").write_text(PAGE % read_fence("resume.js"))
     port = free_port()
@@ -201,8 +216,11 @@ async def test_a_fetch_reader_behind_nginx(page, tmp_path, redis_url, framework,
 
             gate = await ask("chat", "deployed")
             await reload()
+            old_workers = list_workers(first) | list_workers(second)
             first.process.send_signal(signal.SIGHUP)
             second.process.send_signal(signal.SIGHUP)
             await page.wait_for_timeout(3000)  # a worker that did not wait would be gone
             assert await finish(gate) == whole
+            # uvicorn replaces its workers one by one, and one that is stopping refuses a question.
+            await wait_until_replaced(old_workers)
         assert HELD not in first.output + second.output
