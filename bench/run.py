@@ -22,7 +22,7 @@ MODULES = """
     wsgi_polls nats_broker postgres_broker outbox consumers scenarios.storm scenarios.refused
     wsgi_push audience queries response_model new_viewers live_sqlite scenarios.catch_up
     scenarios.churn scenarios.drain scenarios.proxies scenarios.slow_clients scenarios.dashboard
-    wsgi_runs job_queues bus_peers deduplicate unwatched
+    wsgi_runs job_queues bus_peers deduplicate unwatched scenarios.busy_channel
 """
 DEFAULT = (
     "live_cost",

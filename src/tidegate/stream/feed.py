@@ -75,7 +75,10 @@ class WireFeed(ReadFeed, Protocol):
     """A feed that can be shared by a group and forked."""
 
     def frames(self) -> list[tuple[bytes, object]]:
-        """Return the next batch as (frame, token) pairs. `fork` and `put_back` take the tokens."""
+        """Return the next batch as (frame, token) pairs. `fork` and `put_back` take the tokens.
+
+        A feed that is behind, and leads no group, may join several frames into one pair.
+        """
 
     def put_back(self, unsent: Sequence[object]) -> None:
         """Requeue unwritten frames, so that they count against the backlog limit.

@@ -10,6 +10,7 @@ from bisect import bisect_right
 from collections import Counter
 from contextlib import contextmanager
 
+import msgspec
 import pytest
 
 from tests.chaos.tiny_budgets import shrink_budgets
@@ -28,9 +29,9 @@ RED = {"colour": "red"}
 MARK = object()
 WAIT = 60
 BUDGETS = {
-    "gateway.subscription.batches._BATCH_BYTES": (1, 1000, 16_384),
+    "gateway.subscription.batches._BATCH_BYTES": (1, 1000, 32_768),
     "gateway.subscription.batches._CACHE_BYTES": (0, 20_000, 10**7),
-    "gateway.subscription.batches._CUT_EVERY": (1, 4, 64),
+    "gateway.subscription.batches._CUT_BYTES": (1, 1000, 24_000),
     "gateway.subscription.subscription._BATCH_BYTES": (1, 2000, 32_768),
     "stream.engine.engine._SLICE": (0.0005, 0.0015, 0.01),
     "stream.engine.group._AHEAD_BYTES": (500, 32_768),
@@ -174,7 +175,7 @@ def count_calls():
 @pytest.mark.parametrize(
     "seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 200))]
 )
-async def test_every_client_gets_exactly_its_frames(crowd, seed, monkeypatch):
+async def test_every_client_gets_exactly_its_frames(crowd, seed, monkeypatch, caplog):
     rng = random.Random(seed)
     if seed % 2:
         shrink_budgets(monkeypatch, rng)
@@ -221,11 +222,16 @@ async def test_every_client_gets_exactly_its_frames(crowd, seed, monkeypatch):
         for _ in range(rng.choice([0, 1, 1, 3])):
             await asyncio.sleep(0)
     await crowd.finish(clients)
+    assert not caplog.text
 
 
 @pytest.mark.parametrize("asgi", [False, True])
 @pytest.mark.parametrize(("channels", "tags"), [("a", None), ("a", RED), ("ab", None)])
-async def test_streams_with_different_cursors_share_their_work(crowd, channels, tags, asgi):
+async def test_streams_with_different_cursors_share_their_work(
+    crowd, channels, tags, asgi, monkeypatch
+):
+    # Positions are random. With many cuts, the counts are far from their limits on every run.
+    monkeypatch.setattr("tidegate.gateway.subscription.batches._CUT_BYTES", 4000)
     readers, events = 20, 1000
     for number in range(10):
         for channel in channels:
@@ -238,12 +244,84 @@ async def test_streams_with_different_cursors_share_their_work(crowd, channels, 
         await eventually(
             lambda: all(c.read().raw.count(b"event: replay_") == len(channels) for c in clients)
         )
-    assert calls["append_id"] < readers * events / (4 if channels == "a" else 1)
+    if channels == "a":  # cursors of several channels need not meet
+        assert calls["append_id"] < readers * events / (6 if tags else 3)
     assert calls["pull"] < readers * events / 4
     await crowd.finish(clients)
     assert crowd.h.node.counts.deliveries.events == sum(map(crowd.count_events, clients))
 
 
+async def test_a_filter_that_skips_a_whole_batch_does_not_end_the_body(crowd):
+    await crowd.publish("a", 2, red=True)
+    await crowd.publish("a", 20)
+    clients = [await crowd.open({"a": 1}, tags=RED) for _ in range(3)]
+    await crowd.finish(clients)
+    assert not any(b"\r\n0\r\n" in client.raw for client in clients)
+
+
+async def test_streams_at_one_position_keep_their_formats_and_cursors(crowd):
+    await crowd.publish("b", 2)
+    await crowd.publish("a", 2, red=True)
+    for number in range(20):
+        await crowd.publish("a", 1, red=bool(number % 2))
+    clients = [
+        await crowd.open(starts, tags=tags, raw=raw)
+        for starts in ({"a": 1}, {"a": 1, "b": 1}, {"a": 1, "b": 2})
+        for tags in (None, RED)
+        for raw in (False, True)
+    ]
+    await crowd.finish(clients)
+
+
+async def test_a_hole_in_the_history_ends_a_batch(crowd, monkeypatch):
+    await crowd.publish("a", 20)
+    read = crowd.h.broker.history
+
+    async def read_with_a_hole(channel, **options):
+        page = await read(channel, **options)
+        lost = crowd.log["a"][10][0]
+        kept = [event for event in page.publications if event.position != lost]
+        return msgspec.structs.replace(page, publications=kept)
+
+    monkeypatch.setattr(crowd.h.broker, "history", read_with_a_hole)
+    for client in [await crowd.open({"a": 1}) for _ in range(2)]:
+        await client.until(lambda client: "replay_complete" in client.types)
+        assert client.types[1:-1] == ["m"] * 9 + ["state_resync_required"] + ["m"] * 9
+
+
+async def test_a_rewound_history_is_not_served_from_the_cache(crowd):
+    await crowd.publish("a", 3)
+    backup = crowd.h.broker.back_up()
+    await crowd.publish("a", 5)
+    await crowd.finish([await crowd.open({"a": 1}) for _ in range(2)])
+    crowd.h.broker.restore(backup)
+    del crowd.log["a"][3:]
+    await crowd.publish("a", 5, size=30)
+    await eventually(lambda: crowd.h.node.counts.resyncs)
+    await crowd.finish([await crowd.open({"a": 1}) for _ in range(2)])
+
+
+async def test_a_gap_mark_ends_a_batch(crowd):
+    for _ in range(3):
+        await crowd.publish("a", 5)
+        await crowd.mark("a")
+        await crowd.publish("a", 1)
+        await crowd.mark("a")
+    await crowd.finish([await crowd.open({"a": 1}) for _ in range(3)])
+
+
+async def test_an_eviction_names_the_first_event_that_a_blocked_stream_lacks(crowd):
+    await crowd.publish("a", 1000)
+    clients = [await crowd.open({"a": 1 + 7 * n}, buffer=2048) for n in range(10)]
+    await eventually(lambda: crowd.engine.statistics().blocked == len(clients))
+    for client in clients:
+        client.record.evict("node_bytes_overflow")
+        await client.until(lambda client: client.over)
+        dropped, _ = crowd.list_expected(client, "a")[crowd.count_events(client)]
+        assert json.loads(client.events[-1].data)["data"]["firstDroppedId"] == dropped
+
+
+@pytest.mark.slow
 async def test_unused_batches_are_freed(crowd):
     def count_batches():
         return sum(type(each) is EncodedBatch for each in gc.get_objects())
@@ -251,7 +329,11 @@ async def test_unused_batches_are_freed(crowd):
     gc.collect()
     await crowd.publish("a", 200)
     await crowd.finish([await crowd.open({"a": 1}) for _ in range(2)])
-    await eventually(lambda: not count_batches(), 60)
+    for _ in range(WAIT):
+        await asyncio.sleep(1)
+        if not count_batches():
+            break
+    assert not count_batches()
 
 
 async def test_streams_join_a_group_that_is_never_idle(crowd, monkeypatch):
@@ -266,6 +348,11 @@ async def test_streams_join_a_group_that_is_never_idle(crowd, monkeypatch):
             clients.append(await crowd.open({"a": 1 + turn % 7}, buffer=2**20))
             assert crowd.engine.statistics().grouped == len(clients)
         await asyncio.sleep(0)
+        if turn > 25 and turn % 3 == 0:
+            # A member that leaves takes exactly what it lacks of this pass and the next.
+            leaving = clients.pop(turn % len(clients) if turn < 40 else -1)
+            leaving.record.close_gracefully(b"", WAIT)
+            assert crowd.check(leaving)
     await crowd.finish(clients)
 
 

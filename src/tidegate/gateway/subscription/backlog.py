@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from itertools import repeat
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
@@ -20,7 +18,6 @@ if TYPE_CHECKING:
 
 
 _UNCOUNTED: Final = -1
-_location: Final = attrgetter("location")
 
 
 class _Follower(Protocol):
@@ -57,14 +54,36 @@ class ReplayEntry(Entry[C]):
     """A replayed event. It is excluded from latency metrics and never conflated."""
 
 
-def build_dequeued_entries(
-    follower: C, events: Iterable[EventFrame], before: Iterable[ChannelLocation], *, replayed: bool
-) -> list[Entry[C]]:
-    """Return entries for pulled events, given the location before each. Runs no Python loop."""
-    frames = list(events)
-    kind = ReplayEntry if replayed else Entry
-    locations = map(_location, frames)
-    return list(map(kind, repeat(follower), frames, locations, repeat(_UNCOUNTED), before))
+class BatchEntry(Entry[C], kw_only=True):
+    """Several pulled events that are dequeued together. It has no ``frame``, and is never queued.
+
+    Attributes:
+        events: the events after ``before``, including those that the tag filter skips.
+        passes: for each event, whether it passes that filter.
+        count: how many do.
+        is_replay: they belong to the initial replay.
+    """
+
+    events: Sequence[EventFrame]
+    passes: Sequence[bool]
+    count: int
+    is_replay: bool
+
+
+def split_batches(entries: Iterable[Entry[C]]) -> list[Entry[C]]:
+    """Replace each `BatchEntry` with the entries that dequeuing its events singly would give."""
+    split: list[Entry[C]] = []
+    for entry in entries:
+        if not isinstance(entry, BatchEntry):
+            split.append(entry)
+            continue
+        kind = ReplayEntry if entry.is_replay else Entry
+        before = entry.before
+        for event, passes in zip(entry.events, entry.passes, strict=True):
+            if passes:
+                split.append(kind(entry.follower, event, event.location, before=before))
+            before = event.location
+    return split
 
 
 class StreamBacklog(Watermarks, Generic[C]):

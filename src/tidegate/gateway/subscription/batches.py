@@ -27,32 +27,31 @@ if TYPE_CHECKING:
 MAX_EVENTS: Final = 256
 """The most events in a batch, including those that the tag filter skips."""
 
-_CUT_EVERY: Final = 64
-"""One in this many events ends a batch, on average."""
+_CUT_BYTES: Final = 24 * 1024
+"""The average distance between the events that end a batch because of their position."""
 
-_BATCH_BYTES: Final = 16 * 1024
+_BATCH_BYTES: Final = 32 * 1024
 _CACHE_BYTES: Final = 8 * 1024 * 1024
-_KEY_BYTES: Final = 600
-_FRAME_BYTES: Final = 48
-"""Like `_KEY_BYTES`, an estimate of the memory that Python needs beside the text."""
+_OVERHEAD_BYTES: Final = 3000
+"""The most memory that Python needs for a batch and its key, beside their text."""
 
 
 class EncodedBatch(NamedTuple):
     """Consecutive events of one channel, without a gap or a gap mark.
 
     Attributes:
-        frames: the SSE frames of those that pass the tag filter, each with its cursor.
+        data: the SSE frames of those that pass the tag filter, each with its cursor.
         passes: for each event, whether it passes.
+        delivered: how many do.
         last: the last event's position.
         is_cut: it cannot grow. Otherwise it ends only because no later event was at hand.
-        size: the length of all frames.
     """
 
-    frames: list[bytes]
+    data: bytes
     passes: list[bool]
+    delivered: int
     last: str
     is_cut: bool
-    size: int
 
     def is_start_of(self, events: Sequence[EventFrame]) -> bool:
         """Return whether encoding ``events``, which have the same first one, would give this."""
@@ -97,7 +96,7 @@ class BatchCache:
         if batch is None or not batch.is_start_of(events):
             batch = _encode_batch(events, cursor, index, tags, raw=raw)
         tag_bytes = 0 if tags is None else sum(map(len, [*tags, *tags.values()]))
-        cost = _KEY_BYTES + len(text) + tag_bytes + batch.size + _FRAME_BYTES * len(batch.passes)
+        cost = _OVERHEAD_BYTES + len(text) + tag_bytes + len(batch.data)
         self._batches[key] = batch, cost
         self._bytes += cost
         while self._bytes > _CACHE_BYTES:
@@ -134,11 +133,12 @@ def _encode_batch(
         passes.append(tags is None or event.matches(tags))
         if passes[-1]:
             bodies.append(event.raw if raw else event.sse)
-            room -= len(bodies[-1]) + id_bytes
-            if room <= 0 or event.location.check % _CUT_EVERY == 0:
+            size = len(bodies[-1]) + id_bytes
+            room -= size
+            # The checksum of a position is as good as random, and equal for all streams.
+            if room <= 0 or event.location.check % _CUT_BYTES < size:
                 break
     else:
         is_cut = len(events) == MAX_EVENTS
     ids = cursor.encode_each(index, [event.location for event in compress(events, passes)])
-    frames = list(map(append_id, bodies, ids))
-    return EncodedBatch(frames, passes, last, is_cut, sum(map(len, frames)))
+    return EncodedBatch(b"".join(map(append_id, bodies, ids)), passes, len(bodies), last, is_cut)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from tidegate.gateway.brokers.base import PublishResult
-from tidegate.gateway.subscription.backlog import ReplayEntry
+from tidegate.gateway.subscription.backlog import BatchEntry, ReplayEntry
 from tidegate.gateway.wire.frames import EventFrame
 from tidegate.stream.deliveries import Deliveries
 
@@ -105,6 +105,10 @@ class NodeCounts:
                     missed += 1
                 elif oldest is None:
                     oldest = frame
+            elif type(entry) is BatchEntry:  # it follows a single event, which supplies the age
+                events += entry.count
+                if entry.is_replay:
+                    missed += entry.count
         deliveries = self.deliveries
         deliveries.events += events * streams
         published = None if oldest is None else oldest.published_ms

@@ -38,7 +38,7 @@ import msgspec
 
 from tidegate.channel.names import CLIENT_EVICTED, SLOW_CLIENT_WARNING
 from tidegate.errors import BrokerUnavailable, StreamDenied
-from tidegate.gateway.subscription.backlog import Entry, StreamBacklog
+from tidegate.gateway.subscription.backlog import Entry, StreamBacklog, split_batches
 from tidegate.gateway.subscription.follower import ReplayForecast
 from tidegate.gateway.wire.audience import encode_audiences
 from tidegate.gateway.wire.cursor import CursorWriter, encode_cursor
@@ -573,6 +573,7 @@ class BaseSubscription(Generic[_Host]):
 
     def put_back(self, entries: Sequence[Any]) -> None:
         """Requeue the unwritten suffix of the last dequeued batch, in order."""
+        entries = split_batches(entries)
         # The dict keeps each follower's last entry.
         for follower, entry in {unsent.follower: unsent for unsent in entries}.items():
             if follower is not None and follower.location is not None:

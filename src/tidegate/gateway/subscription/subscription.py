@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-from itertools import compress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from tidegate.channel.names import REPLAY_COMPLETE
-from tidegate.gateway.subscription.backlog import Entry, build_dequeued_entries
+from tidegate.gateway.subscription.backlog import BatchEntry, Entry
 from tidegate.gateway.subscription.batches import MAX_EVENTS
 from tidegate.gateway.subscription.delivery import (
     BaseSubscription,
@@ -42,7 +40,6 @@ __all__ = [
 ]
 
 _channel: Final = attrgetter("channel")
-_location: Final = attrgetter("location")
 _REST_BYTES: Final = 2 * 1024 * 1024
 _CHUNK_BYTES: Final = 65536
 _BATCH_FRAMES: Final = 512
@@ -101,12 +98,12 @@ class Subscription(BaseSubscription[SubscriptionHost]):
     ) -> list[tuple[bytes, Entry[ChannelFollower]]]:
         """Dequeue available SSE frames with their entries, until either limit is reached.
 
-        With ``in_batches``, a stream that is behind may exceed the limits by a shared batch.
+        With ``in_batches``, a stream that is behind also returns several frames as one piece with a
+        `BatchEntry`. It may then exceed ``max_bytes`` by one such batch.
         """
         taken: list[tuple[bytes, Entry[ChannelFollower]]] = []
-        size = 0
-        max_frames = sys.maxsize if max_frames is None else max_frames
-        while size < max_bytes and len(taken) < max_frames and (entry := self.take_entry()):
+        size = count = 0
+        while size < max_bytes and count != max_frames and (entry := self.take_entry()):
             frame = entry.frame
             assert frame is not None  # noqa: S101 - guaranteed by `take_entry`
             body = frame.raw if self.raw and type(frame) is EventFrame else frame.sse
@@ -116,40 +113,48 @@ class Subscription(BaseSubscription[SubscriptionHost]):
                 body = append_id(body, cursor)
             taken.append((body, entry))
             size += len(body)
-            if self._pulling and in_batches and type(frame) is EventFrame:
+            count += 1
+            if self._pulling and in_batches and type(frame) is EventFrame and size < max_bytes:
                 assert entry.follower is not None  # noqa: S101 - an event has a channel
-                size += self._take_batch(entry.follower, taken)
+                data, batch = self._take_batch(entry.follower)
+                if batch is not None:
+                    taken.append((data, batch))
+                    # Leave room for a single frame. If the socket blocks within the batch, that
+                    # frame returns to the backlog, and an eviction can name it.
+                    size = min(size + len(data), max_bytes - 1)
         return taken
 
-    def _take_batch(
-        self, follower: ChannelFollower, taken: list[tuple[bytes, Entry[ChannelFollower]]]
-    ) -> int:
-        """Append a channel's next events to ``taken`` from the node's cache. Return their size."""
+    def _take_batch(self, follower: ChannelFollower) -> tuple[bytes, Entry[ChannelFollower] | None]:
+        """Dequeue a channel's next events as one piece from the node's cache, if possible."""
         # Queued frames come first. A group encodes once anyway, and a lone reader shares nothing.
-        if self.backlog.queue or self._sharing or len(follower.channel.followers) < 2:
-            return 0
+        is_leading = self.backlog.max_frames == LEADING_FRAMES
+        if self.backlog.queue or is_leading or len(follower.channel.followers) < 2:
+            return b"", None
         events = follower.list_next(MAX_EVENTS)
         if not events:
-            return 0
+            return b"", None
         batch = self._node.batches.encode(
             events, self._writer(), follower.index, self.tags, raw=self.raw
         )
         events = events[: len(batch.passes)]
-        assert follower.location is not None  # noqa: S101 - joined
-        entries = build_dequeued_entries(
+        location = events[-1].location
+        entry = BatchEntry(
             follower,
-            compress(events, batch.passes),
-            compress([follower.location, *map(_location, events)], batch.passes),
-            replayed=follower.is_replaying,
+            None,
+            location,
+            before=follower.location,
+            events=events,
+            passes=batch.passes,
+            count=batch.delivered,
+            is_replay=follower.is_replaying,
         )
-        taken += zip(batch.frames, entries, strict=True)
-        self._delivered += len(entries)
-        follower.skip(events, len(entries))
+        self._delivered += batch.delivered
+        follower.skip(events, batch.delivered)
         if batch.passes[-1]:
-            self._set_location(follower, events[-1].location)
+            self._set_location(follower, location)
         else:
-            self.move(follower, events[-1].location)
-        return batch.size
+            self.move(follower, location)
+        return batch.data, entry if batch.data else None
 
     @property
     def lagging(self) -> Hashable | None:

@@ -1,0 +1,113 @@
+"""Let the 3,000 readers of a busy channel reconnect together, and report how the node recovers.
+
+The channel has 100 events per second on Redis, and the default history of 1,000. The readers are
+away for three seconds, as an ``EventSource`` is. Each must get every event once and in order.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from typing import TYPE_CHECKING
+
+import httpx
+
+from bench.harness import Benchmark, Options, Report, Table, read_cpu_seconds
+from bench.scenarios.storm import CHANNEL, Storm, judge
+from tests.integration.slow_link import Publisher
+from tests.support.redis_servers import redis_server
+from tests.support.servers import serve_command
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+BATCH = 10
+BATCH_SECONDS = 0.1
+AWAY_SECONDS = 3.0
+TIMEOUT = 60.0
+
+
+class BusyChannel:
+    """Publishes at a steady rate while it serves the current readers."""
+
+    def __init__(self, publisher: Publisher, pid: int) -> None:
+        self.publisher = publisher
+        self.readers: Storm | None = None
+        self._pid = pid
+        self._due = time.monotonic()
+
+    def run_until(self, is_done: Callable[[], bool]) -> float:
+        """Return the seconds until the condition held, or `TIMEOUT`."""
+        began = time.monotonic()
+        while not is_done() and time.monotonic() < began + TIMEOUT:
+            self._due += BATCH_SECONDS
+            self.publisher.send(BATCH * (1 + self._count_missed_batches()))
+            while time.monotonic() < self._due:
+                if self.readers is None:
+                    time.sleep(0.01)
+                else:
+                    self.readers.turn()
+        return time.monotonic() - began
+
+    def _count_missed_batches(self) -> int:
+        """Keep the rate when a busy node responds late."""
+        missed = max(0, math.ceil((time.monotonic() - self._due) / BATCH_SECONDS))
+        self._due += missed * BATCH_SECONDS
+        return missed
+
+    def run_for(self, seconds: float) -> float:
+        """Return the node's CPU use in percent of a core."""
+        before = read_cpu_seconds(self._pid)
+        end = time.monotonic() + seconds
+        took = self.run_until(lambda: time.monotonic() >= end)
+        return 100 * (read_cpu_seconds(self._pid) - before) / took
+
+    def is_current(self) -> bool:
+        """Whether every reader has replayed, and lags by at most half a second."""
+        assert self.readers is not None
+        oldest = self.publisher.last - 0.5 * BATCH / BATCH_SECONDS
+        return all(one.complete and one.last >= oldest for one in self.readers.clients)
+
+
+def _measure(options: Options) -> Report:
+    count = options.size(3000, 100)
+    seconds = options.size(5, 1)
+    command = [sys.executable, "-m", "tests.integration.counted_gateway"]
+    with (
+        redis_server() as redis,
+        serve_command(*command, "--broker", redis.url) as url,
+        httpx.Client(base_url=str(url), trust_env=False, timeout=TIMEOUT) as client,
+    ):
+        publisher = Publisher(client, CHANNEL, pad=20)
+        publisher.send()
+        first = Storm(url.address, {publisher.last: publisher.cursor()}, count)
+        first.start()
+        while not all(one.complete or one.ended for one in first.clients):
+            first.turn()
+        channel = BusyChannel(publisher, url.process.pid)
+        channel.readers = first
+        before = channel.run_for(seconds)
+        second = Storm(url.address, {publisher.last: publisher.cursor()}, count)
+        first.close()
+        channel.readers = None
+        channel.run_for(AWAY_SECONDS)
+        channel.readers = second
+        second.start()
+        recovery = channel.run_until(channel.is_current)
+        after = channel.run_for(seconds)
+        deadline = time.monotonic() + 10
+        while time.monotonic() < deadline and any(c.last < publisher.last for c in second.clients):
+            second.turn()
+        resyncs = sum(client.get("/figures").json()["node"]["resyncs"].values())
+        second.close()
+    columns = ["readers", "CPU before, %", "until all are current, s", "CPU after, %", "resyncs"]
+    report = Report([Table("One reconnect", columns, [[count, before, recovery, after, resyncs]])])
+    report.limit("until all are current", recovery, 20)
+    report.limit("resyncs", resyncs, 0, "frames")
+    if not resyncs:  # a resync is no fault, but it skips events
+        judge(second, publisher, report)
+    return report
+
+
+BENCHMARK = Benchmark("busy_channel", "3,000 readers of a busy channel reconnecting", _measure)
