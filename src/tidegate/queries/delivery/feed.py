@@ -201,6 +201,10 @@ class QueryFeed:
         return self.stream.ended
 
     @property
+    def lagging(self) -> Hashable | None:
+        return self.stream.lagging
+
+    @property
     def evicted(self) -> bool:
         return self.stream.evicted
 
