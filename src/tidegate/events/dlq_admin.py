@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import base64
+from abc import ABC, abstractmethod
 from datetime import datetime  # noqa: TC003 - msgspec reads the annotations
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -15,6 +16,11 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping, Sequence
 
     from tidegate.events.transports.base import Transport
+
+
+_BATCH: Final = 500
+
+_Action = Literal["requeue", "purge"]
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +59,14 @@ class DeadLetterStore(Protocol):
 
     async def purge(self, letter_id: str) -> bool:
         """Delete a letter; return whether it existed."""
+
+
+class ChangesInBatches(ABC):
+    """A `DeadLetterStore` for which many letters at once cost less than each alone."""
+
+    @abstractmethod
+    async def change_many(self, action: _Action, letter_ids: Sequence[str]) -> int:
+        """Requeue or purge letters in the given order, and return how many existed."""
 
 
 class DeadLetterQueue:
@@ -110,11 +124,7 @@ class DeadLetterQueue:
         group: str | None = None,
     ) -> int:
         """Redeliver the matching letters (by default all) to what failed; return their number."""
-        count = 0
-        async for store, letter_id in self._select(ids, event_type, group):
-            if await store.requeue(letter_id):
-                count += 1
-        return count
+        return await _change("requeue", self._select(ids, event_type, group))
 
     async def purge(
         self,
@@ -124,11 +134,7 @@ class DeadLetterQueue:
         group: str | None = None,
     ) -> int:
         """Delete the matching letters (by default all) and return their number."""
-        count = 0
-        async for store, letter_id in self._select(ids, event_type, group):
-            if await store.purge(letter_id):
-                count += 1
-        return count
+        return await _change("purge", self._select(ids, event_type, group))
 
     async def _get(self, letter_id: str) -> tuple[DeadLetter, bytes] | None:
         name, _, local_id = letter_id.partition(":")
@@ -151,6 +157,24 @@ class DeadLetterQueue:
             if _matches(letter, event_type, group):
                 name, _, local_id = letter.id.partition(":")
                 yield self._stores[name], local_id
+
+
+async def _change(action: _Action, letters: AsyncIterator[tuple[DeadLetterStore, str]]) -> int:
+    """Requeue or purge letters, and return how many existed."""
+    count = 0
+    batches: dict[ChangesInBatches, list[str]] = {}
+    async for store, letter_id in letters:
+        if isinstance(store, ChangesInBatches):
+            batches.setdefault(store, []).append(letter_id)
+            if len(batches[store]) == _BATCH:
+                count += await store.change_many(action, batches.pop(store))
+            continue
+        change_one = store.requeue if action == "requeue" else store.purge
+        if await change_one(letter_id):
+            count += 1
+    for batch_store, batch in batches.items():
+        count += await batch_store.change_many(action, batch)
+    return count
 
 
 def _matches(letter: DeadLetter, event_type: str | None, group: str | None) -> bool:

@@ -221,10 +221,18 @@ class History:
             assert self.model.list_waiting() == {}
 
 
-def shrink_budgets(monkeypatch, rng):
+def shrink_budgets(monkeypatch, rng, model):
     monkeypatch.setattr("tidegate.events.outbox.relay.relay._TARGET_INTERVAL", 0.3)
     monkeypatch.setattr(f"{HANDLERS}.worker._WINDOW", rng.choice([4, 16, 128]))
     monkeypatch.setattr(f"{HANDLERS}.worker._WINDOW_BYTES", rng.choice([2000, 1_000_000]))
+    for module in "jobs", "statements":
+        monkeypatch.setattr(f"{HANDLERS}.{module}.HEAD_ROWS", 4)
+    monkeypatch.setattr(f"{HANDLERS}.long_queue._MIN_JOBS", rng.choice([0, 10]))
+    monkeypatch.setattr(f"{HANDLERS}.long_queue._PAGE", rng.choice([3, 20]))
+    monkeypatch.setattr(f"{HANDLERS}.long_queue._MAX_BYTES", rng.choice([2000, 10**6, 10**6]))
+    # A cursor's expiry would hide a missed job. Only a worker that lost its lease may need it.
+    lifetime = 0.3 if model.allows_repeats else HOUR
+    monkeypatch.setattr(f"{HANDLERS}.long_queue._MIN_LIFETIME", lifetime)
 
 
 def list_cases():
@@ -241,7 +249,7 @@ def list_cases():
 async def test_every_job_runs_in_the_order_of_its_key(url, seed, monkeypatch):
     rng = random.Random(seed)
     model = Model(rng, allows_repeats=seed % 4 == 3)
-    shrink_budgets(monkeypatch, rng)
+    shrink_budgets(monkeypatch, rng, model)
     history = History(url, rng, model)
     async with history.operator, AsyncExitStack() as stack:
         stack.push_async_callback(history.stop_workers)

@@ -13,7 +13,7 @@ import msgspec
 import sqlalchemy as sa
 
 from tidegate.backends.sql.database import as_utc
-from tidegate.events.dlq_admin import DeadLetter
+from tidegate.events.dlq_admin import ChangesInBatches, DeadLetter
 from tidegate.events.outbox.handlers.admin import (
     HandlerInfo,
     has_job_status,
@@ -515,7 +515,7 @@ def _count(column: sa.Column[Any]) -> sa.Select[*tuple[Any, ...]]:
     return sa.select(name, groups.c.size, table.c.created_at).join_from(groups, table, head)
 
 
-class OutboxDeadLetters:
+class OutboxDeadLetters(ChangesInBatches):
     """The outbox's dead rows as a `DeadLetterStore`. A letter's id is its row id."""
 
     def __init__(self, admin: OutboxAdmin) -> None:
@@ -545,6 +545,21 @@ class OutboxDeadLetters:
     async def purge(self, letter_id: str) -> bool:
         """Delete a dead row."""
         return bool(await self._admin.purge([_row_id(letter_id)]))
+
+    async def change_many(
+        self, action: Literal["requeue", "purge"], letter_ids: Sequence[str]
+    ) -> int:
+        """Requeue or delete dead rows."""
+        ids = [_row_id(letter_id) for letter_id in letter_ids]
+        if action == "purge":
+            return await self._admin.purge(ids)
+        # One call requeues in the order of the ids, so the caller's order may take several.
+        runs: list[list[int]] = []
+        for row_id in ids:
+            if not runs or row_id < runs[-1][-1]:
+                runs.append([])
+            runs[-1].append(row_id)
+        return sum([await self._admin.requeue(run) for run in runs])
 
 
 def _row_id(text: str) -> int:

@@ -486,5 +486,7 @@ class OutboxTransport(PreparesRelay, Monitored):
             raise
         pause = 10 * (clock() - started)  # counting is not free
         if not (self.standalone or self._status_wanted):
-            pause = max(pause, self._status.backlog / _UNWANTED_COUNT_RATE)
+            status = self._status
+            counted = status.backlog + status.delayed + status.dead + status.unclaimed
+            pause = max(pause, counted / _UNWANTED_COUNT_RATE)
         self._status_at = clock() + min(60, pause)

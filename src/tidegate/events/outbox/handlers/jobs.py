@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any, Literal
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
 import sqlalchemy as sa
 
+from tidegate.events.outbox.handlers.long_queue import LongQueue
 from tidegate.events.outbox.handlers.registry import matching
+from tidegate.events.outbox.handlers.row import Job
 from tidegate.events.outbox.handlers.statements import HEAD_ROWS
 from tidegate.events.outbox.row import escape_error
-from tidegate.events.outbox.writer import EVENT_COLUMNS, build_row
+from tidegate.events.outbox.writer import EVENT_COLUMNS, SLOTS, build_row
 from tidegate.events.sql.database import unit_of_work
 
 if TYPE_CHECKING:
@@ -20,35 +22,13 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.outbox.database import OutboxDatabase
+    from tidegate.events.outbox.handlers.registry import Identity
     from tidegate.events.outbox.handlers.statements import Statements
     from tidegate.events.outbox.sqlalchemy_writer import Writer
     from tidegate.events.sql.tables import Tables
-    from tidegate.events.transports.base import Frame
 
 
-class Job(msgspec.Struct):
-    """An event for one subscription, while a worker holds it.
-
-    Attributes:
-        id: its place in the queue; the same for all subscriptions that get the event.
-        crashes: how many consecutive calls are known to have started and never ended.
-        event: the encoded event, if it is small enough to come with the scan.
-        state: a ``returned`` job stays in the table as it was read.
-        delay: the seconds until a ``failed`` job is due.
-        notice: tells subscribers of ``tidegate-dlq.TYPE`` about a ``dead`` job.
-    """
-
-    id: int
-    slot: int
-    key: bytes | None
-    size: int
-    attempts: int
-    crashes: int
-    event: bytes | None
-    state: Literal["queued", "running", "returned", "done", "failed", "dead"] = "queued"
-    delay: float = 0.0
-    error: str = ""
-    notice: Frame | None = None
+_MAX_DELAY: Final = 100 * 365 * 86400.0  # a `datetime` ends in the year 9999
 
 
 class JobStore:
@@ -60,15 +40,20 @@ class JobStore:
         tables: Tables,
         writer: Writer,
         statements: Statements,
-        handler_id: str,
+        identity: Identity,
     ) -> None:
         self._database = database
         self._tables = tables
         self._writer = writer
-        self._id = handler_id
-        self._job = tables.job
+        self._id = identity.id
         self._statements = statements
+        self._long_queue = LongQueue(statements, identity)
         self._has_backlog = False  # the last scan found too many jobs for `_read_short_queue`
+        self._read_to_end = False  # the last scan found fewer jobs than it asked for
+
+    def rewind(self) -> None:
+        """Forget what was read, because another process may have run some of the jobs."""
+        self._long_queue.rewind()
 
     @unit_of_work
     async def scan(
@@ -76,25 +61,40 @@ class JobStore:
     ) -> tuple[list[Job], float]:
         """Return the oldest runnable jobs outside ``skip`` and ``keys``.
 
-        The second result is the number of seconds until the next retry.
+        The second result is the number of seconds until more jobs may be runnable. More may also
+        follow when the outcome of a retry has been stored.
         """
-        if not self._has_backlog and (queue := await self._read_short_queue()) is not None:
+        queue = None if self._has_backlog else await self._read_short_queue()
+        if queue is not None and not any(job.is_retry for job in queue):
             own = [job for job in queue if job.slot in slots]
             return [job for job in own if job.id not in skip and job.key not in keys], math.inf
-        filters = {"slots": list(slots), "skip": list(skip), "keys": list(keys), "limit": limit}
+        filters: dict[str, Any]
+        filters = {"slots": sorted(slots), "skip": list(skip), "keys": list(keys), "limit": limit}
         async with self._database.read_by_index() as fetch:
             ((due, now),) = await fetch(self._statements.next_retry, owner=self._id)
-            rows = await fetch(self._statements.scan, owner=self._id, now=now, **filters)
-        self._has_backlog = len(skip) + len(rows) >= HEAD_ROWS
-        retry_delay = (due - now).total_seconds() if due else math.inf
-        return [Job(*row) for row in rows], retry_delay
+            delay = (due - now).total_seconds() if due else math.inf
+            jobs = None
+            if queue is None and (due or keys or self._may_pass_others(slots)):
+                jobs = await self._long_queue.read(fetch, now, **filters)
+            if jobs is None:
+                rows = await fetch(self._statements.scan, owner=self._id, now=now, **filters)
+                jobs = [Job(*row) for row in rows]
+            else:
+                delay = min(delay, self._long_queue.seconds_left)
+        self._has_backlog = len(skip) + len(jobs) >= HEAD_ROWS
+        self._read_to_end = len(jobs) < limit
+        return jobs, delay
+
+    def _may_pass_others(self, slots: Collection[int]) -> bool:
+        """Return whether a scan may pass many jobs that wait for another worker."""
+        return len(slots) < SLOTS and (self._read_to_end or self._long_queue.is_in_use)
 
     async def _read_short_queue(self) -> list[Job] | None:
-        """Return all jobs with one round trip, if they are few and none has failed."""
+        """Return all jobs with one round trip, if they are few."""
         rows = await self._database.fetch_on_listener(self._statements.head, owner=self._id)
-        if rows is None or len(rows) == HEAD_ROWS or any(due for *_, due in rows):
+        if rows is None or len(rows) == HEAD_ROWS:
             return None
-        return [Job(*columns) for *columns, _due in rows]
+        return [Job(*row) for row in rows]
 
     async def load(self, jobs: Sequence[Job]) -> dict[int, bytes]:
         """Return the encoded events by id. A job that was deleted since the scan may be missing."""
@@ -107,62 +107,71 @@ class JobStore:
     async def set_crashes(self, job: Job, crashes: int) -> None:
         """Store the count that the next owner finds if this process dies now."""
         async with self._database.begin() as connection:
-            await connection.execute(self._update(job, crashes=crashes))
+            await connection.execute(self._statements.update, self._bind_update(job, crashes))
 
     @unit_of_work
     async def save(self, jobs: Sequence[Job]) -> None:
         """Store the outcomes of jobs in one transaction."""
         if self._database.shared is not None and all(job.state == "done" for job in jobs):
             await self._database.fetch(self._statements.delete, **self._bind(jobs))
-            return
-        async with self._database.begin() as connection:
-            for job in jobs:
-                if job.state == "dead":
-                    await self._dead_letter(connection, job)
-                elif job.state == "returned":
-                    await connection.execute(self._update(job, crashes=job.crashes))
-                elif job.state == "failed":
-                    retry = self._update(
-                        job,
-                        attempts=job.attempts,
-                        crashes=job.crashes,
-                        last_error=escape_error(job.error),
-                        failed_key=job.key,
-                        due_at=self._database.now(job.delay),
-                    )
-                    await connection.execute(retry)
-            if finished := [job for job in jobs if job.state in ("done", "dead")]:
-                await connection.execute(self._statements.delete, self._bind(finished))
+        else:
+            async with self._database.begin() as connection:
+                await self._write(connection, jobs)
+        self._long_queue.settle(jobs)
 
-    async def _dead_letter(self, connection: AsyncConnection, job: Job) -> None:
-        """Copy a job to the outbox as a dead row, and queue its notice if that has a handler."""
-        query = sa.select(*self._job.c[EVENT_COLUMNS]).where(self._match(job))
-        row = (await connection.execute(query.with_for_update())).mappings().first()
-        if row is None:
-            return  # it was deleted, as by an earlier `save`
-        await connection.execute(
-            self._tables.outbox.insert().values(
-                **row,
-                status="dead",
+    async def _write(self, connection: AsyncConnection, jobs: Sequence[Job]) -> None:
+        if dead := [job for job in jobs if job.state == "dead"]:
+            await self._add_dead_letters(connection, dead)
+        if returned := [job for job in jobs if job.state == "returned"]:
+            rows = [self._bind_update(job, job.crashes) for job in returned]
+            await connection.execute(self._statements.update, rows)
+        if failed := [job for job in jobs if job.state == "failed"]:
+            await self._schedule_retries(connection, failed)
+        if finished := [job for job in jobs if job.state in ("done", "dead")]:
+            await connection.execute(self._statements.delete, self._bind(finished))
+
+    async def _schedule_retries(self, connection: AsyncConnection, jobs: Sequence[Job]) -> None:
+        now = (await connection.execute(self._statements.now)).scalar_one()
+        rows = [
+            self._bind_update(
+                job,
+                job.crashes,
                 attempts=job.attempts,
                 last_error=escape_error(job.error),
-                delivered=self._id,
-                created_at=self._database.now(),
+                failed_key=job.key,
+                due_at=now + timedelta(seconds=min(job.delay, _MAX_DELAY)),
             )
-        )
-        if job.notice is not None:
-            handlers = (await connection.execute(sa.select(self._tables.handler))).all()
-            if matching(handlers, row["targets"], job.notice.envelope.type):
-                notice = build_row(job.notice, [row["targets"]])
-                await connection.execute(self._writer.insert, [notice])
+            for job in jobs
+        ]
+        await connection.execute(self._statements.update, rows)
+
+    async def _add_dead_letters(self, connection: AsyncConnection, jobs: Sequence[Job]) -> None:
+        """Copy jobs to the outbox as dead rows, and queue those notices that have a handler."""
+        stored = await connection.execute(self._statements.load_events, self._bind(jobs))
+        events = {job_id: dict(zip(EVENT_COLUMNS, event, strict=True)) for job_id, *event in stored}
+        jobs = [job for job in jobs if job.id in events]  # an earlier `save` may have deleted some
+        if not jobs:
+            return
+        handlers = (await connection.execute(sa.select(self._tables.handler))).all()
+        letters = []
+        notices = []
+        for job in jobs:
+            event = events[job.id]
+            letters.append(
+                {**event, "attempts": job.attempts, "last_error": escape_error(job.error)}
+            )
+            target = event["targets"]
+            if job.notice is not None and matching(handlers, target, job.notice.envelope.type):
+                notices.append(build_row(job.notice, [target]))
+        shared = {"status": "dead", "delivered": self._id, "created_at": self._database.now()}
+        await connection.execute(self._tables.outbox.insert().values(shared), letters)
+        if notices:
+            await connection.execute(self._writer.insert, notices)
 
     def _bind(self, jobs: Sequence[Job]) -> dict[str, Any]:
-        """Return the parameters of the statements ``load`` and ``delete``."""
+        """Return the parameters of the statements ``load``, ``load_events`` and ``delete``."""
         ids = [job.id for job in jobs]
         return {"owner": self._id, "ids": ids, "first": min(ids), "last": max(ids)}
 
-    def _match(self, job: Job) -> sa.ColumnElement[bool]:
-        return (self._job.c.handler == self._id) & (self._job.c.id == job.id)
-
-    def _update(self, job: Job, **values: Any) -> sa.Update:
-        return self._job.update().where(self._match(job)).values(values)
+    def _bind_update(self, job: Job, crashes: int, **columns: Any) -> dict[str, Any]:
+        return {"owner": self._id, "job_id": job.id, "crashes": crashes, **columns}

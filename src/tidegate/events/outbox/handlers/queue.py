@@ -105,7 +105,7 @@ class HandlerQueue:
                 self._ended.add(identity)
                 self.wake()
 
-        store = JobStore(*self._storage, self._registry.statements, identity.id)
+        store = JobStore(*self._storage, self._registry.statements, identity)
         worker = Worker(spec, deliver, store, self._isolation, remove)
         self._workers[identity] = worker
         if spec.is_named:

@@ -66,7 +66,8 @@ class Identity(NamedTuple):
         return "@" + hashlib.sha256(ascii(tuple(self)).encode()).hexdigest()[:16]
 
 
-_LOCK: Final = Identity("")
+LOCK: Final = Identity("")
+"""The row that serves as the lock. Its ``seen_at`` is when jobs were last copied."""
 
 
 class Locked(NamedTuple):
@@ -98,13 +99,13 @@ class Registry:
         self._ttl = ttl
         self.named: set[str] = set()
         self.table_id = ""
-        self._all = sa.select(tables.handler).where(tables.handler.c.id != _LOCK.id)
-        self._insert_lock = self._build_insert(_LOCK.id, _LOCK)
+        self._all = sa.select(tables.handler).where(tables.handler.c.id != LOCK.id)
+        self._insert_lock = self._build_insert(LOCK.id, LOCK)
 
     @cached_property
     def statements(self) -> Statements:
         """The frequent statements. A process that only publishes never builds them."""
-        return Statements(self._database, self._tables, _LOCK.id)
+        return Statements(self._database, self._tables, LOCK.id)
 
     async def lock(self, fetch: Fetch) -> Locked:
         """Take the lock until the transaction ends."""
@@ -112,13 +113,13 @@ class Registry:
             await fetch(self._insert_lock)
         # A statement does not see what commits while it waits for a lock, so this is a second one.
         handlers = self._index_handlers(await fetch(self.statements.handlers))
-        lock_row = handlers.pop(_LOCK.id)
+        lock_row = handlers.pop(LOCK.id)
         return Locked(handlers, lock_row.last_job, lock_row.now)
 
     async def read_handlers(self) -> dict[str, HandlerRow]:
         """Return the subscriptions by id, without taking the lock."""
         handlers = self._index_handlers(await self._read(self.statements.handlers))
-        handlers.pop(_LOCK.id, None)
+        handlers.pop(LOCK.id, None)
         return handlers
 
     async def revisions(self) -> dict[str, str]:
@@ -331,7 +332,7 @@ class Registry:
             )
             async with self._database.begin() as connection:
                 await self._lock(connection)
-                unused = handler.c.id.not_in([_LOCK.id, *await connection.scalars(used)])
+                unused = handler.c.id.not_in([LOCK.id, *await connection.scalars(used)])
                 await connection.execute(handler.delete().where(gone, unused))
 
     @unit_of_work
@@ -339,14 +340,22 @@ class Registry:
         """Delete jobs and return their number."""
         job = self._job
         total = 0
+        # Each chunk starts after this job, instead of passing the jobs that stay again.
+        owner = ""
+        last = 0
         while True:
             async with self._database.connect() as connection:
-                rows = await self._chunk(connection, *conditions)
+                # Two queries, because MySQL would not use the index to compare a pair of columns.
+                rest = job.c.handler == owner, job.c.id > last
+                rows = await self._chunk(connection, *rest, *conditions) if owner else []
+                rows = rows or await self._chunk(connection, job.c.handler > owner, *conditions)
             if not rows:
                 return total
             # Subscriptions share job ids, so each statement deletes the jobs of only one.
-            ids = [row.id for row in rows if row.handler == rows[0].handler]
-            delete = job.delete().where(job.c.handler == rows[0].handler, self._has_id(ids))
+            owner = rows[0].handler
+            ids = [row.id for row in rows if row.handler == owner]
+            last = ids[-1]
+            delete = job.delete().where(job.c.handler == owner, self._has_id(ids))
             async with self._database.begin() as connection:
                 await self._lock(connection)
                 total += (await connection.execute(delete.where(*conditions))).rowcount
@@ -429,6 +438,8 @@ class Registry:
             insert = self._database.insert_new(job).from_select([*names, "handler"], source)
             await connection.execute(insert)
             await self._update(connection, [to.id], revision=uuid4().hex)
+            # The copies may be behind a worker's cursor; see ``long_queue.py``.
+            await self._update(connection, [LOCK.id], seen_at=self._database.now())
         return ids
 
     async def _lock(self, connection: AsyncConnection) -> dict[str, Any]:
@@ -437,8 +448,8 @@ class Registry:
 
     def _index_handlers(self, rows: Sequence[Any]) -> dict[str, HandlerRow]:
         handlers = {handler.id: handler for handler in map(HandlerRow._make, rows)}
-        if _LOCK.id in handlers:
-            self.table_id = handlers[_LOCK.id].created_at.isoformat()
+        if LOCK.id in handlers:
+            self.table_id = handlers[LOCK.id].created_at.isoformat()
         return handlers
 
     async def _read(self, statement: sa.Executable) -> Sequence[Any]:

@@ -52,6 +52,12 @@ class Statements:
         self._job = job = tables.job
         self._is_lock = handler.c.id == lock_id
         self._own = job.c.handler == sa.bindparam("owner")
+        # For queries by `due_at`. SQLite would prefer the primary key, and sort all the jobs.
+        self._own_failed = self._own if self._is_postgres else self._own.is_(sa.true())
+        self._now = sa.bindparam(
+            "now", type_=job.c.due_at.type
+        )  # SQLite's clock moves between rows
+        self._limit = sa.bindparam("limit", type_=sa.Integer)
 
         # The relay adds jobs.
         self.lock = self._build_lock()
@@ -63,14 +69,28 @@ class Statements:
 
         # A worker runs them.
         self.revisions = sa.select(handler.c.id, handler.c.revision)
+        self.now = sa.select(database.now())
         self.head = self._build_head()
         self.next_retry = self._build_next_retry()
         self.scan = self._build_scan()
+        self.update = job.update().where(self._own, job.c.id == sa.bindparam("job_id"))
         # PostgreSQL may apply a list of ids only after reading all jobs in the index range.
         in_range = job.c.id.between(sa.bindparam("first"), sa.bindparam("last"))
         chosen = self._own & in_range & self._is_one_of(job.c.id, "ids")
         self.load = sa.select(job.c.id, job.c.frame).where(chosen)
+        self.load_events = sa.select(*job.c[("id", *EVENT_COLUMNS)]).where(chosen).with_for_update()
         self.delete = job.delete().where(chosen)
+
+        # `LongQueue` passes the jobs that wait.
+        own_ids = sa.select(job.c.id).where(self._own)
+        offset = sa.bindparam("offset", type_=sa.Integer)
+        self.job_at = own_ids.order_by(job.c.id).offset(offset).limit(1)
+        self.marks = self._build_marks(own_ids.order_by(job.c.id.desc()).limit(1))
+        in_page = (job.c.id > sa.bindparam("after")) & (job.c.id <= sa.bindparam("end"))
+        self.types = sa.select(job.c.event_type).where(self._own, in_page).distinct()
+        self.listing = self._build_listing().where(in_page)
+        self.retries = self._build_retries()
+        self.pick = self._build_pick()
 
     def _build_lock(self) -> sa.Executable:
         lock = sa.select(self._handler.c.id).where(self._is_lock).with_for_update()
@@ -106,43 +126,96 @@ class Statements:
         return job.insert().from_select(["handler", "created_at", *names], jobs)
 
     def _select_jobs(self) -> sa.Select[*tuple[Any, ...]]:
-        """Select the first fields of `Job` for one subscription, the oldest job first."""
+        """Select the first fields of `Job`."""
         job = self._job
         size = sa.func.length(job.c.frame)
         event = sa.case((size <= _SMALL_EVENT_BYTES, job.c.frame))
         columns = job.c.id, job.c.slot, job.c.event_key, size, job.c.attempts, job.c.crashes, event
-        return sa.select(*columns).where(self._own).order_by(job.c.id)
+        return sa.select(*columns, job.c.due_at)
 
     def _build_head(self) -> sa.Executable:
-        """Select the first jobs and their retry times. With no filter, no backlog slows it down."""
-        return self._select_jobs().add_columns(self._job.c.due_at).limit(HEAD_ROWS)
+        """Select the first jobs. With no filter, no backlog slows it down."""
+        return self._select_jobs().where(self._own).order_by(self._job.c.id).limit(HEAD_ROWS)
 
     def _build_next_retry(self) -> sa.Executable:
         """Select the time of the next retry, if any, and the current time."""
         due = self._job.c.due_at
         now = self._database.now()
         # For min(), PostgreSQL could read all the subscription's jobs through the primary key.
-        first = sa.select(due).where(self._own, due > now).order_by(due).limit(1)
+        first = sa.select(due).where(self._own_failed, due > now).order_by(due).limit(1)
         return sa.select(first.scalar_subquery(), now)
 
     def _build_scan(self) -> sa.Executable:
-        """Select the jobs in ``slots`` that can run at ``now``, outside ``skip`` and ``keys``."""
+        """Select the oldest jobs that can run at ``now``, or after an earlier job of the result."""
         job = self._job
-        failed = job.alias("failed")
+        is_due = job.c.due_at.is_(None) | (job.c.due_at <= self._now)
+        wanted = self._select_wanted(self._is_blocked(by_due_jobs=False))
+        return wanted.where(self._own, is_due).order_by(job.c.id)
+
+    def _build_retries(self) -> sa.Executable:
+        """Select the failed jobs that have been due the longest, and at most one for each key."""
+        due = self._job.c.due_at
+        wanted = self._select_wanted(self._is_blocked(by_due_jobs=True))
+        return wanted.where(self._own_failed, due <= self._now).order_by(due)
+
+    def _select_wanted(self, is_blocked: sa.ColumnElement[bool]) -> sa.Select[*tuple[Any, ...]]:
+        """Select ``limit`` jobs in ``slots`` that are not blocked, outside ``skip`` and ``keys``."""
+        job = self._job
         key = job.c.event_key
-        now = sa.bindparam("now", type_=job.c.due_at.type)  # SQLite's clock moves between rows
-        # A job that waits for its retry holds back the other jobs of its key. With statistics from
-        # before an outage, a join would compare every job with every failed job. The OR below rules
-        # out a join, and IS TRUE rules out every index except that on `failed_key`.
-        is_waiting = (failed.c.handler == sa.bindparam("owner")) & (failed.c.due_at > now)
-        is_blocked = sa.exists().where(failed.c.failed_key == key, is_waiting.is_(sa.true()))
         return (
             self._select_jobs()
             .where(self._is_one_of(job.c.slot, "slots"), ~self._is_one_of(job.c.id, "skip"))
-            .where(job.c.due_at.is_(None) | (job.c.due_at <= now))
             .where(key.is_(None) | (~self._is_one_of(key, "keys") & ~is_blocked))
-            .limit(sa.bindparam("limit", type_=sa.Integer))
+            .limit(self._limit)
         )
+
+    def _build_listing(self) -> sa.Select[*tuple[Any, ...]]:
+        """Select the arguments of `Cursor.add` for the jobs in ``slots`` that have not failed."""
+        job = self._job
+        return (
+            sa.select(job.c.id, job.c.event_key, self._is_blocked(by_due_jobs=True))
+            .where(self._own, self._is_one_of(job.c.slot, "slots"), job.c.due_at.is_(None))
+            .order_by(job.c.id)
+            .limit(self._limit)
+        )
+
+    def _build_pick(self) -> sa.Executable:
+        """Select those of the jobs ``ids`` that have not failed, and are not blocked."""
+        job = self._job
+        is_free = job.c.event_key.is_(None) | ~self._is_blocked(by_due_jobs=True)
+        jobs = self._select_jobs().where(self._own, job.c.due_at.is_(None), is_free)
+        if not self._is_postgres:
+            return jobs.where(self._is_one_of(job.c.id, "ids"))
+        # They can be far apart, so this leaves no plan that reads the jobs between them.
+        ids = sa.func.unnest(_bind_array("ids", job.c.id)).table_valued("id").render_derived("ids")
+        one = jobs.where(job.c.id == ids.c.id).limit(1).lateral()
+        return sa.select(one).select_from(ids.join(one, sa.true()))
+
+    def _build_marks(self, newest: sa.Select[*tuple[Any, ...]]) -> sa.Executable:
+        """Select the handler table's rows, each with the server and the ``newest`` job's id."""
+        # After a failover, jobs that had ended can be back, and ids can be used again.
+        server: sa.ColumnElement[Any] = sa.null()
+        if self._is_postgres:
+            server = sa.func.pg_postmaster_start_time()
+        elif self._database.dialect == "mysql":
+            server = sa.literal_column("@@server_id")
+        columns = self._handler.c["id", "revision", "last_job", "newest_peer_at", "seen_at"]
+        return sa.select(*columns, server, newest.scalar_subquery())
+
+    def _is_blocked(self, *, by_due_jobs: bool) -> sa.ColumnElement[bool]:
+        """Match the jobs whose key has a failed job that is not due at ``now``.
+
+        With ``by_due_jobs``, an older failed job also counts if it is due.
+        """
+        job = self._job
+        failed = job.alias("failed")
+        blocks = failed.c.due_at > self._now
+        if by_due_jobs:
+            blocks |= failed.c.id < job.c.id
+        blocks &= failed.c.handler == sa.bindparam("owner")
+        # With statistics from before an outage, a join would compare every job with every failed
+        # job. A filter's OR rules out a join, and IS TRUE every index except that on `failed_key`.
+        return sa.exists().where(failed.c.failed_key == job.c.event_key, blocks.is_(sa.true()))
 
     def _is_one_of(self, column: sa.ColumnElement[Any], name: str) -> sa.ColumnElement[bool]:
         if self._is_postgres:

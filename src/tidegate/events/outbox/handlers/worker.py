@@ -33,7 +33,8 @@ from tidegate.events.transports.base import Frame
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-    from tidegate.events.outbox.handlers.jobs import Job, JobStore
+    from tidegate.events.outbox.handlers.jobs import JobStore
+    from tidegate.events.outbox.handlers.row import Job
     from tidegate.events.outbox.relay.claims import Claim
     from tidegate.events.outbox.relay.lease import Lease
     from tidegate.events.transports.base import Deliver, SubscriptionSpec
@@ -115,7 +116,7 @@ class Worker:
         # The table has nothing runnable outside these keys; None if that is unknown.
         self._unread: set[bytes] | None = None
         self._rescans = 0  # counts the calls of `_rescan`, so that a read can notice one
-        self._retry_at = math.inf  # when the next failed job is due
+        self._retry_at = math.inf  # when more jobs may be runnable, as when a retry is due
 
         self.reopen()
 
@@ -221,6 +222,7 @@ class Worker:
             for job in self._held.values():
                 if job.state == "queued":
                     job.state = "returned"
+            self._store.rewind()
             self._rescan()
 
     async def _save(self) -> None:
@@ -232,7 +234,7 @@ class Worker:
         for job in jobs:
             del self._held[job.id]
             self._counted.discard(job.id)
-            if _stays_in_table(job):
+            if _stays_in_table(job) or (job.is_retry and job.key is not None):
                 self._rescan()
 
     def _paused_keys(self) -> set[bytes]:
@@ -243,7 +245,7 @@ class Worker:
         """Add jobs to the window if there is room. Return whether more may be readable now."""
         if monotonic() >= self._retry_at:
             self._retry_at = math.inf
-            self._unread = None  # a failed job has become runnable
+            self._unread = None
         if self.dispatcher.closed or not self._owned.slots or self._revision is None:
             return False
 
