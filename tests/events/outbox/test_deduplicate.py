@@ -11,7 +11,7 @@ import pytest
 
 from tests.cli.commands import COMMAND, environment
 from tests.events.outbox.durable import make_bus, record
-from tests.events.outbox.support import item, sql, sqlite_only, until_status
+from tests.events.outbox.support import item, postgres_only, sql, sqlite_only, until_status
 from tests.events.transports.durable.support import until
 from tidegate import EventBus
 from tidegate.errors import InboxRetentionTooShort, InvalidConfig
@@ -31,6 +31,61 @@ async def test_a_repeated_or_replayed_id_is_skipped_only_on_request(url):
         assert await bus.admin.replay(datetime.now(UTC) - timedelta(hours=1))
         await until_status(bus, backlog=0, dead=0)
     assert (grouped, named, len(plain) > 3) == ([7], [7], True)
+
+
+async def test_a_job_starts_after_its_predecessor_is_recorded_and_is_not_claimed_ahead(url):
+    bus = make_bus(url)
+    seen = []
+
+    @bus.on("item", deduplicate=True, concurrency=3)
+    async def handler():
+        rows = await sql(url, "SELECT status FROM tidegate_inbox ORDER BY status")
+        seen.append([status for (status,) in rows])
+
+    async with bus:
+        await bus.publish_batch(map(item, range(6)), key="k")
+        await until_status(bus, backlog=0)
+    assert seen == [["completed"] * number + ["processing"] for number in range(6)]
+
+
+@postgres_only
+async def test_a_recorded_job_is_deleted_while_the_next_call_lasts(url):
+    bus = make_bus(url)
+    finish = asyncio.Event()
+
+    @bus.on("item", deduplicate=True)
+    async def handler(number):
+        if number == 1:
+            await finish.wait()
+
+    async with bus:
+        await bus.publish_batch(map(item, range(5)))
+        try:
+            await until_status(bus, pending=0, queued=4)
+        finally:
+            finish.set()
+
+
+@postgres_only
+async def test_no_job_behind_a_slow_key_waits_for_a_delayed_delete(url, monkeypatch):
+    monkeypatch.setattr("tidegate.events.outbox.handlers.worker._DELETE_DELAY", 3600)
+    bus = make_bus(url)
+    seen = []
+    finish = asyncio.Event()
+
+    @bus.on("item", deduplicate=True, concurrency=2)
+    async def handler(data):
+        if data == "slow":
+            await finish.wait()
+        seen.append(data)
+
+    async with bus:
+        await bus.publish_batch(map(item, ["slow"] * 140), key="k")
+        await bus.publish_batch(map(item, range(10)))
+        try:
+            await until(lambda: len(seen) == 10, 30)
+        finally:
+            finish.set()
 
 
 @sqlite_only

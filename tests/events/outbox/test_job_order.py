@@ -241,14 +241,14 @@ def list_cases():
     for seed in range(300):
         kind = KINDS[seed % len(KINDS)]
         marks = MARIADB.marks if kind == "mariadb" else ()
-        cases.append(pytest.param(kind, seed, marks=marks if seed < 4 else pytest.mark.long))
+        cases.append(pytest.param(kind, seed, marks=marks if seed < 3 else pytest.mark.long))
     return cases
 
 
 @pytest.mark.parametrize(("database_url", "seed"), list_cases(), indirect=["database_url"])
 async def test_every_job_runs_in_the_order_of_its_key(url, seed, monkeypatch):
     rng = random.Random(seed)
-    model = Model(rng, allows_repeats=seed % 4 == 3)
+    model = Model(rng, allows_repeats=seed % 4 == 1)
     shrink_budgets(monkeypatch, rng, model)
     history = History(url, rng, model)
     async with history.operator, AsyncExitStack() as stack:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from tidegate._internal.clock import monotonic
 from tidegate.errors import InboxInProgress, InboxLockLost
 from tidegate.events.consume.consumer import InboxUnavailable, Message
+from tidegate.events.consume.job_receipt import JobReceipt
 from tidegate.events.dlq import deduplication_id
 from tidegate.events.inbox.store import ABANDONED_AFTER, storable
 from tidegate.events.middleware.base import Middleware
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.events")
 _MAX_CLAIM_AGE: Final = 2.0
 _ERROR_PAUSE: Final = 0.5
+_CLAIM_TURNS: Final = 5
+"""The turns of the event loop for which a job's completion waits for the next job's claim."""
+
 _FIRST_WAIT: Final = 0.005
 _LONGEST_WAIT: Final = 0.5
 
@@ -34,7 +38,7 @@ class LeaseInbox(Middleware):
     """Deduplicates for one group. One task does all writes, so cancelling a handler loses none.
 
     If the transport provides a `Receipt`, queued events are claimed ahead, and only the
-    acknowledgement waits for the completion to be written.
+    acknowledgement waits for the completion to be written. A `JobReceipt` claims nothing ahead.
 
     A lease is taken over before it expires if its renewals have stopped, and the broker has
     reclaimed the message or it has waited for that long too. The broker does not know that a
@@ -58,6 +62,7 @@ class LeaseInbox(Middleware):
         self._completing: dict[str, asyncio.Future[None]] = {}  # handled; kept until written
         self._releasing: set[str] = set()  # the handler failed, or the claim was not used
         self._reclaimed: set[str] = set()  # their owner's lease ends if its renewals have stopped
+        self._expects_claim = False  # a job has completed, and the next one may be about to start
         self._wakeup = asyncio.Event()
         self._closed = False
 
@@ -83,6 +88,7 @@ class LeaseInbox(Middleware):
                     self._releasing.add(event_id)
                     raise
                 self._completing[event_id] = asyncio.get_running_loop().create_future()
+                self._expects_claim = isinstance(receipt, JobReceipt)
             finally:
                 self._running.discard(event_id)
                 self._wakeup.set()
@@ -103,6 +109,7 @@ class LeaseInbox(Middleware):
     async def run(self) -> None:
         """Write claims, completions and releases until `close`."""
         while True:
+            await self._wait_for_claim()
             self._wakeup.clear()
             self._expire_claims()
             if self._wanted or self._completing or self._releasing:
@@ -117,9 +124,20 @@ class LeaseInbox(Middleware):
                     async with asyncio.timeout(_MAX_CLAIM_AGE):
                         await self._wakeup.wait()
 
+    async def _wait_for_claim(self) -> None:
+        """Give the next job the time to ask for its claim, which then shares the commit."""
+        for _ in range(_CLAIM_TURNS):
+            if self._wanted or not self._expects_claim:
+                break
+            await asyncio.sleep(0)
+        self._expects_claim = False
+
     async def _acquire(self, event_id: str, receipt: Receipt | None) -> bool:
         claim, deadline = self._claims.pop(event_id, ("busy", 0.0))
-        if monotonic() >= deadline:  # it was not claimed ahead, or that result is too old to trust
+        is_claimed_ahead = monotonic() < deadline  # an older result cannot be trusted
+        # A stream's consumer in this group may have claimed a job's event ahead. The job still
+        # waits for a write, which stores the completion of its key's previous job.
+        if not is_claimed_ahead or isinstance(receipt, JobReceipt):
             if receipt is not None:
                 self._lookahead.add(receipt.upcoming)
             if _is_reclaimed(receipt):
@@ -179,11 +197,12 @@ class LeaseInbox(Middleware):
     ) -> dict[str, Claim]:
         store = self._store
         owner = (self.group, self.lock)
-        # Several ids share the cost of a transaction. A lone id needs no transaction.
-        is_alone = len(completed) + len(claimed) == 1 and not released and not reclaimed
-        if is_alone and self._database.dialect == "postgresql":
-            (event_id,) = completed or claimed
-            if await store.write_one(*owner, event_id, completed=bool(completed)):
+        # Several ids share the cost of a transaction. One completion and one claim need none.
+        is_small = len(completed) <= 1 and len(claimed) <= 1 and claimed.isdisjoint(completed)
+        if is_small and not (released or reclaimed) and self._database.dialect == "postgresql":
+            written = await store.write_few(*owner, completed, claimed)
+            completed = [event_id for event_id in completed if event_id not in written]
+            if not completed and claimed <= written:
                 return dict.fromkeys(claimed, "acquired")
         async with self._database.begin() as connection:
             if released:

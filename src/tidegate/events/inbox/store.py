@@ -1,4 +1,4 @@
-"""The SQL statements of the inbox. All but `write_one` run in the caller's transaction."""
+"""The SQL statements of the inbox. All but `write_few` run in the caller's transaction."""
 
 from __future__ import annotations
 
@@ -29,14 +29,16 @@ _RENEWALS_PER_LEASE: Final = 4
 ABANDONED_AFTER: Final = 20.0
 
 # This statement is prepared. An UPDATE could keep the plan for an empty table, but an upsert always
-# uses the primary key. With several ids, it could deadlock with a renewal.
-_WRITE_ONE: Final = """
+# uses the primary key. It locks rows in the order of its arrays. With several rows that this owner
+# has leased, it could deadlock with a renewal.
+_WRITE_FEW: Final = """
 INSERT INTO {table} AS inbox (event_id, group_name, status, lock_id, expires_at)
-VALUES ($1, $2, $3, $4, statement_timestamp() + make_interval(secs => $5))
+SELECT id, $1::text, status, $2::text, statement_timestamp() + make_interval(secs => seconds)
+FROM unnest($3::text[], $4::text[], $5::float8[]) AS given (id, status, seconds)
 ON CONFLICT (event_id, group_name) DO UPDATE
 SET status = excluded.status, expires_at = excluded.expires_at
 WHERE inbox.lock_id = excluded.lock_id AND inbox.status = 'processing'
-RETURNING 1
+RETURNING event_id
 """
 
 
@@ -140,27 +142,33 @@ class InboxStore:
         rows = connection.execute(self._read, parameters)
         return set(ids) - {event_id for event_id, _, owner in rows if owner == lock}
 
-    async def write_one(self, group: str, lock: str, event_id: str, *, completed: bool) -> bool:
-        """On PostgreSQL, commit a claim or a completion in one statement.
+    async def write_few(
+        self, group: str, lock: str, completed: Collection[str], claimed: Collection[str]
+    ) -> set[str]:
+        """On PostgreSQL, commit at most one completion and one claim in one statement.
 
-        Return false, with nothing changed, if the event has another owner or is already completed.
+        Return the ids that it wrote. The others have another owner or are already completed.
         """
         table = self.database.engine.dialect.identifier_preparer.format_table(self.table)
-        status = "completed" if completed else "processing"
-        expires_in = 0.0 if completed else self.lease
-        row = (event_id, group, status, lock, expires_in)
+        statement = _WRITE_FEW.format(table=table)
+        rows = [(event_id, "completed", 0.0) for event_id in completed]
+        rows += [(event_id, "processing", self.lease) for event_id in claimed]
+        rows.sort()  # one lock order for all consumers
+        ids = [event_id for event_id, _, _ in rows]
+        statuses = [status for _, status, _ in rows]
+        values = group, lock, ids, statuses, [seconds for _, _, seconds in rows]
         try:
             async with asyncio.timeout(TIMEOUT):
                 session = await Session.borrow(self.database)
                 try:
-                    written = await session.fetch(_WRITE_ONE.format(table=table), row, reuse=True)
+                    written = await session.fetch(statement, values, reuse=True)
                 except BaseException as error:
                     await session.discard(error)
                     raise
                 await session.release()
         except Exception as error:
             raise self.database.translate(error) from error
-        return bool(written)
+        return {event_id for (event_id,) in written}
 
     def complete_locked(
         self, connection: sa.Connection, group: str, lock: str, event_id: str

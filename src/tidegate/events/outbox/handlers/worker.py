@@ -26,6 +26,7 @@ from tidegate.events.codec import decode
 from tidegate.events.consume.attempts import delay_undecodable, judge_failure
 from tidegate.events.consume.dispatch import Dispatcher
 from tidegate.events.consume.handler_health import HandlerHealth
+from tidegate.events.consume.job_receipt import JobReceipt
 from tidegate.events.consume.retry import Retry
 from tidegate.events.dlq import dead_letter, describe_error
 from tidegate.events.transports.base import Frame
@@ -47,6 +48,8 @@ _WINDOW: Final = 128
 _WINDOW_BYTES: Final = 4 * 1024 * 1024
 _MAX_CRASHES: Final = 3
 _PAUSE: Final = 0.5
+_DELETE_DELAY: Final = 0.25
+"""How long a job may stay in the table once the inbox has recorded it, and would skip a repeat."""
 _WARNING_INTERVAL: Final = 30.0
 
 
@@ -104,6 +107,7 @@ class Worker:
         self._held: dict[int, Job] = {}  # by job id, until their outcome is stored
         self._dispatched: dict[int, Job] = {}  # those in the dispatcher, by id() of the frame
         self._finished: list[Job] = []  # those that `_save` has yet to store
+        self._delete_timer: asyncio.TimerHandle | None = None  # from `_note_recorded` to `_save`
 
         # Finding the job that has killed a process.
         self._isolation = isolation
@@ -228,6 +232,9 @@ class Worker:
     async def _save(self) -> None:
         """Store the outcomes of finished jobs, and remove those jobs from the window."""
         jobs = self._finished.copy()  # more can finish during the write
+        if self._delete_timer is not None:
+            self._delete_timer.cancel()
+            self._delete_timer = None
         if changed := [job for job in jobs if self._started(job)]:
             await self._store.save(changed)
         del self._finished[: len(jobs)]
@@ -321,7 +328,7 @@ class Worker:
             job.error = describe_error(error)
             self._finished.append(job)
             return
-        frame = Frame(envelope, bytes(envelope.payload))
+        frame = Frame(envelope, bytes(envelope.payload), receipt=JobReceipt())
         self._dispatched[id(frame)] = job
         self.dispatcher.put(frame)
 
@@ -337,8 +344,29 @@ class Worker:
             for later in self._held.values():
                 if later.key == job.key and later.state == "queued":
                     later.state = "returned"
+        if (recorded := _get_recorded(frame)) is None:
+            self._finished.append(job)
+            self._wakeup.set()
+        else:  # until the inbox has stored the completion, a crash has to find the job
+            recorded.add_done_callback(lambda _: self._note_recorded(job))
+
+    def _note_recorded(self, job: Job) -> None:
+        """Pass a deduplicated job to `_save`. In a backlog, several are deleted together."""
         self._finished.append(job)
-        self._wakeup.set()
+        if not self._can_wait(job):
+            self._wakeup.set()
+        elif self._delete_timer is None:
+            loop = asyncio.get_running_loop()
+            self._delete_timer = loop.call_later(_DELETE_DELAY, self._wakeup.set)
+
+    def _can_wait(self, job: Job) -> bool:
+        """Return whether no other job would start sooner if this one left the window now."""
+        if job.state != "done" or job.is_retry or len(self._finished) >= _WINDOW // 2:
+            return False
+        if self.dispatcher.runnable >= self._spec.concurrency:
+            return True
+        waiting = (other for other in self._held.values() if other.state == "queued")
+        return job.key is not None and any(other.key == job.key for other in waiting)
 
     @contextlib.asynccontextmanager
     async def _turn(self, key: str | None) -> AsyncIterator[None]:
@@ -382,6 +410,8 @@ class Worker:
             try:
                 await self._store.set_crashes(job, job.crashes + 1)
                 await self._attempt(job, frame)
+                if (recorded := _get_recorded(frame)) is not None:
+                    await asyncio.shield(recorded)
                 await self._store.save([job])
             except TidegateError as error:
                 self.health.warn(error)
@@ -469,6 +499,11 @@ class Worker:
         job.error = describe_error(error)
         job.notice = None if letter is None else Frame(letter, frame.body)
         self._spec.gave_up(error, frame)
+
+
+def _get_recorded(frame: Frame) -> asyncio.Future[None] | None:
+    """Return the inbox's write of a call's completion, if the handler deduplicates."""
+    return None if frame.receipt is None else frame.receipt.recorded
 
 
 def _get_sequence(job: Job) -> bytes | int:
