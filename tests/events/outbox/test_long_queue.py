@@ -35,7 +35,10 @@ OLD = Identity("memory", "old", None, "item").id
 NEW = Identity("memory", "new", None, "item").id
 LATER = datetime(2100, 1, 1, tzinfo=UTC)
 BLOCKED = 40
-HAS_ONLY_KEYS = "SELECT count(*) FROM tidegate_outbox_job HAVING count(*) = count(event_key)"
+HAS_ONLY_KEYS = (
+    f"SELECT count(*) FROM tidegate_outbox_job WHERE handler = '{NEW}' "
+    "HAVING count(*) = count(event_key)"
+)
 
 on_postgres = by_default_on("postgresql")
 

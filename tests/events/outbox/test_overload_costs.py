@@ -1,14 +1,20 @@
 """What the outbox's work costs while many other rows wait."""
 
 import asyncio
-import sqlite3
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 
 import pytest
 import sqlalchemy as sa
 
 from tests.events.outbox.durable import make_bus, record
-from tests.events.outbox.support import item, postgres_only, sql, sqlite_only, until_status
+from tests.events.outbox.support import (
+    item,
+    postgres_only,
+    sql,
+    sqlite_only,
+    sync_engine,
+    until_status,
+)
 from tests.events.outbox.test_job_costs import count_rows_read, freeze_statistics, store_jobs
 from tests.events.transports.durable.support import until
 from tidegate.backends.sql.database import Database
@@ -19,6 +25,12 @@ from tidegate.events.sql.tables import Tables
 
 JOBS = 1500
 FAIL = "UPDATE tidegate_outbox_job SET failed_key = event_key, due_at = now() + interval '1h'"
+FILL_SQLITE = """
+WITH RECURSIVE numbers(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM numbers LIMIT 5000)
+INSERT INTO tidegate_outbox_job
+    (handler, due_at, id, slot, event_id, event_type, frame, targets, channels, created_at)
+SELECT ?, ?, id, 0, id, 'item', '', 'memory', '', datetime() FROM numbers
+"""
 
 
 async def register(url):
@@ -69,20 +81,18 @@ async def test_healthy_events_do_not_read_the_waiting_jobs_again(url, cause, mon
 
 
 @sqlite_only
-async def test_sqlite_finds_retries_by_their_due_time(url):
-    database = Database(url)
-    statements = Statements(database, Tables(sa.MetaData()), "lock")
-    values = {"owner": "a", "now": None, "limit": 1, "slots": [1], "skip": [1], "keys": [b"k"]}
-    with closing(sqlite3.connect(database.name)) as connection:
-        for statement in statements.next_retry, statements.retries:
-            compiled = statement.params(values).compile(
-                dialect=sa.create_engine("sqlite://").dialect,
-                compile_kwargs={"render_postcompile": True},
-            )
-            arguments = [None] * len(compiled.positiontup)
-            plan = str(connection.execute(f"EXPLAIN QUERY PLAN {compiled}", arguments).fetchall())
-            assert "tidegate_outbox_job_due_at" in plan
-            assert "autoindex" not in plan
+@pytest.mark.parametrize(
+    ("owner", "due_at"), [("own", None), ("other", "2100-01-01")], ids=["backlog", "others_retries"]
+)
+async def test_sqlite_finds_the_next_retry_without_reading_many_jobs(url, owner, due_at):
+    tables = Tables(sa.MetaData())
+    statement = Statements(Database(url), tables, "lock").next_retry
+    steps = []
+    with sync_engine(url).begin() as connection:
+        connection.exec_driver_sql(FILL_SQLITE, (owner, due_at))
+        connection.connection.set_progress_handler(lambda: steps.append(100), 100)
+        assert connection.scalar(statement, {"owner": "own"}) is None
+    assert sum(steps) < 2000
 
 
 async def test_failures_that_are_stored_together_keep_their_own_delays(url):

@@ -52,6 +52,7 @@ class Statements:
         self._job = job = tables.job
         self._is_lock = handler.c.id == lock_id
         self._own = job.c.handler == sa.bindparam("owner")
+        self._own_ids = sa.select(job.c.id).where(self._own)
         # For queries by `due_at`. SQLite would prefer the primary key, and sort all the jobs.
         self._own_failed = self._own if self._is_postgres else self._own.is_(sa.true())
         self._now = sa.bindparam(
@@ -82,10 +83,9 @@ class Statements:
         self.delete = job.delete().where(chosen)
 
         # `LongQueue` passes the jobs that wait.
-        own_ids = sa.select(job.c.id).where(self._own)
         offset = sa.bindparam("offset", type_=sa.Integer)
-        self.job_at = own_ids.order_by(job.c.id).offset(offset).limit(1)
-        self.marks = self._build_marks(own_ids.order_by(job.c.id.desc()).limit(1))
+        self.job_at = self._own_ids.order_by(job.c.id).offset(offset).limit(1)
+        self.marks = self._build_marks(self._own_ids.order_by(job.c.id.desc()).limit(1))
         in_page = (job.c.id > sa.bindparam("after")) & (job.c.id <= sa.bindparam("end"))
         self.types = sa.select(job.c.event_type).where(self._own, in_page).distinct()
         self.listing = self._build_listing().where(in_page)
@@ -142,8 +142,15 @@ class Statements:
         due = self._job.c.due_at
         now = self._database.now()
         # For min(), PostgreSQL could read all the subscription's jobs through the primary key.
-        first = sa.select(due).where(self._own_failed, due > now).order_by(due).limit(1)
-        return sa.select(first.scalar_subquery(), now)
+        first = sa.select(due).where(due > now).order_by(due).limit(1)
+        by_due_at = first.where(self._own_failed).scalar_subquery()
+        if self._is_postgres:
+            return sa.select(by_due_at, now)
+        # That index has all subscriptions' retries, so a short queue is cheaper to read whole.
+        beyond_head = self._own_ids.order_by(self._job.c.id).offset(HEAD_ROWS).limit(1)
+        is_short = beyond_head.scalar_subquery().is_(None)
+        by_owner = first.where(self._own).scalar_subquery()
+        return sa.select(sa.case((is_short, by_owner), else_=by_due_at), now)
 
     def _build_scan(self) -> sa.Executable:
         """Select the oldest jobs that can run at ``now``, or after an earlier job of the result."""
@@ -159,7 +166,7 @@ class Statements:
         return wanted.where(self._own_failed, due <= self._now).order_by(due)
 
     def _select_wanted(self, is_blocked: sa.ColumnElement[bool]) -> sa.Select[*tuple[Any, ...]]:
-        """Select ``limit`` jobs in ``slots`` that are not blocked, outside ``skip`` and ``keys``."""
+        """Select ``limit`` unblocked jobs in ``slots``, outside ``skip`` and ``keys``."""
         job = self._job
         key = job.c.event_key
         return (
