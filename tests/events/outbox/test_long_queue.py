@@ -10,14 +10,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.events.outbox.durable import make_bus, record
-from tests.events.outbox.support import (
-    by_default_on,
-    item,
-    postgres_only,
-    sql,
-    sync_engine,
-    until_status,
-)
+from tests.events.outbox.support import item, postgres_only, sql, sync_engine, until_status
 from tests.events.transports.durable.support import until
 from tidegate.events import Retry
 from tidegate.events.outbox.handlers.cursor import Cursor
@@ -40,7 +33,9 @@ HAS_ONLY_KEYS = (
     "HAVING count(*) = count(event_key)"
 )
 
-on_postgres = by_default_on("postgresql")
+# The random histories of ``test_job_order.py`` run these statements on the other databases.
+OTHERS = [pytest.param(kind, marks=pytest.mark.long) for kind in ("sqlite", "mariadb", "mysql")]
+on_postgres = pytest.mark.parametrize("database_url", ["postgresql", *OTHERS], indirect=True)
 
 
 @pytest.fixture(autouse=True)

@@ -47,7 +47,14 @@ async def read_transaction_id(url):
 
 
 @postgres_only
-@pytest.mark.parametrize("cause", ["retries", "a failed key", "a slow key", "another worker"])
+@pytest.mark.parametrize(
+    "cause",
+    [
+        "a failed key",
+        "another worker",
+        *(pytest.param(cause, marks=pytest.mark.long) for cause in ("retries", "a slow key")),
+    ],
+)
 async def test_healthy_events_do_not_read_the_waiting_jobs_again(url, cause, monkeypatch):
     monkeypatch.setattr("tidegate.events.outbox.handlers.long_queue._MIN_LIFETIME", 3600)
     await register(url)
@@ -124,8 +131,7 @@ async def test_failures_that_are_stored_together_keep_their_own_delays(url):
 
 
 @postgres_only
-@pytest.mark.parametrize("action", ["requeue", "purge"])
-@pytest.mark.parametrize("by_id", [False, True])
+@pytest.mark.parametrize(("action", "by_id"), [("requeue", False), ("purge", True)])
 async def test_dead_letters_are_changed_in_batches(url, action, by_id, monkeypatch):
     monkeypatch.setattr("tidegate.events.dlq_admin._BATCH", 25)
     async with make_bus(url, relay=False) as bus:

@@ -11,7 +11,7 @@ If the handler raises, the policy in `retry` gives the delay. The transport deci
 
 - Memory: `Dispatcher._settle` in `dispatch`.
 - Redis Streams and JetStream: `Consumer._attempt` in `consumer`, which also acknowledges.
-- Behind the outbox: `events.outbox.handlers.worker`.
+- Behind the outbox: `events.outbox.handlers.worker`, which gives the inbox a `job_receipt`.
 
 The last two let `attempts` choose between a retry and a dead letter. `reporting` logs the retries,
 and passes an event that will not be handled to the error sink. `handler_health` says why a

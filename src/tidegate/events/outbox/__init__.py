@@ -8,6 +8,7 @@
 3. ``relay/`` sends the row to each target, and records the progress that ``row.py`` describes. On
    SQLite, events for the default broker take the way of ``log.py`` instead.
 4. For in-process handlers, ``handlers/`` stores a job per subscription, and runs and retries it.
+   ``long_queue.py`` there says how a worker passes waiting jobs, and why that keeps their order.
 
 ``admin.py`` inspects and repairs an outbox. ``replay.py`` queues delivered events again, in the
 order of ``replay_plan.py``.
