@@ -397,3 +397,26 @@ async def test_no_stream_waits_for_the_crowd_of_another(crowd, other, monkeypatc
     # The crowd finishes one by one, so that each can stop costing more than a group's member.
     await turns_until(lambda: crowd.count_events(readers[10]) > 0)
     assert [crowd.count_events(reader) for reader in readers[:10]] == [200] * 10
+
+
+@pytest.mark.parametrize("asgi", [False, True])
+async def test_waiting_for_a_group_without_frames_costs_no_work(crowd, asgi):
+    await crowd.publish("a", 1)
+    clients = [await crowd.open({"a": 1}, tags=RED, asgi=asgi) for _ in range(2)]
+    await crowd.finish(clients)
+    # The group has skipped this event, and admits nobody until it has sent its new cursor.
+    await crowd.publish("a", 1)
+    clients.append(await crowd.open({"a": 2}, tags=RED, asgi=asgi))
+    await crowd.finish(clients)
+    with count_calls() as calls:
+        for _ in range(200):
+            await asyncio.sleep(0)
+    assert calls["work"] < 20
+    await eventually(lambda: all(map(crowd.check, clients)) and is_one_group(clients), WAIT)
+    await crowd.publish("a", 1, red=True)
+    await crowd.finish(clients)
+
+
+def is_one_group(clients):
+    members = [each.feed if isinstance(each, AsgiClient) else each.record for each in clients]
+    return all(member.group is members[0].group is not None for member in members)

@@ -360,7 +360,6 @@ class Engine:
         feed = connection.feed
         assert feed is not None  # noqa: S101 - checked by share()
         if not group.feed.idle:
-            self.enqueue(group)  # an emptied feed would not wake it
             # A failure loses the members' frames, and none of this stream's.
             with _disconnect_on_error(group):
                 group.read_ahead()

@@ -250,6 +250,13 @@ class Group(Generic[M]):
 
     def read_ahead(self) -> None:
         """Take the feed's queued frames for the next pass, so that a stream can join now."""
+        self._fill_ahead()
+        # An emptied feed would not wake the group. Without frames it needs no turn: it would only
+        # admit its candidates, which would wake it again, for as long as the feed is not idle.
+        if self._ahead:
+            self.engine.enqueue(self)
+
+    def _fill_ahead(self) -> None:
         # A feed that catches up from history keeps its events: a fork would count them as queued.
         if self._ahead_bytes < _AHEAD_BYTES and find_lagging(self.feed) is None:
             pieces = self.feed.frames()
@@ -348,7 +355,7 @@ class Group(Generic[M]):
                 # Encoding a megabyte can use up the slice.
                 return False
         while self._slice(until):
-            if self._ended or not self._legs:
+            if self.over or not self._legs:
                 self.engine.writes += self._at
                 self._data = b""
                 self._pieces = []
@@ -372,7 +379,7 @@ class Group(Generic[M]):
 
     def _begin(self) -> bool:
         if self._ahead:
-            self.read_ahead()
+            self._fill_ahead()
         pieces = self._ahead or self.feed.frames()
         if not pieces:
             if self.feed.done:
