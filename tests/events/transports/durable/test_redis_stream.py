@@ -33,6 +33,23 @@ def let_peer_die(redis, *ids):
     redis.server.command("XCLAIM", STREAM, "g", "peer", 0, *ids, "IDLE", 100_000, "JUSTID")
 
 
+async def test_an_event_behind_an_oversized_one_is_told_the_cause(redis):
+    redis.server.command("CONFIG", "SET", "proto-max-bulk-len", "1mb")
+    large, small = item("x" * (2**20 - 2)), item(1)
+    async with make_bus(redis) as bus:
+        with pytest.raises(EventBusError) as keyed:
+            await bus.publish_batch([small, large, small], key="k")
+        with pytest.raises(EventBusError) as unkeyed:
+            await bus.publish_batch([large, small])
+    before, oversized, behind = (results[0].error for results in keyed.value.results)
+    assert before is None
+    assert "proto-max-bulk-len" in str(oversized)
+    assert "an earlier event with the same key" in str(behind)
+    assert "bytes" not in str(behind)
+    assert unkeyed.value.results[1][0].accepted
+    assert redis.server.command("XLEN", STREAM) == 2
+
+
 async def test_dead_consumer_blocks_only_its_keys_until_reclaimed(redis):
     seen = []
 
