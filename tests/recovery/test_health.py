@@ -16,7 +16,7 @@ from tests.recovery.configuration import configure
 from tests.support.redis_servers import HOST, free_port, redis_server
 from tests.support.servers import eventually, wait_until
 from tests.web.support import TOKEN, api_client, make_token, serve_secured
-from tidegate import EventBus
+from tidegate import EventBus, Gateway
 from tidegate._internal.health import Health
 from tidegate.cli.app import run
 from tidegate.events import RawEvent
@@ -24,8 +24,10 @@ from tidegate.events.sql import upgrade
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports import RedisStreamTransport
 from tidegate.metrics import METRICS, Metrics
+from tidegate.server.health_report import build_health_report, list_faults
 
 RULES = Path(__file__).parents[2] / "examples/deploy/alerts.yml"
+STALL = "Too many events are waiting for retries."
 
 
 async def test_doctor_reports_old_tables_and_a_missing_relay_to_admins(tmp_path, redis_url, capfd):
@@ -83,6 +85,21 @@ async def test_a_stuck_handler_is_named_until_it_returns(redis_url, monkeypatch)
         await eventually(lambda: any("invoice" in f.part and f.cause == "stuck" for f in faults()))
         released.set()
         await eventually(lambda: not faults())
+
+
+async def test_a_stalled_handler_is_in_the_health_report_but_fails_no_readiness_check():
+    async with Gateway(drain_seconds=0) as gateway:
+        gateway.node.health.sources.append(lambda: {"handler charge": STALL})
+        assert gateway.node.health.faults() == []
+        expected = [{"node": gateway.node.name, "part": "handler charge", "reason": STALL}]
+        assert list_faults(gateway) == expected
+        assert (await build_health_report(gateway, None))["faults"] == expected
+
+
+@pytest.mark.parametrize("problems", [(STALL, None, "timed out"), ("timed out", STALL, None)])
+def test_a_stall_hides_no_error_of_a_handler_with_several_subscriptions(problems):
+    health = Health(*({"handler charge": problem}.copy for problem in problems))
+    assert [fault.cause for fault in health.faults()] == ["timed out"]
 
 
 def test_metrics_quote_no_address_and_reasons_no_password():

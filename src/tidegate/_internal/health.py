@@ -49,11 +49,6 @@ class Fault(msgspec.Struct, frozen=True):
     reason: str
     cause: str
 
-    @property
-    def affects_readiness(self) -> bool:
-        """False if a new process would inherit the fault, which would block the deploy of a fix."""
-        return self.cause != WAITING_FOR_RETRIES
-
 
 class Monitored(ABC):
     """A transport that reports the state of its parts."""
@@ -86,13 +81,19 @@ class Health:
     def __init__(self, *sources: Callable[[], Problems]) -> None:
         self.sources = list(sources)
 
-    def faults(self) -> list[Fault]:
-        """List the failing parts."""
-        return [
+    def faults(self, *, include_stalled: bool = False) -> list[Fault]:
+        """List the failing parts. A readiness check may require that there are none.
+
+        Args:
+            include_stalled: also list the handlers that are waiting for retries. A new process
+                inherits that state, so a readiness check that counts it blocks the deploy of a fix.
+        """
+        faults = [
             Fault(part, _CREDENTIALS.sub("***", problem)[:_MAX_REASON], _find_cause(problem))
             for part, problem in self.find_problems().items()
             if problem is not None
         ]
+        return [fault for fault in faults if include_stalled or fault.cause != WAITING_FOR_RETRIES]
 
     def readings(self) -> dict[str, dict[tuple[str, ...], int]]:
         """Return the metrics; see `tidegate.metrics.Readings`."""
@@ -107,7 +108,10 @@ class Health:
         found: dict[str, str | None] = {}
         for source in self.sources.copy():
             for part, problem in source().items():
-                found[part] = found.get(part) or problem
+                known = found.get(part)
+                # A stalled handler must not hide an error, which `faults` has to list.
+                is_minor = not known or WAITING_FOR_RETRIES in known
+                found[part] = (problem or known) if is_minor else known
         return found
 
 

@@ -51,11 +51,11 @@ def serve_probes(
             if path in ("/", "/metrics"):
                 super().do_GET()
                 return
-            found = health.faults()
+            found = health.faults(include_stalled=True)
             faults = [{"part": fault.part, "reason": fault.cause} for fault in found]
             statuses = {
                 "/healthz": 503 if lag() > _DEAD_SECONDS else 200,
-                "/readyz": 503 if any(fault.affects_readiness for fault in found) else 200,
+                "/readyz": 503 if health.faults() else 200,
                 "/v1/health": 200,
             }
             self.send_response(statuses.get(path, 404))

@@ -29,9 +29,11 @@ _START_RELAY: Final = (
 def list_faults(gateway: Gateway, nodes: Sequence[NodeStats] = ()) -> list[dict[str, str]]:
     """List the faults of the given nodes, or else of this one."""
     found = [(node.name, node.faults) for node in nodes]
+    if not found:
+        found = [(gateway.node.name, tuple(gateway.node.health.faults(include_stalled=True)))]
     return [
         {"node": name, "part": fault.part, "reason": fault.reason}
-        for name, faults in found or [(gateway.node.name, tuple(gateway.node.health.faults()))]
+        for name, faults in found
         for fault in faults
     ]
 

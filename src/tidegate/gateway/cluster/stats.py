@@ -55,7 +55,7 @@ def read_stats(
         clock=monotonic(),
         draining=draining,
         healthy=node.healthy,
-        faults=tuple(node.health.faults()),
+        faults=tuple(node.health.faults(include_stalled=True)),
         streams=streams,
         channels=len(channels),
         totals={

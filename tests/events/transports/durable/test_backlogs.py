@@ -31,7 +31,7 @@ class Worker:
         self.seen.append(data)
 
     def list_causes(self):
-        return [fault.cause for fault in self.bus.inspector.health.faults()]
+        return [fault.cause for fault in self.bus.inspector.health.faults(include_stalled=True)]
 
 
 @pytest.fixture
@@ -72,6 +72,7 @@ async def test_a_stall_is_reported_until_it_ends(backend, caplog, data, count, k
         await bus.publish_batch([item(data)] * count, key=key)
         await until(lambda: worker.list_causes() == ["waiting for retries"])
         assert STALL_WARNING in caplog.text
+        assert bus.inspector.health.faults() == []  # applications decide their readiness by it
         worker.recovered.set()
         await until(lambda: len(worker.seen) == count and not worker.list_causes())
 
