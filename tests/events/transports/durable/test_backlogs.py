@@ -40,6 +40,13 @@ def _small_buffer(monkeypatch):
     monkeypatch.setattr("tidegate.events.consume.consumer._MAX_BYTES", 100_000)
 
 
+@pytest.fixture
+def _quick_reports(monkeypatch):
+    monkeypatch.setattr("tidegate.events.consume.consumer._STALL_CHECK_INTERVAL", 0.01)
+    monkeypatch.setattr("tidegate.events.consume.handler_health._STALL_SECONDS", 0.05)
+    monkeypatch.setattr("tidegate.events.transports.redis_stream.reader._MAX_HEARTBEAT", 0.1)
+
+
 async def until_pending(bus, count):
     async def has_enough():
         return sum(group["pending"] for group in await groups(bus)) >= count
@@ -47,27 +54,27 @@ async def until_pending(bus, count):
     await until(has_enough)
 
 
-@pytest.mark.usefixtures("_small_buffer")
+@pytest.mark.usefixtures("_small_buffer", "_quick_reports")
 async def test_a_slow_key_that_fills_the_buffer_is_no_stall(backend, caplog):
     worker = Worker(backend)
     async with worker.bus as bus:
         await bus.publish(item("bad"), key="other")
         await bus.publish_batch([item("slow")] * 60, key="k")
         await until_pending(bus, 44)
-        await asyncio.sleep(2.5)
+        await asyncio.sleep(0.8)
         assert worker.list_causes() == []
         worker.recovered.set()
     assert STALL_WARNING not in caplog.text
 
 
-@pytest.mark.usefixtures("_small_buffer")
+@pytest.mark.usefixtures("_small_buffer", "_quick_reports")
 @pytest.mark.parametrize(
     ("data", "count", "key"),
     [("bad", 60, None), ("bad", 60, "k"), ("bad" * 10_000, 20, None)],
     ids=["retries", "one key", "bytes"],
 )
 async def test_a_stall_is_reported_until_it_ends(backend, caplog, data, count, key):
-    worker = Worker(backend, delay=0.5)
+    worker = Worker(backend, delay=0.2)
     async with worker.bus as bus:
         await bus.publish_batch([item(data)] * count, key=key)
         await until(lambda: worker.list_causes() == ["waiting for retries"])
@@ -77,7 +84,7 @@ async def test_a_stall_is_reported_until_it_ends(backend, caplog, data, count, k
         await until(lambda: len(worker.seen) == count and not worker.list_causes())
 
 
-@pytest.mark.usefixtures("_small_buffer")
+@pytest.mark.usefixtures("_small_buffer", "_quick_reports")
 async def test_a_stall_is_reported_if_the_failing_key_is_spread_over_workers(backend, monkeypatch):
     monkeypatch.setattr("tidegate.events.transports.jetstream.subscription._MAX_PENDING", 40)
     first, second = Worker(backend), Worker(backend)

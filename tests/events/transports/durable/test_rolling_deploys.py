@@ -9,6 +9,7 @@ from tests.events.transports.durable.support import drained, item, make_bus, rec
 from tidegate.backends.nats.connection import Connection, NatsUrl, Outgoing
 
 STREAM = "tidegate:events:item"
+ACK_WAIT = "tidegate.events.transports.jetstream.ack_wait"
 
 
 def read_consumer(nats):
@@ -19,6 +20,15 @@ def read_ack_wait(nats):
     return read_consumer(nats)["config"]["ack_wait"] / 1e9
 
 
+# On Redis, the next two tests cover the same guards in less time.
+@pytest.mark.parametrize(
+    "backend",
+    [
+        pytest.param("redis", marks=pytest.mark.long),
+        pytest.param("nats", marks=pytest.mark.backends),
+    ],
+    indirect=True,
+)
 async def test_running_calls_stay_with_their_worker(backend):
     old = make_bus(backend, claim_idle=600)
     new = make_bus(backend, claim_idle=4, claim_interval=0.1, handler_timeout=0.1)
@@ -83,7 +93,8 @@ async def test_a_short_retention_keeps_the_group_of_a_live_worker(redis, caplog)
 
 
 @pytest.mark.backends
-async def test_a_lone_worker_applies_its_claim_idle_at_the_start(nats):
+async def test_a_lone_worker_applies_its_claim_idle_at_the_start(nats, monkeypatch):
+    monkeypatch.setattr(f"{ACK_WAIT}._PROBE_TIMEOUT", 30)  # a late response counts as a worker
     for seconds in 60, 5, 30:
         bus = make_bus(nats, claim_idle=seconds)
         record(bus)
@@ -92,7 +103,8 @@ async def test_a_lone_worker_applies_its_claim_idle_at_the_start(nats):
 
 
 @pytest.mark.backends
-async def test_a_shorter_claim_idle_waits_for_workers_that_cannot_follow_it(nats):
+async def test_a_shorter_claim_idle_waits_for_workers_that_cannot_follow_it(nats, monkeypatch):
+    monkeypatch.setattr(f"{ACK_WAIT}._NOTICE_SECONDS", 1)
     first, second = make_bus(nats, claim_idle=60), make_bus(nats, claim_idle=5)
     record(first)
     record(second)
