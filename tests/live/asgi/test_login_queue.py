@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import litestar
 import pytest
 import sqlalchemy as sa
+from anyio import from_thread
 from fastapi import APIRouter, FastAPI
 from starlette.applications import Starlette
 from starlette.middleware.base import BaseHTTPMiddleware
@@ -17,7 +18,7 @@ from tests.support.servers import eventually
 from tidegate import Live
 from tidegate.live.asgi import login_queue
 
-TURNS = {"fastapi": 16, "router": 16, "starlette": 16, "litestar": 4}
+TURNS = {"fastapi": 16, "router": 16, "starlette": 40, "litestar": 4}
 in_each_framework = pytest.mark.parametrize("framework", TURNS)
 
 
@@ -33,8 +34,11 @@ async def fill_turns(framework, tmp_path):
         site.logins.append(await request.body())
         await site.database.wait()
 
-    async def in_starlette(request: Request):
+    async def in_fastapi(request: Request):
         await log_in(request)
+
+    def in_starlette(request):
+        from_thread.run(log_in, request)
 
     async def in_litestar(request: litestar.Request) -> None:
         await log_in(request)
@@ -47,12 +51,12 @@ async def fill_turns(framework, tmp_path):
         live.channels(app, "/live")(in_litestar)
     elif framework == "router":
         app, router = FastAPI(), APIRouter()
-        live.channels(router, "/live")(in_starlette)
+        live.channels(router, "/live")(in_fastapi)
         app.include_router(router)
         app.add_middleware(BaseHTTPMiddleware, dispatch=call_next)
     else:
         app = FastAPI() if framework == "fastapi" else Starlette()
-        live.channels(app, "/live")(in_starlette)
+        live.channels(app, "/live")(in_fastapi if framework == "fastapi" else in_starlette)
 
     def open_tab(*arguments, kind=Tab):
         tabs.append(kind(app, "/live", *arguments))
@@ -120,3 +124,21 @@ async def test_a_long_wait_for_a_login_is_refused(tmp_path, monkeypatch):
         await tab.task
     assert b"rate_limited" in tab.body
     assert not site.logins
+
+
+async def test_async_logins_do_not_wait_for_each_other_under_starlette(tmp_path):
+    app, service, logins = Starlette(), asyncio.Event(), []
+    live = Live(sa.create_engine(f"sqlite:///{tmp_path}/app.db"), broker="memory:")
+
+    @live.channels(app, "/live")
+    async def log_in(request):
+        logins.append(request)
+        await service.wait()
+
+    tabs = [Tab(app, "/live") for _ in range(100)]
+    try:
+        await eventually(lambda: len(logins) == 100)
+    finally:
+        service.set()
+        await asyncio.gather(*(tab.task for tab in tabs))
+    assert {tab.status for tab in tabs} == {403}

@@ -28,7 +28,8 @@ _MAX_MESSAGES: Final = 4
 """A GET has one message before its disconnect, but middleware may repeat that message forever."""
 
 _SCOPE_KEY: Final = "tidegate.read_ahead"
-_logins: Final[RunVar[asyncio.Semaphore]] = RunVar("tidegate logins")
+_logins: Final[RunVar[dict[int, asyncio.Semaphore]]] = RunVar("tidegate logins")
+"""The turns by their number, because one event loop can serve several frameworks."""
 
 
 class ReadAhead:
@@ -94,9 +95,10 @@ async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Resp
 
     Call it inside the request's `ReadAhead`.
     """
-    if (logins := _logins.get(None)) is None:
-        logins = asyncio.Semaphore(limit)
-        _logins.set(logins)
+    if (by_limit := _logins.get(None)) is None:
+        by_limit = {}
+        _logins.set(by_limit)
+    logins = by_limit.setdefault(limit, asyncio.Semaphore(limit))
     if not await _acquire(logins, scope.pop(_SCOPE_KEY, None)):
         return refuse(scope, "rate_limited", "too many streams are opening; retry later")
     turn.callback(logins.release)

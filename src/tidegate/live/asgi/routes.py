@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from itertools import combinations, product
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
+from anyio.to_thread import current_default_thread_limiter
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request  # noqa: TC002 - FastAPI evaluates the annotations
 from starlette.responses import Response
@@ -100,12 +102,23 @@ def add_routes(
     else:
 
         async def stream(request: Request) -> Response:
-            chosen = await run_in_threadpool(choose, request)
-            if inspect.isawaitable(chosen):
-                chosen = await chosen
-            return await respond(request, await read_choice(chosen))
+            note_route(request.scope)
+            # Here a login queues only for its thread, and an async function then needs no turn.
+            threads = current_default_thread_limiter().total_tokens
+            try:
+                with ExitStack() as turn:
+                    limit = int(min(threads, sys.maxsize))  # the pool may be unlimited
+                    if refusal := await wait_for_login_turn(request.scope, turn, limit):
+                        return refusal
+                    chosen = await run_in_threadpool(choose, request)
+                if inspect.isawaitable(chosen):
+                    chosen = await chosen
+                chosen = await read_choice(chosen)
+            except UnbindableArgument as error:
+                return deny(request.scope, 400, "bad_request", str(error))
+            return await respond(request, chosen)
 
-        app = _StarletteStream(request_response(partial(_limit_logins, stream, note_route)))
+        app = _StarletteStream(request_response(stream))
         router.add_route(path, app, methods=["GET"], name="stream")
         for script, serve, name in scripts:
             endpoint = partial(serve_script, serve)
