@@ -5,14 +5,18 @@ from collections import Counter
 
 import pytest
 
-from tests.runs.support import Save, node, read, script
+from tests.runs.support import Save, first_event, node, read, script
+from tests.support.nats_servers import nats_server
 from tests.support.postgres_servers import postgres_broker
 from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.memory import MemoryBroker
+from tidegate.gateway.brokers.nats.broker import NatsBroker
 from tidegate.gateway.brokers.postgres.pool import Pool
+from tidegate.gateway.node import joins
+from tidegate.gateway.node.node import Node
 from tidegate.gateway.publish.publishing import DeliveryBudget
-from tidegate.runs import producer
+from tidegate.runs import backpressure, producer, reader
 
 
 class Gated(MemoryBroker):
@@ -61,6 +65,23 @@ async def test_runs_share_a_bounded_queue(size, tokens, limit):
         store.writes.set()
         assert {await run.wait() for run in started} == {"finished"}
     assert queued < limit
+
+
+@pytest.mark.slow
+async def test_overloaded_runs_still_write_batches_on_nats(monkeypatch):
+    monkeypatch.setattr(backpressure, "_NODE_RECORDS", 1)
+    sizes = []
+
+    class Counting(NatsBroker):
+        async def publish(self, batch):
+            sizes.append(sum(request.type == "message" for request in batch))
+            return await super().publish(batch)
+
+    with nats_server() as server:
+        async with node(Counting(server.url), producer_timeout=500) as runs:
+            run = await runs.start("k", script(*"a" * 24), user=1)
+            assert await read(run) == (["a"] * 24, None)
+    assert [size for size in sizes if size] == [8, 8, 8]
 
 
 @pytest.mark.long
@@ -138,9 +159,10 @@ async def test_the_deadlines_end_a_run_that_cannot_be_verified(options, code):
         assert (save.saved, await read(run)) == ([("failed", ["a"])], (["a"], code))
 
 
-@pytest.mark.parametrize("fails", [False, True])
-async def test_a_slow_page_is_awaited_while_other_runs_get_theirs(fails, monkeypatch):
+@pytest.mark.parametrize("page", ["is late", "fails", "hangs"])
+async def test_a_slow_page_is_awaited_while_other_runs_get_theirs(page, monkeypatch):
     monkeypatch.setattr(producer, "_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(producer, "_BUSY_SECONDS", 0.1 if page == "hangs" else 600)
     released, slow_channels = asyncio.Event(), []
 
     class OneSlowChannel(MemoryBroker):
@@ -148,7 +170,7 @@ async def test_a_slow_page_is_awaited_while_other_runs_get_theirs(fails, monkeyp
             if not options.get("newest_first"):
                 slow_channels.append(channel)
                 if channel == slow_channels[0]:
-                    if fails:
+                    if page == "fails":
                         raise BrokerUnavailable("the read failed")
                     await released.wait()
             return await super().history(channel, **options)
@@ -157,12 +179,62 @@ async def test_a_slow_page_is_awaited_while_other_runs_get_theirs(fails, monkeyp
         slow = await runs.start("slow", script("a"), user=1)
         await eventually(lambda: slow_channels)
         outcome = asyncio.create_task(slow.wait())
-        for _ in range(150):
+        for _ in range(150 if page == "is late" else 0):
             await (await runs.start("other", script("a", 0.01), user=1)).wait()
-        while fails and not outcome.done():
+        while page != "is late" and not outcome.done():
             await (await runs.start("other", script("a", 0.01), user=1)).wait()
         released.set()
-        assert await outcome == ("failed" if fails else "finished")
+        assert await outcome == ("finished" if page == "is late" else "failed")
+
+
+@pytest.mark.parametrize("is_busy", [True, False])
+async def test_a_join_that_times_out_is_repeated_only_if_others_succeed(is_busy, monkeypatch):
+    monkeypatch.setattr(reader, "_BUSY_SECONDS", 600)
+    store, finish, attempts = Gated(), asyncio.Event(), []
+    subscribe = Node.subscribe
+
+    def time_out_first_join(*arguments, **options):
+        monkeypatch.setattr(joins, "CALL_SECONDS", 600 if attempts else 0)
+        attempts.append(subscribe(*arguments, **options))
+        return attempts[-1]
+
+    async def answer():
+        yield "a"
+        await finish.wait()
+
+    async with node(store) as runs:
+        if is_busy:
+            await read(await runs.start("other", script("b"), user=1))
+        run = await runs.start("k", answer(), user=1)
+        store.reads.clear()
+        monkeypatch.setattr(Node, "subscribe", time_out_first_join)
+        reading = asyncio.create_task(read(run))
+        await eventually(lambda: len(attempts) > 1 or reading.done(), 60)
+        store.reads.set()
+        finish.set()
+        assert await reading == ((["a"], None) if is_busy else ([], "interrupted"))
+
+
+async def test_a_reader_does_not_probe_a_busy_broker_while_it_joins(monkeypatch):
+    monkeypatch.setattr(reader, "_BUSY_SECONDS", 600)
+    monkeypatch.setattr(reader, "_PROBE_SECONDS", 0)
+    monkeypatch.setattr(joins, "CALL_SECONDS", 600)
+
+    class SlowProbes(Gated):
+        async def history(self, channel, **options):
+            await asyncio.sleep(0.01)
+            return await super().history(channel, **options)
+
+    store = SlowProbes()
+    async with node(store, producer_timeout=1) as runs:
+        await read(await runs.start("other", script("b"), user=1))
+        run = await runs.start("k", script("a", 600.0), user=1)
+        store.reads.clear()
+        store.types.clear()
+        reading = asyncio.create_task(first_event(run))
+        await eventually(lambda: store.types["run_heartbeat"] >= 30, 60)  # Over producer_timeout.
+        store.reads.set()
+        assert (await reading).data == "a"
 
 
 async def test_a_shutdown_does_not_fail_a_run_that_is_being_verified():

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 _NODE_RECORDS: Final = 2048
-"""The records that all runs together may queue. Each run may always queue one."""
+"""The records that all runs together may queue. Each run may always queue its smallest batch."""
 
 _RECORD_BYTES: Final = TURN_BYTES // TURN_EVENTS
 """A record counts once more for each time that it has this size."""
@@ -53,9 +53,9 @@ class Backpressure:
         if remaining := self._queued.pop(channel, 0) - weight:
             self._queued[channel] = remaining
 
-    def is_full(self, channel: str) -> bool:
+    def is_full(self, channel: str, min_batch: int) -> bool:
         """Return whether a run's generator must wait for the run's next write."""
-        if channel not in self._queued:
+        if self._queued.get(channel, 0) < min_batch:
             return False
         share = _NODE_RECORDS / len(self._queued)
         return self._total >= _NODE_RECORDS or self._queued[channel] >= share

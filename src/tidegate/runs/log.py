@@ -134,10 +134,16 @@ class StoredRun(NamedTuple):
 
 
 class RunLog:
-    """Reads and writes run records. Callers bound each operation with `broker_timeout`."""
+    """Reads and writes run records. Callers bound each operation with `broker_timeout`.
+
+    Attributes:
+        joined_at: the event loop's time at which a reader last received its first record. It tells
+            a busy broker from a silent one.
+    """
 
     def __init__(self, gateway: GatewayService, *, retention: float, timeout: float) -> None:
         self.gateway = gateway
+        self.joined_at = float("-inf")
         options = Namespace(
             name="run", history_size=10_000_000, history_ttl=retention, snapshot_ttl=retention
         )

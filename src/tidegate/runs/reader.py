@@ -27,6 +27,9 @@ _PROBE_SECONDS: Final = 3.0
 
 _BLOCKED_SECONDS: Final = 1.0
 
+_BUSY_SECONDS: Final = 5.0
+"""If another reader has joined this recently, a slow broker is only busy."""
+
 
 def interruption() -> RunFailed:
     """Build the error for a stream that ends while its run may continue."""
@@ -81,15 +84,20 @@ class Reader:
         )
         self._has_joined = False  # Set by the first record.
         self._may_join_again = False  # A blocked loop may have made the join time out.
+        self._is_urgent = True  # A first token must not wait in the node's queue of joins.
         self.subscription = self._subscribe()
         readers.add(self)
         if cursor and not parts:
             self.end(RunFailed("invalid_cursor", "the cursor is invalid; reconnect without one"))
 
     def _subscribe(self) -> Subscription:
-        subscription = self._log.gateway.node.subscribe(self._request, urgent=True)
+        subscription = self._log.gateway.node.subscribe(self._request, urgent=self._is_urgent)
         subscription.on_ready = self
         return subscription
+
+    @property
+    def _is_broker_busy(self) -> bool:
+        return asyncio.get_running_loop().time() - self._log.joined_at < _BUSY_SECONDS
 
     def __call__(self) -> None:
         """Wake the consumer."""
@@ -109,7 +117,9 @@ class Reader:
                 if frame is not None and frame.type == STATE_RESYNC_REQUIRED:
                     self.end(history_lost())
                 continue
-            self._has_joined = True
+            if not self._has_joined:
+                self._has_joined = True
+                self._log.joined_at = asyncio.get_running_loop().time()
             record = frame.publication
             if record.version is None:  # The mark: ``on_end`` has returned.
                 self._saves = False
@@ -127,10 +137,13 @@ class Reader:
             return None
         if self._may_join_again and not self._has_joined:
             self._may_join_again = False
-            self.subscription.abort()
-            self.subscription = self._subscribe()
+        elif self._is_urgent and self.subscription.refused and self._is_broker_busy:
+            self._is_urgent = False  # In a wave of readers, the queue gives each one its turn.
         else:
             self.end(interruption())
+            return None
+        self.subscription.abort()
+        self.subscription = self._subscribe()
         return None
 
     def _take_final(self, data: dict[str, Any]) -> None:
@@ -168,7 +181,8 @@ class Reader:
             return False
         self._checked_version = self._version
         self._progress_at = now
-        return silent
+        # A join has its own deadline, and a probe would wait behind the same reads.
+        return silent and not (self.subscription.undecided and self._is_broker_busy)
 
     async def probe(self) -> None:
         """Fail the run if the broker confirms that the producer is silent."""

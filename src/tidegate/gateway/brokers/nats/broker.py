@@ -74,6 +74,10 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
 
     capabilities: Final = BrokerCapabilities(durable=True, shared=True)
 
+    min_run_batch: Final = 8
+    """The events that a run may queue on an overloaded node. A batch is one message, and each
+    message costs a request to write and another to read, so smaller batches would add load."""
+
     def __init__(self, url: str, *, timeout: float = 5.0) -> None:
         if not timeout > 0:
             raise ConfigError(f"timeout must be a positive number of seconds, not {timeout!r}")
