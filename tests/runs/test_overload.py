@@ -134,6 +134,26 @@ async def test_finished_runs_are_verified_in_turns_with_heartbeats(monkeypatch):
     assert held == 16
 
 
+async def test_heartbeats_are_rarer_after_a_slow_write():
+    now, pauses = asyncio.get_running_loop().time, []
+
+    class SlowWrites(MemoryBroker):
+        stored_at = None
+
+        async def publish(self, batch):
+            if self.stored_at is not None:
+                pauses.append(now() - self.stored_at)
+            elif batch[0].type == "message":
+                await asyncio.sleep(0.4)
+                self.stored_at = now()
+            return await super().publish(batch)
+
+    async with node(SlowWrites(), producer_timeout=10) as runs:
+        await runs.start("k", script("a", 600.0), user=1)
+        await eventually(lambda: pauses, 60)
+    assert pauses[0] > 1.5  # A busy machine only adds to it. After a fast write, it is 0.5 to 1.
+
+
 async def test_silent_reads_do_not_keep_their_turns(monkeypatch):
     monkeypatch.setattr(producer, "_READ_TURN_SECONDS", 0.01)
     store = Gated()

@@ -133,18 +133,20 @@ class Reader:
                 self.end(history_lost())
             else:
                 self._take_final(decode_data(record))
-        if self.ended or not self.subscription.ended:
-            return None
+        if not self.ended and self.subscription.ended:
+            self._join_again_or_end()
+        return None
+
+    def _join_again_or_end(self) -> None:
         if self._may_join_again and not self._has_joined:
             self._may_join_again = False
         elif self._is_urgent and self.subscription.refused and self._is_broker_busy:
             self._is_urgent = False  # In a wave of readers, the queue gives each one its turn.
         else:
             self.end(interruption())
-            return None
+            return
         self.subscription.abort()
         self.subscription = self._subscribe()
-        return None
 
     def _take_final(self, data: dict[str, Any]) -> None:
         if "code" in data:
