@@ -27,7 +27,7 @@ _PROBE_SECONDS: Final = 3.0
 
 _BLOCKED_SECONDS: Final = 1.0
 
-_BUSY_SECONDS: Final = 5.0
+_BUSY_SECONDS: Final = 10.0
 """If another reader has joined this recently, a slow broker is only busy."""
 
 
