@@ -60,10 +60,8 @@ class Outage:
             await self.finish.wait()
 
     async def start(self):
-        old = make_bus(self.url)
-        old.subscribe("item", self.handle, name="old")
-        async with old:
-            pass
+        with self.begin() as tx:
+            insert_stopped_handler(tx)
         await self.bus.start()
         await self.catch_up()
         with self.begin() as tx:
@@ -97,6 +95,15 @@ async def outage(url):
     finally:
         outage.finish.set()
         await outage.bus.stop(30)
+
+
+def insert_stopped_handler(tx):
+    """Register "old". Its `newest_peer_at` keeps the worker from inheriting its jobs by itself."""
+    now = datetime.now(UTC)
+    row = {"id": OLD, "target": "memory", "name": "old", "pattern": "item", "state": "active"}
+    row |= {"successors": "", "revision": "", "seen_at": now}
+    row |= {"created_at": now - timedelta(hours=2), "newest_peer_at": now + timedelta(days=1)}
+    tx.execute(HANDLER.insert().values(row))
 
 
 def change_row(tx, handler_id, **values):
