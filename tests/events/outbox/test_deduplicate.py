@@ -67,6 +67,27 @@ async def test_a_recorded_job_is_deleted_while_the_next_call_lasts(url):
 
 
 @postgres_only
+async def test_a_shutdown_deletes_the_recorded_jobs_at_once(url, monkeypatch):
+    monkeypatch.setattr("tidegate.events.outbox.handlers.worker._DELETE_DELAY", 3600)
+    bus = make_bus(url)
+    seen = []
+    stopping = []
+
+    @bus.on("item", deduplicate=True)
+    async def handler(number):
+        seen.append(number)
+        if number == 3:
+            stopping.append(asyncio.create_task(bus.stop(60)))
+
+    async with bus:
+        await bus.publish_batch(map(item, range(20)), key="k")
+        await until(lambda: stopping)
+        await stopping[0]
+    assert await sql(url, "SELECT count(*) FROM tidegate_outbox_job") == [(20 - len(seen),)]
+    assert await sql(url, "SELECT status FROM tidegate_inbox") == [("completed",)] * len(seen)
+
+
+@postgres_only
 async def test_no_job_behind_a_slow_key_waits_for_a_delayed_delete(url, monkeypatch):
     monkeypatch.setattr("tidegate.events.outbox.handlers.worker._DELETE_DELAY", 3600)
     bus = make_bus(url)
