@@ -13,6 +13,7 @@ import json
 import re
 import shlex
 import signal
+import subprocess
 import sys
 import time
 import tomllib
@@ -25,6 +26,7 @@ from tests.support.manual import (
     ROOT,
     TIMEOUT,
     TUTORIALS,
+    environment,
     fences,
     lay_out,
     run,
@@ -103,6 +105,23 @@ def test_a_script_prints_what_the_page_says(fence, expected, tmp_path, request):
     lay_out(fence.page, tmp_path)
     (tmp_path / fence.name).write_text(source, encoding="utf-8")
     assert run([sys.executable, fence.name], tmp_path) == expected
+
+
+@pytest.mark.parametrize("name", ["first_stream.py", "first_gateway.py", "first_bus.py"])
+def test_a_program_of_the_readme_leaves_no_file_or_warning(name, tmp_path):
+    (fence,) = (fence for fence in fences(ROOT / "README.md") if fence.name == name)
+    (tmp_path / name).write_text(fence.text, encoding="utf-8")
+    done = subprocess.run(
+        [sys.executable, name],
+        cwd=tmp_path,
+        env=environment(TMPDIR=str(tmp_path)),
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+        check=False,
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    assert [path.name for path in tmp_path.iterdir()] == [name]
 
 
 @pytest.mark.parametrize(("fence", "command"), TESTS)
