@@ -21,36 +21,38 @@ logger = getLogger(__name__)
 DOCS = Path(__file__).parent
 # The home page's groups in the sidebar, by caption.
 NAVIGATION = {
-    "Get started": "start/install start/demo choosing",
-    "The three systems": """
-        guides/sessions guides/gateway guides/events origins
+    # The book comes first, in the reading order of index.md.
+    "The book": """
+        choosing how-it-works start/install start/fastapi start/django start/flask
+        guides/watching guides/live-pages guides/browser-client
+        guides/sessions guides/gateway guides/events guides/outbox
+        guides/testing guides/production reference/guarantees
     """,
-    "Live updates": """
-        start/fastapi start/django start/flask how-it-works
-        guides/watching guides/live-pages guides/browser-client guides/django-streams
-        guides/queries guides/tenants guides/testing
+    "More guides": """
+        start/demo guides/django-streams guides/queries guides/tenants
+        guides/other-languages guides/raw-streams guides/access guides/presence
+        guides/consumers guides/events-django guides/events-flask guides/vef
     """,
     "LLM answers": "guides/runs guides/views guides/models guides/ai-sdk guides/adapters",
     "Operations": """
-        guides/production guides/wsgi operations/deploy guides/security
+        guides/wsgi operations/deploy guides/security
         operations/databases operations/sqlite operations/brokers operations/metrics
-        reference/guarantees guides/troubleshooting upgrading
+        guides/troubleshooting upgrading
     """,
     "Reference": """
         reference/live reference/config reference/cli reference/errors reference/api
         reference/javascript reference/sessions reference/gateway reference/event-bus
-        reference/runs reference/glossary benchmarks architecture
+        reference/runs reference/glossary reference/platforms
+        alternatives origins benchmarks architecture
     """,
 }
 # The pages below another page. The sidebar shows them only when it is expanded.
 SUBPAGES = {
-    "docs/guides/gateway": "other-languages raw-streams access presence",
-    "docs/guides/events": "outbox consumers events-django events-flask vef",
     "docs/start/fastapi": '"Example: a shop </examples/fastapi_orders/README>"',
     "docs/start/django": '"Example: a shop </examples/django_orders/README>"',
     "docs/operations/brokers": "postgres redis nats history",
     "docs/operations/metrics": "dashboard",
-    "docs/upgrading": "/CHANGELOG advisories older-releases",
+    "docs/upgrading": "/CHANGELOG advisories",
     "docs/reference/live": "watching live-blocks queries hosting connections footprint",
     "docs/reference/config": "events-config",
     "docs/reference/gateway": "deployment client",

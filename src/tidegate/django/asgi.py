@@ -34,7 +34,18 @@ _TURN_SECONDS: Final = 5.0
 
 
 def get_asgi_application() -> ASGIApp:
-    """Like Django's function. The result also runs the relay during the server's lifespan."""
+    """Return Django's ASGI application, adapted to serve many streams.
+
+    Django's own function works too, but this one avoids three costs:
+
+    - Django keeps an idle thread for each stream. Here, a stream holds no thread.
+    - With Django's function, a process starts its relay only when its first stream opens. Here,
+      the relay runs during the server's whole lifespan.
+    - Django opens a database connection for each request. Tidegate authorizes only four streams at
+      a time, but that does not limit how many requests enter your middleware and stream views.
+      This application lets eight requests for ``text/event-stream`` into Django at a time. It
+      refuses a request that has waited for 30 s, and skips a request whose client has left.
+    """
     lifespan = Starlette(
         lifespan=lambda _: get_runtime(asyncio.get_running_loop()).service.lifespan()
     )
