@@ -108,6 +108,7 @@ class Channel:
             forked process.
         start_after: the last id of a channel that this channel replaces. The ids continue after it.
             The cursor 0 also means this position, and a cursor between the two gets a resync.
+            A resync frame reports this id as ``startAfter``.
 
     Raises:
         TypeError: an option has the wrong type (a bool is not an integer).
@@ -310,8 +311,9 @@ class Channel:
         straight into the ring. If over a million events are waiting for the loop, it is dropped
         and ``threadsafe_dropped`` is reported in the calling thread.
 
-        No later `publish` or `close` overtakes the event. While a thread is thousands of events
-        ahead of the loop, each of its calls pauses for a millisecond.
+        Nothing that happens later overtakes the event. A `publish`, a `close`, a session's deletion
+        and a shutdown all publish the waiting events first. While a thread is more than 8,192
+        events ahead of the loop, each of its calls pauses for a millisecond.
         """
         if self._closing:
             self._report_drop()
@@ -507,7 +509,23 @@ class Channel:
             self._diagnostics.flush()
 
     def _offer(self, subscriber: Subscriber, event: ChannelEvent) -> None:
-        """Queue an event for a subscriber, and warn or evict it at its limits."""
+        """Queue an event for a subscriber, and warn or evict it at its limits.
+
+        The limits exist to remove consumers that read too slowly. But a consumer can only read
+        when the event loop gives it a turn, and a publisher can queue thousands of events between
+        two turns. Counting those events would evict a healthy consumer, so two kinds are exempt:
+
+        - Any event for an HTTP stream whose socket has room. A slow client fills its socket, and
+          its events count from then on.
+        - An event from another thread, for an in-process consumer that keeps reading. A *burst* is
+          the events that threads hand over until the loop has caught up with them. If the consumer
+          is behind and not catching up when a burst starts, the burst's first event counts. A
+          consumer that is slower than a steady thread therefore still reaches its limits.
+
+        Both exemptions end when the consumer is further behind than the ring's length, plus the
+        events from threads for which it has had no turn. The ring or the handoff would hold that
+        many events anyway, so memory stays bounded.
+        """
         backlog = subscriber.backlog
         waited = backlog.waiting
         if waited:
@@ -521,9 +539,7 @@ class Channel:
         else:
             is_exempt = False
         if is_exempt:
-            # The reader only lacks turns of the loop, and the ring or the handoff would hold these
-            # events anyway, so they are queued like a replay. Encoding now lets `take` limit a
-            # batch in bytes.
+            # Queue it like a replayed event. Encoding now lets `take` limit a batch in bytes.
             event.to_json()
             backlog.force_push(event)
             return

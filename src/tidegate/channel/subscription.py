@@ -166,6 +166,9 @@ class ChannelSubscription:
 
     Cancelling a wait never loses or duplicates a frame. Only one task may wait at a time, in the
     channel's event loop.
+
+    To limit a wait, use `asyncio.timeout`. On Python 3.11, `asyncio.wait_for` starts a task for
+    each read, so beside a thread that publishes quickly, the reader can fall behind and be evicted.
     """
 
     __slots__ = ("__weakref__", "_subscriber")

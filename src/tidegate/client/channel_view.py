@@ -43,7 +43,8 @@ class ChannelView(StreamView[S]):
 
     A single-channel view then reopens the stream at the snapshot's cursor. That cursor cannot
     resume other channels, so a multi-channel view keeps its stream and skips the events that the
-    snapshot already includes.
+    snapshot already includes. A resync of one channel does not pause the others. All channels share
+    one state, so `reduce` may need to check ``event.channel``.
 
     `follow` and `follow_sync` drive the view. For a custom loop, call `apply` and `loaded`, which
     do no I/O. Not safe for concurrent use by threads or tasks.

@@ -42,7 +42,7 @@ class Sessions(SessionRegistry):
         allow_unauthenticated: suppress the warning about a missing `authorize`, for applications
             that protect the routes themselves.
         max_sessions: maximum number of sessions. At the limit, the session that has been closed
-            longest and has no run or reader is deleted. Open sessions never make room.
+            longest and has no run or reader is deleted. An open session is never deleted for this.
         idle_seconds: delete a session after this long without a subscriber, publish or active run.
             ``None`` disables expiry.
         ring_size: passed to `Channel`, as are ``max_ring_bytes``, ``max_subscribers``,

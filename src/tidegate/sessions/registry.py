@@ -276,8 +276,9 @@ class SessionRegistry:
         """Await ``work(session)`` in a background task, for work that publishes by itself.
 
         The work calls ``session.publish``, also from a thread such as that of `asyncio.to_thread`.
-        In all else this is `start` with ``close=True``: it replaces a closed session, reports a
-        failure as ``run_failed``, ends with ``session_closed`` and keeps the history.
+        Otherwise this method behaves like `start` with ``close=True``. It replaces a closed
+        session, reports a failure as ``run_failed``, ends with ``session_closed`` and keeps the
+        history.
 
         Raises:
             InvalidSessionId: the name is malformed.
