@@ -103,7 +103,8 @@ async def start(
         user: the authenticated owner.
         body: what ``useChat`` posted. After a tool result or approval, the answer continues the
             assistant message in it, and keeps that message's id.
-        message_id: the id of a new answer. Random by default.
+        message_id: the id of a new answer. Random by default. An id in the source's own ``start``
+            chunk is ignored.
         on_end: awaited once with the run's status and the whole ``UIMessage`` as a dict.
         request_ids: more ids that `stop` accepts as its ``message_id``.
 
@@ -143,7 +144,12 @@ async def stream(
 ) -> Response:
     """Answer ``POST /api/chat``: `start` an answer and stream it.
 
-    `body` defaults to the request's JSON. `options` go to `EventStream`.
+    `body` defaults to the request's JSON. After the user approves a tool, or a tool in the browser
+    returns its result, ``useChat`` posts the unfinished assistant message, which the answer
+    continues. The adapter looks for that message in the body's ``messages`` or ``message``. If your
+    client posts another format, pass ``body={"messages": [...]}``.
+
+    `options` go to `EventStream`.
     """
     if body is None:
         body = await _read_body(request)
@@ -279,7 +285,12 @@ async def resume(
 async def stop(runs: Runs, chat_id: str, *, user: User, message_id: str | None = None) -> Response:
     """Stop the chat's answer, also one that has yet to start, and return 204.
 
-    `message_id` is the id of the answer or of its question. That of another answer stops nothing.
+    `message_id` is the id of the answer or of its question. The id of another answer stops nothing.
+
+    In two cases, the id cannot identify an answer that has yet to start. A regenerated or continued
+    answer has no new id, and a stop without an id could mean an earlier run of the chat. Such an
+    early stop ends the answer only if the client has also closed the answer's request, as
+    ``chat.stop()`` does.
     """
     run = await runs.get(chat_id, user=user)
     if run is not None and run.status != "running":
