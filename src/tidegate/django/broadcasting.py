@@ -35,20 +35,31 @@ def broadcasts(
 ) -> Callable[[_Model], _Model]:
     """Decorate a model to publish ``NAME.created``, ``.updated`` and ``.deleted``.
 
-    Every write through the ORM publishes, in the write's transaction. A statement that changes
-    over 100 rows of a channel publishes one ``NAME.changed`` there. Subclasses and proxies inherit
-    the behaviour.
+    This covers ``save()``, ``delete()``, ``update()``, the bulk methods, upserts and related
+    managers, through any manager. It also covers every ``on_delete`` action, including Django 6.1's
+    ``DB_CASCADE``. A bulk statement that changes more than 100 rows of a channel publishes one
+    ``NAME.changed`` there instead. If a bulk method writes in batches, that applies to each batch.
+
+    The events commit with the write. Outside ``transaction.atomic()``, each statement commits
+    together with its events, and ``post_save`` receivers run after that commit, as they do without
+    Tidegate. Use ``atomic()`` if a receiver's writes or its `publish` must commit with the row.
+
+    Tidegate watches the model's table, so writes through a proxy, a subclass or a parent model
+    publish too. An abstract model passes the decorator on to its subclasses.
 
     Args:
-        channel: one or more templates, such as ``user:{borrower_id}`` or, through foreign keys,
-            ``team:{board.team_id}``. A row that moves notifies both channels. A template with a
-            null field is skipped. ``{@schema}`` and ``{@database}`` name where the row is stored.
-        fields: fields to send in addition to the primary key.
+        channel: a template such as ``user:{borrower_id}``, or a list of templates. A template can
+            follow foreign keys, as in ``team:{board.team_id}`` or ``team:{board__team_id}``. A row
+            that moves notifies its old and its new channel. A row skips a template whose field is
+            null or empty. ``{@schema}`` and ``{@database}`` name where the row is stored.
+        fields: fields to send in addition to the primary key. Everyone on the channel gets them.
         name: the prefix of the event types; by default the class name in ``snake_case``.
-        ignore: fields and many-to-many relations whose changes publish nothing.
-        bulk: if false, only ``save()`` and ``delete()`` publish.
+        ignore: fields and many-to-many relations whose changes publish nothing. With this option,
+            Tidegate compares the stored values before and after a write, so a ``save()`` that
+            changes no other column publishes nothing.
+        bulk: if false, bulk statements publish nothing. ``save()`` and ``delete()`` still publish.
         reauthorize: end each stream that receives an event, so that its client reconnects and
-            gets the channels that it may read now.
+            its access is checked again.
 
     Raises:
         ConfigError: a template is malformed, a field is unknown, or the class is not a model.

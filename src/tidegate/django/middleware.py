@@ -22,7 +22,17 @@ __all__ = ["SessionGuardMiddleware"]
 class SessionGuardMiddleware(MiddlewareMixin):  # type: ignore[misc]
     """Keeps a refresh or a poll that is redirected or refused from touching the session's cookie.
 
-    List it directly after ``SessionMiddleware``.
+    List it directly after ``SessionMiddleware``. It also discards the messages that a refused
+    refresh queues. Without it, the protection of login sessions has these limits:
+
+    - If a refresh is redirected to the login, Django deletes the expired session cookie. By then,
+      that cookie may belong to a new login in another tab.
+    - After a refresh has rendered a block, ``session.is_empty()`` can return ``True`` for an
+      unchanged session. That is how Tidegate keeps ``SessionMiddleware`` from saving the session.
+    - With the session engines ``cache``, ``cached_db`` and ``file``, Tidegate lacks the original
+      data if the request has already assigned to the session. It then compares the session with
+      the store, so the request can overwrite what another request has stored meanwhile. With
+      ``SESSION_SAVE_EVERY_REQUEST``, it always compares the session's lists and dicts in that way.
     """
 
     def process_request(self, request: Any) -> None:

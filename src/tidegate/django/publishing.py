@@ -41,7 +41,7 @@ def publish(
         data: anything that msgspec encodes as JSON, up to 1 MiB.
         using: the database whose transaction to join; normally ``default``.
         reauthorize: end each stream that receives the event, so that its client reconnects and
-            gets the channels that it may read now.
+            its access is checked again.
 
     Raises:
         InvalidChannelName: the channel is invalid.

@@ -193,7 +193,7 @@ class Live:
 
     @property
     def bus(self) -> EventBus:
-        """The bus, which runs with the gateway. It routes every event through the outbox to it."""
+        """The event bus. By default, its events go through the outbox to the gateway."""
         return self._get_service().bus
 
     @property
@@ -214,21 +214,33 @@ class Live:
     ) -> None:
         """Publish ``NAME.created``, ``.updated`` and ``.deleted`` when SQLAlchemy writes a row.
 
-        This covers flushes, ORM and Core statements, the bulk methods, the model's many-to-many
-        relationships and declared cascades, but not raw SQL. A statement that changes more than 100
-        rows of a channel publishes one ``NAME.changed`` there instead.
+        On sync and async engines, this covers flushes, ORM and Core statements, upserts,
+        ``Query.update``, the bulk methods, the model's many-to-many relationships and declared
+        cascades. It does not cover raw SQL. A statement that changes more than 100 rows of a
+        channel publishes one ``NAME.changed`` there instead. If a batch fails midway and you commit
+        its first rows, the rows that were not written may get an event too.
+
+        An object's event takes its place in the transaction when you call ``add`` or ``delete``, or
+        first assign to the object. The time of the flush does not matter. Before a statement that
+        calls ``tidegate_publish``, Tidegate flushes your earlier changes to watched objects.
+
+        If a session uses a different database than `Live`, its writes publish nothing, and Tidegate
+        logs one warning. In Flask-SQLAlchemy, that applies to models outside the default bind.
+        Writes through a second engine do publish if that engine names the same database.
 
         Args:
             model: a mapped class. Its subclasses are watched too.
-            channel: one or more templates such as ``user:{owner_id}``, or ``team:{board.team_id}``
-                over many-to-one relationships. A row notifies its old and its new channel. A
-                template with a null field is skipped. ``{@schema}`` is the row's schema.
-            fields: the columns to send in addition to the primary key.
+            channel: a template such as ``user:{owner_id}``, or a list of templates. A template can
+                follow many-to-one relationships, as in ``team:{board.team_id}``. A row that moves
+                notifies its old and its new channel. A row skips a template whose field is null or
+                empty. ``{@schema}`` is the row's schema.
+            fields: columns to send in addition to the primary key. Everyone on the channel gets
+                them.
             name: the prefix of the event types; by default the class name in snake case.
-            ignore: columns whose changes publish nothing.
-            bulk: if false, only the rows that a flush writes publish.
+            ignore: columns whose changes publish nothing. Relationships cannot be listed.
+            bulk: if false, bulk statements publish nothing. Objects that you flush still publish.
             reauthorize: end each stream that receives an event, so that its client reconnects and
-                gets the channels that it may read now.
+                its access is checked again.
 
         Raises:
             ConfigError: the class is not mapped, a template is malformed, or a column or a
@@ -353,10 +365,13 @@ class Live:
     ) -> Callable[[_Function], _Function]:
         """Decorate a function that returns the channels that a request may read.
 
-        This adds ``GET path``, the browser's scripts below it, and Tidegate's lifespan. Under
-        FastAPI and Litestar the function is a dependency, and all are released before streaming.
-        Under Starlette it receives the request. Under Flask it runs as a view, and clients poll. It
-        may be async. Return a `Grant` to name the user too, or ``None`` to deny access.
+        This adds the stream at ``GET path``, the browser's scripts below that path, and Tidegate's
+        lifespan. The function may be async. It returns a list of channels, a `Grant` that also
+        names the user, or ``None`` to deny access.
+
+        Under FastAPI and Litestar, the function is a dependency, and its own dependencies are
+        released before streaming starts. Under Starlette, it receives the request. Under Flask, it
+        runs as a view, and clients poll unless ``wsgi_push`` is set.
 
         Raises:
             ConfigError: ``app`` or ``path`` is invalid.
