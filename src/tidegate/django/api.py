@@ -29,14 +29,18 @@ if TYPE_CHECKING:
 
 
 def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
-    """Return the response that pushes the channels' events, or polls them under WSGI.
+    """Return a response that streams the channels' events, or that answers a poll under WSGI.
 
-    It works in sync and async views, and is never awaited.
+    Check the user's permissions first. The view may be async, but do not await this function.
+
+    In an async view, a generator or a queryset of channels is read only after the view returns. So
+    pass a list if the channels depend on a tenant that the view selects.
 
     Args:
-        request: Django's or Django REST Framework's. Its ``user`` identifies the stream for limits
-            and revocation, unless a `Grant` names another.
-        channels: names, a `Grant`, or ``None`` to deny access. One name may be a bound query.
+        request: a request of Django or of Django REST Framework. For limits and revocation, the
+            stream belongs to its ``user``, unless a `Grant` names a user.
+        channels: a list of channel names, a `Grant`, or ``None`` to deny access with a 403. The
+            list may include one bound query.
     """
     # Imported here, because every management command imports the views that import this module.
     from tidegate.django.internals import unwrap_request  # noqa: PLC0415

@@ -15,7 +15,10 @@ __all__ = ["get_wsgi_application"]
 
 
 def get_wsgi_application() -> Any:
-    """Like Django's function. Workers that are forked later share the imports. Starts nothing."""
+    """Return Django's WSGI application, after importing the code of live updates.
+
+    Workers that are forked later share those imports. No thread or connection is started.
+    """
     application = wsgi.get_wsgi_application()
     import_writer()
     import_module("tidegate.django.streaming")

@@ -183,11 +183,22 @@ def query(
 def bind(function: Callable[_P, object], /, *args: _P.args, **kwargs: _P.kwargs) -> Any:
     """Return a query with its arguments, which a route returns in place of a channel's name.
 
-    Each evaluation calls ``function`` with all its decorators. Only an outermost cache is skipped,
-    because it would freeze the result.
+    Each argument is ``None``, a number, a string, bytes, a UUID, a date, a time, an enum, or a
+    tuple of such values. A parameter that a channel's template names cannot be a tuple. If a value
+    is rejected, the request gets a 400. Examples are ``""`` for the channel ``room:{room}``, a
+    list, an unknown keyword, and arguments of more than 8,192 characters.
+
+    Each evaluation calls ``function`` with all its decorators. A decorator above the query must
+    use ``functools.wraps``, or be an object proxy, as the decorators of ``wrapt`` are. An outermost
+    ``functools.cache`` is skipped, because it would freeze the result. A cache below the query or
+    below another decorator does run, and does freeze the result.
+
+    ``function`` cannot be a method, because viewers cannot share its instance. Use a function or a
+    static method.
 
     Raises:
-        ConfigError: the function is not a query, or a decorator cannot run with these arguments.
+        ConfigError: the function is not a query, is a method, or has a decorator that breaks the
+            rule above or cannot run with these arguments.
         TypeError: the arguments do not fit the function, or one is neither scalar nor a tuple.
             A channel's field must be scalar.
         ValueError: the arguments are too long, or name no channel.
