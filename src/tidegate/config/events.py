@@ -115,9 +115,9 @@ class OutboxTransportConfig(Section, frozen=True, kw_only=True, forbid_unknown_f
     batch_size: Annotated[int | None, integer(1, 10_000)] = None
     """Rows per read. If unset, it starts at 100 and grows with the backlog."""
     lease_multiplier: Annotated[int, integer(1, 1000)] = 4
-    """How long a silent relay keeps its work, in multiples of ``relay_interval``."""
+    """The time before a silent relay's work is taken over, in multiples of ``relay_interval``."""
     min_lease: Annotated[float, duration()] = 10.0
-    """The lower bound of that time."""
+    """The minimum time before a silent relay's work is taken over."""
     cleanup_interval: Annotated[float, duration()] = 3600.0
     """The interval between deletions of expired rows."""
     completed_ttl: Annotated[float, duration(zero=True)] = 604800.0

@@ -59,7 +59,8 @@ class Middleware:
     def prepare(self, envelope: Envelope) -> Envelope | None:
         """Return the envelope to send, or ``None`` to drop it. Runs before anything is sent.
 
-        It must not block. An exception propagates to the publisher, and nothing is sent.
+        It must not block. An exception propagates to the publisher, and nothing is sent. A dropped
+        event is logged at ``INFO``.
         """
         return envelope
 
@@ -73,11 +74,18 @@ class Middleware:
 
         ``send`` returns one result per frame, or raises if the whole call fails. If this hook
         returns ``None``, the result of ``send`` is used.
+
+        Behind the outbox, this hook runs again each time the relay retries an event or repairs a
+        broker's loss. Receivers recognize such repeats by their id, so if you replace an event's
+        id, derive the new id from the old one.
         """
         return await send(frames)
 
     async def around_handle(self, delivery: Delivery, handle: Handle) -> None:
-        """Wrap a handler call. An exception fails the delivery."""
+        """Wrap a handler call. An exception fails the delivery.
+
+        Let the exceptions of ``handle`` propagate. Otherwise a failed event counts as handled.
+        """
         await handle(delivery)
 
 

@@ -179,6 +179,11 @@ def event(
 
     The class is returned unchanged.
 
+    Events travel as JSON, and Tidegate refuses what JSON would lose without notice. This decorator
+    raises for a field with ``exclude=True``, or with different aliases for reading and writing.
+    Publishing raises for a value that does not match its field's type. It also raises for
+    ``SecretStr``, NaN and infinity, unless the class serializes them itself.
+
     Args:
         type: the event's type, such as ``user.created``: 1 to 115 of ``A-Z a-z 0-9 . _ -``.
         key: a field name such as ``user_id``, or a template with fields in braces. Events with the

@@ -86,15 +86,21 @@ class Envelope(
     published_at: datetime
     """When it was published, in UTC."""
     payload: PayloadT
-    """An instance of the declared class, decoded JSON or raw JSON."""
+    """An instance of the declared class, decoded JSON or raw JSON. At most 1 MiB as JSON."""
     source: str = field(default_factory=lambda: "tidegate")  # a plain default would not be encoded
-    """The name of the publishing service."""
+    """The name of the publishing service, of at most 128 characters."""
     correlation_id: str = ""
-    """Links related events, e.g. by request id. May be empty."""
+    """Links related events, e.g. by request id. It may be empty, or have up to 128 characters."""
     headers: dict[str, str] = field(default_factory=dict)
-    """Extra metadata."""
+    """Extra metadata: up to 32 headers besides Tidegate's own.
+
+    A name has at most 128 bytes, and a value at most 1,024.
+    """
     key: str | None = None
-    """Events with the same key are handled in order. Events without a key are unordered."""
+    """Events with the same key are handled in order. Events without a key are unordered.
+
+    A key has at most 255 bytes.
+    """
 
     @property
     def trace_id(self) -> str:
