@@ -133,7 +133,7 @@ docs: venv-docs ## build the manual into build/site and check its links
 	@echo "Open build/site/index.html"
 
 .PHONY: reference
-reference: venv ## write the manual's tables of settings, commands and exceptions from the source
+reference: venv ## write the manual's tables of settings, commands, errors, metrics and routes from the source
 	$(PY) -m scripts.reference
 
 .PHONY: check

@@ -3,10 +3,12 @@
 import pickle
 import re
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
 from tidegate import errors
+from tidegate.channel.frames import EvictionReason, ResyncReason, StreamErrorKind
 
 PAGE = Path(__file__).parents[1] / "docs/reference/errors.md"
 CASES = [
@@ -336,3 +338,18 @@ def test_every_error_is_documented():
     table = "\n".join(re.findall(r"^\| `[A-Z].*", page, re.MULTILINE))
     assert set(re.findall(r"`(\w+)`", table)) == set(errors.__all__)
     assert [name for name in errors.__all__ if not getattr(errors, name).__doc__] == []
+
+
+@pytest.mark.parametrize(
+    ("column", "values"),
+    [
+        ("`errorKind`", StreamErrorKind),
+        ("`reason`", ResyncReason),
+        ("Eviction `reason`", EvictionReason),
+    ],
+    ids=["stream errors", "resyncs", "evictions"],
+)
+def test_a_table_lists_each_value_of_its_field(column, values):
+    table = PAGE.read_text("utf-8").partition(f"\n\n| {column} |")[2].partition("\n\n")[0]
+    first_cells = " ".join(row.split("|")[1] for row in table.splitlines()[2:])
+    assert sorted(re.findall(r"`(\w+)`", first_cells)) == sorted(get_args(values))

@@ -107,19 +107,6 @@ async def test_custom_registry_collects_from_a_thread():
         registry.register(Gateway().metrics())
 
 
-def test_the_page_has_every_metric_with_its_type():
-    rows = re.findall(r"^\| `(tidegate_\w+)` \| (\w+) \| (.*) \|$", PAGE, re.MULTILINE)
-    assert [(name, kind) for name, kind, _ in rows] == [
-        (shown(name), metric.type) for name, metric in METRICS.items()
-    ]
-    for (_, _, text), metric in zip(rows, METRICS.values(), strict=True):
-        for label in metric.labels:
-            assert f"`{label}`" in text
-        for values in metric.samples:
-            for value in values:
-                assert f"`{value}`" in PAGE or not value
-
-
 def test_page_names_only_existing_metrics():
     known = {re.sub(r"_(sum|count)$", "", name[0]) for name in samples(Gateway().metrics())}
     known |= {shown(name) for name in METRICS}

@@ -70,6 +70,7 @@ def build_event_routes(bus: EventBus | None, access: Access, gateway: Gateway) -
             return error_response(503, "event_streams_unavailable", reason, retry_after())
 
     async def health(bus: EventBus | None, _: Request) -> Response:
+        """Report which parts of the process work, and which are failing."""
         return json_response(await build_health_report(gateway, bus))
 
     table: list[tuple[str, str, Endpoint]] = [
@@ -87,6 +88,7 @@ def build_event_routes(bus: EventBus | None, access: Access, gateway: Gateway) -
 
 
 async def _outbox_status(bus: EventBus | None, _: Request) -> Response:
+    """Get the outbox's row counts, its backlog and its relays."""
     outbox: Any = bus and bus.transports.get("outbox")
     if outbox is None:
         return json_response({"enabled": False})
@@ -94,6 +96,7 @@ async def _outbox_status(bus: EventBus | None, _: Request) -> Response:
 
 
 async def _list(bus: EventBus | None, request: Request) -> Response:
+    """List a page of dead letters."""
     query = request.query_params
     after, limit = parse_streams_query(query)
     if bus is None:
@@ -106,6 +109,7 @@ async def _list(bus: EventBus | None, request: Request) -> Response:
 
 
 async def _show(bus: EventBus | None, request: Request) -> Response:
+    """Get one dead letter with its event."""
     letter_id = request.path_params["id"]
     if bus is not None and (letter := await bus.dlq.show(letter_id)):
         return json_response(letter)
@@ -113,11 +117,13 @@ async def _show(bus: EventBus | None, request: Request) -> Response:
 
 
 async def _requeue(bus: EventBus | None, request: Request) -> Response:
+    """Deliver the selected dead letters again."""
     selection = await _read_selection(request)
     return json_response({"requeued": await bus.dlq.requeue(**selection) if bus else 0})
 
 
 async def _purge(bus: EventBus | None, request: Request) -> Response:
+    """Permanently delete the selected dead letters."""
     selection = await _read_selection(request)
     return json_response({"purged": await bus.dlq.purge(**selection) if bus else 0})
 

@@ -1,0 +1,1 @@
+"""The generators of the manual's tables. `__main__.py` writes their output into the pages."""
