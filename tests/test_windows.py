@@ -111,6 +111,8 @@ def test_sync_publisher_publishes(redis_url):
 def test_the_default_history_stays_in_memory(tmp_path):
     done = run_on_windows(FASTAPI, f"sqlite:///{tmp_path}/app.db")
     assert "History stays in memory" in done.stderr
+    assert "the automatic history file needs" in done.stderr
+    assert "use memory:, SQLite, " in done.stderr  # an explicit SQLite broker runs on Windows
     assert not list(tmp_path.glob("*-history"))
 
 

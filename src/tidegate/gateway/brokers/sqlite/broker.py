@@ -38,7 +38,7 @@ from tidegate.gateway.brokers.sqlite.rows import (
     read_page,
     read_snapshot,
 )
-from tidegate.gateway.brokers.sqlite.schema import checked_synchronous, require_posix
+from tidegate.gateway.brokers.sqlite.schema import checked_synchronous, require_posix_files
 from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
 from tidegate.gateway.brokers.sqlite.workers import Reader, Writer
 from tidegate.gateway.cluster.base import Revocation
@@ -95,7 +95,7 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         random_bytes: Callable[[int], bytes] = os.urandom,
     ) -> None:
         if sys.platform != "win32":  # it has locks of its own
-            require_posix()
+            require_posix_files("the SQLite broker")
         # Resolve symlinks, so every path to the file uses the same lock.
         self.path = Path(path).resolve()
         self._subscribed: set[str] = set()

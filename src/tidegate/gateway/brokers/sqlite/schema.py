@@ -144,13 +144,14 @@ def checked_synchronous(value: str) -> Synchronous:
     raise ConfigError(f"synchronous is full or normal, not {value[:80]!a}")
 
 
-def require_posix() -> None:
-    """Raise `ConfigError` on a platform without POSIX file locks."""
+def require_posix_files(feature: str) -> None:
+    """Raise `ConfigError` on a platform without POSIX file locks, owners or file system status."""
     has_calls = all(hasattr(os, name) for name in ("geteuid", "statvfs"))
     if not has_calls or not is_installed("fcntl") or sys.platform == "win32":
+        others = "SQLite, PostgreSQL" if sys.platform == "win32" else "PostgreSQL"
         raise ConfigError(
-            "the SQLite broker needs POSIX file locks, which Windows lacks; "
-            "use memory:, PostgreSQL, Redis or NATS as the broker"
+            f"{feature} needs POSIX file locks and owners, which this platform lacks; "
+            f"use memory:, {others}, Redis or NATS as the broker"
         )
 
 
