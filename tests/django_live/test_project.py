@@ -45,6 +45,19 @@ def test_commands_skip_write_and_stream_imports(create_project):
     assert not imported & {"sqlalchemy", "starlette", "tidegate.events", "tidegate.config"}
 
 
+def test_a_tagged_check_opens_only_the_databases_that_it_names(create_project):
+    project = create_project("sqlite")
+    project.adopt()
+    project.run("manage.py", "migrate")
+    project.configure(
+        "from django.db.backends.signals import connection_created\n"
+        'connection_created.connect(lambda **_: print("CONNECTED"), weak=False)'
+    )
+    command = ["manage.py", "check", "--tag", "tidegate"]
+    assert "CONNECTED" not in project.run(*command)
+    assert "CONNECTED" in project.run(*command, "--database", "default")
+
+
 def test_the_first_request_imports_the_writer_before_its_view(create_project):
     project = create_project("sqlite")
     project.adopt()

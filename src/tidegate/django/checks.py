@@ -69,10 +69,9 @@ def check_project(**_: object) -> list[Any]:
 
 
 def check_databases(databases: Sequence[str] | None = None, **_: object) -> list[Any]:
-    """Inspect the databases that a command names.
-
-    If it names none, Django 6.1 passes them all, but skips the checks that are tagged ``database``.
-    """
+    """Inspect the databases that a command names."""
+    if _is_tagged_check_without_database():
+        return []
     try:
         aliases = [alias for alias in list_aliases() if alias in (databases or ())]
     except ImproperlyConfigured:
@@ -131,6 +130,21 @@ def _check_serving(connection: Any) -> Iterator[Any]:
 def _is_unrelated_command() -> bool:
     """Return whether the checks run for a command that should not wait for the gateway's import."""
     return len(sys.argv) > 1 and sys.argv[1] in get_commands().keys() - _CHECKING_COMMANDS
+
+
+def _is_tagged_check_without_database() -> bool:
+    """Return whether the command is ``check --tag tidegate``, without ``--database``.
+
+    If a command names no database, Django 6.1 passes them all. It then skips the checks that are
+    tagged ``database``, unless the command selects checks by their tags. Only the command line
+    shows whether the user has named the databases.
+    """
+    if sys.argv[1:2] != ["check"]:
+        return False
+    options = sys.argv[2:]
+    has_tag = any(option.endswith("tidegate") for option in options)
+    has_database = any(option.startswith("--da") for option in options)  # it may be abbreviated
+    return has_tag and not has_database
 
 
 def _is_session_middleware(path: str) -> bool:
