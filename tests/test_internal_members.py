@@ -1,27 +1,24 @@
 """A new internal member of a public class takes an underscore, instead of being hidden."""
 
 import ast
+import hashlib
 from pathlib import Path
 
 CONF = Path(__file__).parent.parent / "docs/conf.py"
 
-# These were released without an underscore. Add nothing here.
-RELEASED = {
-    "ChannelEvent": "claim_report",
-    "ChannelSubscription": "arm fork put_back set_caps",
-    "DetachProtocol": """
-        begun completed connection_lost connection_made data_received end_with flush head_came
-        hold is_patient leave on_headers_complete on_message_begin on_message_complete
-        on_response_complete parser pause_writing reset send_400_response takes_offer wait_no_longer
-    """,
-    "EventStream": "open_now write_to",
-    "Gateway": "appender stream_now subscription_of",
-    "Session": "add_run can_make_room end expect_drops load_snapshot note_reuse",
-}
+# INTERNAL_MEMBERS as release 0.9.0 shipped it. A later release may only shorten that list, so the
+# file needs no update. The digest fails a change that adds a name to both lists.
+RELEASED = Path(__file__).with_name("internal_members_0.9.0.txt").read_text("utf-8").split()
+RELEASED_SHA256 = "8f5c2da93adc69182ae0f411e3d8f50b9387dd12ffef09746ed288ec70cd980c"
 
 
 def qualify(members):
     return {f"{owner}.{name}" for owner, names in members.items() for name in names.split()}
+
+
+def test_the_list_of_the_release_is_unchanged():
+    digest = hashlib.sha256(" ".join(RELEASED).encode()).hexdigest()
+    assert digest == RELEASED_SHA256, "restore the file, and start new names with an underscore"
 
 
 def test_the_api_reference_hides_only_released_members():
@@ -31,4 +28,4 @@ def test_the_api_reference_hides_only_released_members():
         for node in ast.parse(CONF.read_text(encoding="utf-8")).body
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "INTERNAL_MEMBERS"
     ]
-    assert qualify(hidden) - qualify(RELEASED) == set(), "start these names with an underscore"
+    assert qualify(hidden) - set(RELEASED) == set(), "start these names with an underscore"
