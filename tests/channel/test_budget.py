@@ -50,7 +50,7 @@ def test_reserved_memory_can_take_the_whole_budget():
     channel = Channel(budget=budget)
     publish(channel, 3)
     budget.reserve(keys)
-    budget.charge(keys.retained_bytes)
+    budget.update(keys)
     assert budget.used_bytes == keys.retained_bytes
 
 
@@ -63,7 +63,7 @@ async def test_a_history_is_trimmed_on_its_own_event_loop():
 
     budget, trimmed, history = MemoryBudget(1_000_000), asyncio.Future(), History()
     budget.track(history)
-    await asyncio.to_thread(budget.charge, history.retained_bytes)
+    await asyncio.to_thread(budget.update, history)
     assert await asyncio.wait_for(trimmed, 30) is asyncio.get_running_loop()
 
 

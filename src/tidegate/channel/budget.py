@@ -62,7 +62,7 @@ class MemoryBudget:
         self._accounts: dict[int, _Account] = {}
         self._on_deleted = self._close_account  # one bound method for all accounts
         self._lock = threading.RLock()
-        self._total = 0  # the accounts' sizes, plus each `charge` since the last measurement
+        self._total = 0  # the sum of the accounts' sizes
         # The plan: trim these histories to `_share` each, until `_planned_bytes` more are freed.
         self._planned: list[_Account] = []
         self._share = 0
@@ -103,12 +103,6 @@ class MemoryBudget:
             self._resize(account, user.retained_bytes)
             if self._total > self._threshold:
                 self._trim()
-
-    def charge(self, growth: int) -> None:
-        """Record growth without naming its user. This can trim earlier than `update` would."""
-        self._total += max(growth, 0)
-        if self._total > self._threshold:
-            self._trim()
 
     def _open_account(self, user: MemoryUser, *, is_history: bool) -> None:
         with self._lock:

@@ -225,6 +225,8 @@ class EventBus:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
         self._ended = asyncio.Event()  # set at "stopped", for a `stop` that has to wait
+        # Surrounds the start of the transports, so that `stop` can cancel it. `_begin` sets it.
+        self._starting: asyncio.Timeout
 
     @classmethod
     def from_config(
