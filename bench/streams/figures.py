@@ -236,7 +236,11 @@ def tables(figures: Figures, loads: Sequence[Load]) -> list[Table]:
             memory.append(
                 row(
                     at,
-                    *("memory/kib", "memory-after/kib", "connect/us", "connect/per_s", "idle/cpu"),
+                    "memory/kib",
+                    "memory-after/kib",
+                    "connect/us",
+                    "connect/per_s",
+                    "idle/cpu",
                 )
             )
             for run in runs:
@@ -247,14 +251,18 @@ def tables(figures: Figures, loads: Sequence[Load]) -> list[Table]:
                     probes.append(
                         row(
                             place,
-                            *("idle/probe_p50", f"{name}/probe_p99", f"{name}/probe_delay"),
+                            "idle/probe_p50",
+                            f"{name}/probe_p99",
+                            f"{name}/probe_delay",
                         )
                     )
             if load.stall:
                 stalls.append(
                     row(
                         at,
-                        *("woken/unwarned", "woken/unevicted", "asleep/not_reset"),
+                        "woken/unwarned",
+                        "woken/unevicted",
+                        "asleep/not_reset",
                         "memory-after/mib",
                     )
                 )

@@ -73,7 +73,11 @@ async def open_in_firefox(url, profile):
     port, log = free_port(), profile / "output.log"
     with log.open("w") as output:
         process = await asyncio.create_subprocess_exec(
-            *(program, "--headless", "--profile", profile, f"--remote-debugging-port={port}"),
+            program,
+            "--headless",
+            "--profile",
+            profile,
+            f"--remote-debugging-port={port}",
             env=os.environ | {"HOME": str(profile)},
             stdout=output,
             stderr=output,

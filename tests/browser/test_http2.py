@@ -30,7 +30,9 @@ class Node:
     def start(self):
         served = self._stack.enter_context(
             serve_process(
-                *("--dev", "--data", str(self._folder)),
+                "--dev",
+                "--data",
+                str(self._folder),
                 port=self._port,
                 env={"TIDEGATE__GATEWAY__RETRY_MS": "100"},  # pages come back soon
             )

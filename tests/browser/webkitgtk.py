@@ -76,7 +76,11 @@ async def open_in_webkit(url, profile):
     port = free_port()
     with (profile / "output.log").open("w") as output:
         process = await asyncio.create_subprocess_exec(
-            *(programs[0], "-a", programs[1], "--host=127.0.0.1", f"--port={port}"),
+            programs[0],
+            "-a",
+            programs[1],
+            "--host=127.0.0.1",
+            f"--port={port}",
             env=os.environ | SETTINGS | {"HOME": str(profile), "TMPDIR": str(profile)},
             stdout=output,
             stderr=output,

@@ -326,7 +326,7 @@ async def checked(fault, *words):
     command = f"--port {port} -n 5 --settle 0 --drain 0.5 --run rate=50,events=6".split()
     async with listener:
         client = await asyncio.create_subprocess_exec(
-            *(str(built().load), *command, *words), stdout=asyncio.subprocess.PIPE
+            str(built().load), *command, *words, stdout=asyncio.subprocess.PIPE
         )
         out, _ = await asyncio.wait_for(client.communicate(), 30)
     return [json.loads(line) for line in out.splitlines()]

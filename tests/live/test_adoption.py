@@ -106,7 +106,10 @@ def todo(request, postgres, tmp_path_factory):
     lines = back_end + edit(folder, PLAIN), back_end + edit(folder, REACT)
     migrate_and_test()
     run(
-        *(ROOT / "js/node_modules/.bin/esbuild", "react.js", "--bundle", "--outfile=bundle.js"),
+        ROOT / "js/node_modules/.bin/esbuild",
+        "react.js",
+        "--bundle",
+        "--outfile=bundle.js",
         f"--alias:tidegate/react={ROOT}/js/src/react.ts",
         cwd=folder / "static",
         env={"NODE_PATH": str(ROOT / "js/node_modules")},

@@ -126,7 +126,9 @@ def log_unwatched(recorder: Recorder, path: str, logged: set[str], setting: str)
             "A refresh of %r read tables that nothing watches, so their changes will not update "
             "the page:\n%s\nIf the page need not follow a table, list it in %s. Each is logged "
             "only once.",
-            *(path, "\n".join(found.values()), setting),
+            path,
+            "\n".join(found.values()),
+            setting,
         )
     if unfollowed:
         logged.update(unfollowed)
@@ -134,7 +136,10 @@ def log_unwatched(recorder: Recorder, path: str, logged: set[str], setting: str)
             "A refresh of %r read watched tables, but the page follows none of their channels, so "
             "their changes will not update it:\n%s\nThe page follows %.500s. Add the missing "
             "channel to it, or list the table in %s. Each is logged only once.",
-            *(path, "\n".join(unfollowed.values()), repr(sorted(recorder.channels)), setting),
+            path,
+            "\n".join(unfollowed.values()),
+            repr(sorted(recorder.channels)),
+            setting,
         )
 
 

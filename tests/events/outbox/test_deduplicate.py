@@ -240,7 +240,11 @@ class Worker:
     async def start(cls, log, url, lease):
         with log.open("w") as output:
             process = await asyncio.create_subprocess_exec(
-                *(*COMMAND, "worker", "app:bus", "--log-level", "info"),
+                *COMMAND,
+                "worker",
+                "app:bus",
+                "--log-level",
+                "info",
                 cwd=log.parent,
                 env=environment(DATABASE_URL=url, LEASE=lease),
                 stdout=output,

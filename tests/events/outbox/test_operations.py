@@ -136,7 +136,12 @@ async def test_a_standalone_relay_reports_why_it_cannot_start(tmp_path, command,
         routing = [{{ pattern = "*", transports = ["outbox", "{target}"] }}]
     """)
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "tidegate", *command.split(), "--config", "tidegate.toml"),
+        sys.executable,
+        "-m",
+        "tidegate",
+        *command.split(),
+        "--config",
+        "tidegate.toml",
         cwd=tmp_path,
         stderr=asyncio.subprocess.PIPE,
     )

@@ -103,5 +103,8 @@ def _warn_once(listener: Any, driver: str, effect: str, error: Exception) -> Non
         _LOG.warning(
             "The connect listener %s fails on Tidegate's own %s connections, which %s. "
             "Register it on your engine instead of the Engine class. It raised %r.",
-            *(name, driver, effect, error),
+            name,
+            driver,
+            effect,
+            error,
         )

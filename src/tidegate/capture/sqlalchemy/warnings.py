@@ -54,7 +54,10 @@ def warn_about_cascades(connection: sa.Connection, watches: Sequence[Declaration
                     "Deleting from %r makes the database write %r (ON DELETE %s), and no page "
                     "will show that change. Declare it with ForeignKey(..., ondelete=%r), map "
                     "both tables, and watch without bulk=False.",
-                    *(key["referred_table"], table.name, action, action),
+                    key["referred_table"],
+                    table.name,
+                    action,
+                    action,
                 )
 
 

@@ -99,5 +99,8 @@ class HandlerHealth:
             _LOG.warning(
                 "Handler %s has not returned for %.0f s from %s %a, and later events may wait "
                 "behind it. If it is stuck, give its network calls a timeout, or pass timeout=.",
-                *(self._name, seconds, envelope.type, envelope.id),
+                self._name,
+                seconds,
+                envelope.type,
+                envelope.id,
             )

@@ -86,7 +86,12 @@ class RetryLog:
         self._suppressed = 0
         _LOG.warning(
             "Handler %s failed on %s %s (attempt %d), and retries in %.1f s: %s",
-            *(self._handler, frame.envelope.type, frame.envelope.id, attempt, delay, problem),
+            self._handler,
+            frame.envelope.type,
+            frame.envelope.id,
+            attempt,
+            delay,
+            problem,
         )
 
 

@@ -73,7 +73,8 @@ class ThreadRunner:
             _LOG.warning(
                 "Handler %s is waiting for one of its %d threads, because calls that exceeded "
                 "their timeout are still running. Give its network calls their own timeouts.",
-                *(self._name, self._max_threads),
+                self._name,
+                self._max_threads,
             )
         await self._free_threads.acquire()
         return await limit.await_thread(self._run(call, [self._free_threads.release]))

@@ -256,7 +256,9 @@ class Attachments:
             _LOG.warning(
                 "Handlers %s and %s share the group %r, so an event that matches both reaches "
                 "only one of them. Give each its own group.",
-                *(rivals[0].name, new.name, group),
+                rivals[0].name,
+                new.name,
+                group,
             )
 
     def _compete(self, first: HandlerSubscription, second: HandlerSubscription) -> bool:

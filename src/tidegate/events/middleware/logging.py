@@ -50,12 +50,18 @@ class Logging(Middleware):
         except BaseException as error:
             _LOG.warning(
                 "%s failed on %s %s, attempt %d, after %.1f ms: %r",
-                *(delivery.handler, envelope.type, envelope.id, delivery.attempt),
-                *((time.perf_counter() - began) * 1000, error),
+                delivery.handler,
+                envelope.type,
+                envelope.id,
+                delivery.attempt,
+                (time.perf_counter() - began) * 1000,
+                error,
             )
             raise
         _LOG.info(
             "%s handled %s %s in %.1f ms",
-            *(delivery.handler, envelope.type, envelope.id),
+            delivery.handler,
+            envelope.type,
+            envelope.id,
             (time.perf_counter() - began) * 1000,
         )

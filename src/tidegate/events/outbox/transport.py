@@ -382,7 +382,10 @@ class OutboxTransport(PreparesRelay, Monitored):
         if not isinstance(store, LogStore) or store.path != Path(log.history).resolve():
             return None
         return LogReader(
-            *(self._database, log, target, store),
+            self._database,
+            log,
+            target,
+            store,
             relay=RelayControl(self._set_running, self._wake_relay, self._wake_lanes),
             on_demand=[] if self._log is None else list(context.transports),
             counts=self._counts,

@@ -155,7 +155,8 @@ class HandlerQueue:
                 "No handler is registered for %s on %s. The events are kept for unclaimed_ttl; "
                 "see `tidegate outbox list --status unclaimed`. A bus with relay=False runs no "
                 "handlers for them.",
-                *(", ".join(sorted(types)), batch.target),
+                ", ".join(sorted(types)),
+                batch.target,
             )
 
     def wake(self) -> None:

@@ -228,7 +228,10 @@ class Registry:
                 "%d of the jobs of %s stay unclaimed, because it is unknown whether %s has had "
                 "their events. Check them with `tidegate outbox list --status unclaimed`. To "
                 "delete them, run `tidegate outbox forget %s`.",
-                *(kept, old.name, heir.name, old_id),
+                kept,
+                old.name,
+                heir.name,
+                old_id,
             )
         return True
 
@@ -399,7 +402,10 @@ class Registry:
                 "Handler %s is new too, but got none of the jobs of %s. If it is the successor, "
                 "run `tidegate outbox forget %s --successor %s`. Without that option, the command "
                 "deletes those jobs.",
-                *(new.name, old.name, old.id, new.id),
+                new.name,
+                old.name,
+                old.id,
+                new.id,
             )
         return False
 
@@ -415,7 +421,9 @@ class Registry:
                 "Handler %s is not running, and has no successor, so its jobs wait. If one of the "
                 "newer handlers replaces it (%s), run `tidegate outbox forget %s --successor ID` "
                 "with that handler's id. If it was removed, omit `--successor`.",
-                *(old.name, ", ".join(newer), old.id),
+                old.name,
+                ", ".join(newer),
+                old.id,
             )
 
     async def _chunk(self, connection: AsyncConnection, *conditions: Any) -> Sequence[Any]:
@@ -579,17 +587,21 @@ def _report_succession(
             "The names do not show which handler replaces which, so the waiting jobs and requeued "
             "dead letters of %s go to %s. Check for repeated work. To avoid this, give each "
             "handler a name= before you rename it.",
-            *(" and ".join(sorted(old_names)), " and ".join(new_names)),
+            " and ".join(sorted(old_names)),
+            " and ".join(new_names),
         )
     if not any(_compile(heir.pattern).covers(_compile(old.pattern)) for heir in heirs):
         _LOG.warning(
             "Handler %s has a narrower pattern than before (%s), so it inherits only the jobs that "
             "match. To run any others, deploy the old pattern until they are done.",
-            *(old.name, old.pattern),
+            old.name,
+            old.pattern,
         )
     if old.state == "active":
         _LOG.warning(
             "Handler %s is not running, and %s seems to replace it. Its events are kept as "
             "unclaimed. If it will not return, run `tidegate outbox forget %s`.",
-            *(old.name, " or ".join(new_names), old.id),
+            old.name,
+            " or ".join(new_names),
+            old.id,
         )

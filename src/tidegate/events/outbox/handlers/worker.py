@@ -447,7 +447,11 @@ class Worker:
                 "Handler %s ran for %.0f s while the relay could not renew its lease (%g s), so "
                 "another process may also run %s %s. If an async handler blocks the event loop, "
                 "make it a plain function, which runs in a thread.",
-                *(self._spec.name, seconds, lease.seconds, frame.envelope.type, frame.envelope.id),
+                self._spec.name,
+                seconds,
+                lease.seconds,
+                frame.envelope.type,
+                frame.envelope.id,
             )
 
     def _fail(self, job: Job, frame: Frame, error: BaseException) -> None:
@@ -479,7 +483,9 @@ class Worker:
                 "%s %s is now a dead row: handler %s has no retry=, so it gets one attempt. "
                 "Subscribe it with retry=Retry() for five. To run it again, find the row with "
                 "`tidegate outbox list --status dead` and requeue it.",
-                *(frame.envelope.type, frame.envelope.id, self._spec.name),
+                frame.envelope.type,
+                frame.envelope.id,
+                self._spec.name,
             )
 
     def _warn_undecodable(self, frame: Frame, problem: str) -> None:
@@ -488,7 +494,9 @@ class Worker:
             _LOG.warning(
                 "Handler %s cannot decode event %s, and retries it in this process. If another "
                 "release can decode it, stop this process before the attempts are used up. %s",
-                *(self._spec.name, frame.envelope.id, problem),
+                self._spec.name,
+                frame.envelope.id,
+                problem,
             )
 
     def _give_up(self, job: Job, frame: Frame, error: BaseException) -> None:

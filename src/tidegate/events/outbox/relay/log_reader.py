@@ -516,7 +516,9 @@ class LogReader(Sleeper):
         self._counts["outbox_unrecoverable", TARGET] += 1
         _LOG.error(
             "The event %s cannot be delivered to %s, so the channel's clients resync: %s",
-            *(event_id, channel, error),
+            event_id,
+            channel,
+            error,
         )
 
 
