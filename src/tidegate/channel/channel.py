@@ -94,8 +94,10 @@ class Channel:
     Args:
         name: used in logs and errors.
         ring_size: events kept for replay, 0 to 1,000,000.
-        max_ring_bytes: bytes of events kept for replay; ``None`` for no bound.
-        budget: a memory limit shared with other channels, usually `history_budget`.
+        max_ring_bytes: bytes of events kept for replay; ``None`` for no bound. To measure the
+            size, `publish` encodes each event.
+        budget: a memory limit shared with other channels, usually `history_budget`. That is the
+            process's memory budget, which sessions use too.
         max_subscribers: concurrent subscribers. Each open HTTP stream counts as one.
         max_queued: backlog limit per subscriber, in live frames.
         max_queued_bytes: backlog limit per subscriber, in bytes.

@@ -183,7 +183,8 @@ class Publisher:
             PublishRefused: the server rejected the event; nothing was published.
             InvalidEvent: the event is invalid (direct publishing only).
             UnknownNamespace: the namespace is not configured (direct publishing only).
-            ClientError: connection error, timeout or 5xx; the event may have been published.
+            ClientError: connection error, timeout or 5xx. The event may have been published, so
+                use the same idempotency key if you retry it yourself.
         """
         item = PublishItem(channel, type, data, idempotency_key, version, tags, meta)
         (result,) = await self.publish_many([item], deadline=deadline)
@@ -197,7 +198,7 @@ class Publisher:
         *,
         deadline: float | None = None,
     ) -> list[Published | ItemRefused]:
-        """Publish events in order, in one request. An empty batch sends no request.
+        """Publish up to 1,000 events in order, in one request. An empty batch sends no request.
 
         If any event is invalid, nothing is published. Otherwise each has its own result, because
         permissions, limits and the broker can differ between channels.

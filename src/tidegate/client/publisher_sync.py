@@ -28,7 +28,9 @@ class SyncPublisher:
     """A blocking `Publisher` that threads and forked processes can share.
 
     Create one at module level. Each process starts its own I/O thread and connections on its first
-    publish. Nothing is buffered, so exiting without `close` loses no events.
+    publish. A call returns once its event is stored, so exiting without `close` loses no events. If
+    the first connection to a broker fails, the call raises `BrokerUnavailable`, and the next call
+    connects again.
 
     It takes the arguments of `Publisher`, except for ``client`` and broker objects, whose
     connections cannot be recreated after a fork. Callbacks run on the I/O thread.

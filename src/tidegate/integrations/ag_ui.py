@@ -81,8 +81,13 @@ async def start(
 ) -> Run:
     """Start the run that `body` names. If it exists, return it and leave `source` unused.
 
-    A new run stops the thread's previous one, unless `user` is ``None``. A run whose process died
-    or shut down starts again, unless it resumes an interrupt or the thread has a newer run.
+    A new run stops the thread's previous one. If `user` is ``None``, different visitors could have
+    the same thread id, so their runs neither stop nor join each other.
+
+    A run that failed with ``producer_lost`` or ``shutdown`` starts again, as when a task queue
+    repeats a task. If its status is still ``running``, this call first waits up to
+    ``producer_timeout`` for its heartbeat. A run does not start again if the thread has a newer
+    run, or if it resumes an interrupt, because the approved tool may have run.
 
     Args:
         runs: where the run is stored.
@@ -162,7 +167,8 @@ async def stop(runs: Runs, thread_id: str, run_id: str, *, user: User) -> Respon
 async def discard(runs: Runs, thread_id: str, *, user: User) -> None:
     """Stop a thread's runs and delete their events, as when the thread is deleted.
 
-    ``on_end`` is not called, unless a run was already ending.
+    `connect` and `resume` then cannot replay them. ``on_end`` is not called, unless a run was
+    already ending.
 
     Raises:
         ValueError: `user` is ``None``.

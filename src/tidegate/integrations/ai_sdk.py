@@ -266,6 +266,10 @@ async def resume(
 ) -> Response:
     """Answer ``GET /api/chat/{id}/stream``: replay a running, failed or unsaved answer, or 204.
 
+    A replay begins at the answer's start. That of a failed answer ends with an error. An answer is
+    unsaved until its ``on_end`` has succeeded. The response is always a 204 if the chat has no
+    answer, if the answer has expired, or if it belongs to another user.
+
     With `replay_finished`, finished and stopped answers are also replayed while retained, unless
     they were saved with a tool call that has no result. The replay of an answer that has ended
     does not call ``onToolCall``.

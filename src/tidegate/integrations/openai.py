@@ -58,7 +58,9 @@ async def start(
 ) -> Run:
     """Start a completion without a request. A known key returns its run and leaves `source` unused.
 
-    If that run's process died or shut down before it ended, the completion starts again.
+    If that run failed with ``producer_lost`` or ``shutdown``, the completion starts again, as when
+    a task queue repeats a task. If its status is still ``running``, this call first waits up to
+    ``producer_timeout`` for its heartbeat.
 
     Args:
         runs: where the completion is stored.

@@ -186,7 +186,7 @@ class SessionRegistry:
         raise SessionLimitExceeded(self.max_sessions)
 
     def get(self, session_id: str) -> Session:
-        """Return a session, or raise `SessionNotFound`."""
+        """Return a session, or raise `SessionNotFound`. To avoid that, test ``id in sessions``."""
         try:
             with self._replacement_lock:
                 return self._sessions[session_id]
@@ -201,7 +201,9 @@ class SessionRegistry:
         return list(self._sessions.values())
 
     def delete(self, session_id: str, *, reason: str = "deleted") -> None:
-        """Delete a session, send ``session_closed`` with `reason` and cancel its runs.
+        """Delete a session and its history, and cancel its runs.
+
+        Its clients receive ``session_closed`` with `reason`.
 
         Raises:
             SessionNotFound: the session does not exist.
@@ -257,7 +259,9 @@ class SessionRegistry:
         the generator is always closed.
 
         With `close`, the run's end publishes ``session_closed`` and closes the session's streams.
-        If several such runs overlap, that happens when the last of them ends.
+        If several such runs overlap, their events interleave. The session then closes when all of
+        them have ended, and reports the reason of the run that started last.
+
         The history stays readable until the session expires, makes room at ``max_sessions``, or is
         replaced by another run. That run has a new epoch, and continues the event ids.
 
