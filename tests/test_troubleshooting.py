@@ -75,6 +75,7 @@ SELF_EXPLANATORY = {
     "_internal/forking.py": ["This process forked while Tidegate was using"],
     "_internal/private_names.py": ["no longer uses"],
     "_internal/server_processes.py": ["is local to one process"],
+    "backends/cleanup/flask_contexts.py": ["gets its own db.session for each call"],
     "backends/cleanup/handlers.py": [
         "returned with a SQLAlchemy transaction open",
         "returned with uncommitted writes",
@@ -109,7 +110,10 @@ SELF_EXPLANATORY = {
         "so the sink is ignored",
         "loses its events when the process exits",
     ],
-    "events/consume/handler_health.py": ["has not returned for"],
+    "events/consume/handler_health.py": [
+        "has not returned for",
+        "reads no new events, because too many are waiting for retries",
+    ],
     "events/consume/runner.py": ["exceeded their timeout are still running"],
     "events/consume/subscriptions.py": ["reaches only one of them"],
     "events/outbox/backlog_check.py": ["Events have waited in the outbox of"],
@@ -157,7 +161,7 @@ SELF_EXPLANATORY = {
         "reconnects for ever",
     ],
     "integrations/common.py": ["a source has yielded a chunk of type"],
-    "live/brokers/history_file.py": ["History stays in memory"],
+    "live/brokers/history_file.py": ["History stays in memory", "revocations were lifted"],
     "live/engines.py": ["use only the engine's URL"],
     "live/outbox.py": ["A session that is not connected to"],
     "live/pages/refresh_warnings.py": [
@@ -180,7 +184,9 @@ SELF_EXPLANATORY = {
         "returns a dict where its annotation names a collection",
         "sends the default of",
     ],
+    "queries/serialization/ninja.py": ["cannot tell whether ….… was validated"],
     "queries/serialization/validation.py": ["sends aliases as keys, unlike its Ninja route"],
+    "queries/wrappers.py": ["has a wrapt decorator under another name"],
     "runs/body.py": ["where a failed answer can look"],
     "runs/runs.py": ["the event loop was blocked for"],
     "runs/sources.py": ["the source of a run has not closed within"],
