@@ -47,6 +47,10 @@ def broadcasts(
     Tidegate watches the model's table, so writes through a proxy, a subclass or a parent model
     publish too. An abstract model passes the decorator on to its subclasses.
 
+    If ``save()`` moves a parent that a template follows, or ``delete()`` removes it, each of its
+    children gets an event. To move a parent with thousands of children, use ``update()``, which
+    publishes one ``NAME.changed`` per channel.
+
     Args:
         channel: a template such as ``user:{borrower_id}``, or a list of templates. A template can
             follow foreign keys, as in ``team:{board.team_id}`` or ``team:{board__team_id}``. A row

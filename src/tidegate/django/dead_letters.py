@@ -42,9 +42,13 @@ def dead_letters_view(
 
     Changes need a POST with a CSRF token, and are recorded in the admin's ``LogEntry``.
 
+    The page does not list events that still wait for a retry, and the admin's index does not link
+    to it.
+
     Args:
         bus: a bus from `EventBus.from_config`. It need not be running.
-        permission: lets staff use the page and read all its payloads. Superusers always may.
+        permission: a permission such as ``"shop.change_order"``, which lets staff use the page and
+            read all its payloads. Superusers always may.
         site: the admin site whose login and look the page has.
     """
 

@@ -18,6 +18,9 @@ def get_wsgi_application() -> Any:
     """Return Django's WSGI application, after importing the code of live updates.
 
     Workers that are forked later share those imports. No thread or connection is started.
+
+    Do not use this function without preloading. It then saves no memory, and enlarges the workers
+    that never stream.
     """
     application = wsgi.get_wsgi_application()
     import_writer()

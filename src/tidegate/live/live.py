@@ -292,6 +292,16 @@ class Live:
         The function of `channels` returns ``bind(function, ...)`` in place of a channel's name. The
         query runs again after each event on its channels, outside of any request. It may be async.
 
+        With ``response_model``, pydantic validates the result with ``from_attributes``:
+
+        - Serializing the result may not query the database. The one exception is a queryset that
+          the function returns, which Tidegate evaluates.
+        - If a result does not fit, the log names the field, as in ``members.*.name (string_type)``,
+          and never its value.
+        - The model describes the whole result, including an envelope that a decorator adds.
+        - As in a FastAPI route, an instance of the model is not validated again. So **if you assign
+          a dict to an instance's field, the whole dict is sent.**
+
         Args:
             channel: one or more templates with the function's parameters in braces, such as
                 ``auction:{auction_id}``.
@@ -366,12 +376,30 @@ class Live:
         """Decorate a function that returns the channels that a request may read.
 
         This adds the stream at ``GET path``, the browser's scripts below that path, and Tidegate's
-        lifespan. The function may be async. It returns a list of channels, a `Grant` that also
-        names the user, or ``None`` to deny access.
+        lifespan. ``app`` may also be an ``APIRouter``, a Flask blueprint or a Litestar ``Router``,
+        whose prefix then applies.
 
-        Under FastAPI and Litestar, the function is a dependency, and its own dependencies are
-        released before streaming starts. Under Starlette, it receives the request. Under Flask, it
-        runs as a view, and clients poll unless ``wsgi_push`` is set.
+        The function may be async. What it returns decides what the client gets:
+
+        - A list of up to 200 channels gives a stream of those channels. With an empty list, the
+          stream is open but has no events. A longer list gives a 400, so publish to fewer, wider
+          channels, such as one per team.
+        - A list with a bound query gives that query's results, and the events of any channels in
+          the list.
+        - A `Grant` lists the channels and also names the user.
+        - ``None`` denies access with a 403.
+        - If the function returns a response, raises ``HTTPException`` or calls ``abort``, the
+          client gets that response.
+
+        Under FastAPI and Litestar, the function is a dependency. It can take the request, path
+        parameters and your own dependencies, and FastAPI's ``dependency_overrides`` work. Those
+        dependencies are released before streaming starts, so an open stream does not hold your
+        login's database connection. Under Starlette, the function receives the request.
+
+        Under Flask, clients poll unless ``wsgi_push`` is set. The function runs as a view when a
+        stream opens, or for every poll. ``current_user``, path parameters and ``before_request``
+        hooks work. If a hook records each user's last visit, let the hook skip this endpoint. The
+        endpoint has the function's name, as in ``url_for("main.channels")``.
 
         Raises:
             ConfigError: ``app`` or ``path`` is invalid.

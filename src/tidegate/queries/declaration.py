@@ -126,6 +126,8 @@ def query(
     The function may be async, and returns anything that encodes as JSON. It runs outside of any
     request, so everything that the result depends on, such as a tenant, must be an argument.
 
+    The rules for ``response_model`` are those of `Live.query`.
+
     Args:
         channel: one or more templates with parameters in braces, such as ``auction:{auction_id}``.
             Each event there causes an evaluation. A template with a null field is skipped.

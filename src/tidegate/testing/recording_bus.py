@@ -75,6 +75,12 @@ class RecordingBus(EventBus):
     ``timeout``. A publish in that context waits for running calls, for at most a twentieth of
     ``timeout``.
 
+    Call `settled` before the test uses that session again. Read the ids that you need before you
+    commit. Reading ``user.id`` after the commit begins a new transaction, which is not rolled back
+    if a handler fails in it.
+
+    Do not combine this bus with Starlette's ``TestClient``, which has its own event loop.
+
     Args:
         middlewares: see `EventBus`.
         config: see `EventBus` and `from_config`. Its routes validate each publish, as in

@@ -16,6 +16,11 @@ _MAX_DOUBLINGS: Final = 512
 class Retry(Struct, frozen=True):
     """A retry policy with exponential backoff: the delay starts at ``base`` and doubles.
 
+    By default, it makes five attempts. The first delay is about 1 s, and the longest is an hour.
+
+    For a schedule that the fields cannot express, subclass it and override `delay`. If that method
+    raises, the event gets no further attempt.
+
     Raises:
         ValueError: a field is invalid.
     """

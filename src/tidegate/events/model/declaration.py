@@ -184,6 +184,14 @@ def event(
     Publishing raises for a value that does not match its field's type. It also raises for
     ``SecretStr``, NaN and infinity, unless the class serializes them itself.
 
+    Some other values reach a handler changed:
+
+    - An instance of a subclass of a field's declared class arrives as the declared class, without
+      the added fields.
+    - In an ``Any`` or ``object`` field, a ``datetime``, ``Decimal`` or ``bytes`` arrives as a
+      string. A tuple, set or class instance arrives there as a ``list`` or ``dict``.
+    - An attribute that is not a field does not arrive.
+
     Args:
         type: the event's type, such as ``user.created``: 1 to 115 of ``A-Z a-z 0-9 . _ -``.
         key: a field name such as ``user_id``, or a template with fields in braces. Events with the
