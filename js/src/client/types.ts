@@ -61,7 +61,7 @@ export interface Options {
   stallTimeoutMs?: number;
   /**
    * Over HTTP/1.1, a stream polls if the browser is short of connections. True never polls, and
-   * false always polls in a hidden tab.
+   * false makes a hidden tab poll even if it is not.
    */
   keepOpen?: boolean;
   /** Closes the stream when aborted. */

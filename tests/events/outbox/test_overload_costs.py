@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 import pytest
 import sqlalchemy as sa
 
+from tests.events.outbox.costs import count_rows_read, freeze_statistics, store_jobs
 from tests.events.outbox.durable import make_bus, record
 from tests.events.outbox.support import (
     item,
@@ -15,7 +16,6 @@ from tests.events.outbox.support import (
     sync_engine,
     until_status,
 )
-from tests.events.outbox.test_job_costs import count_rows_read, freeze_statistics, store_jobs
 from tests.events.transports.durable.support import until
 from tidegate.backends.sql.database import Database
 from tidegate.events import Retry
