@@ -74,7 +74,9 @@ if TYPE_CHECKING:
 
 
 _position: Final = attrgetter("position")
+_prev: Final = attrgetter("prev")
 _size: Final = attrgetter("size")
+_type: Final = attrgetter("publication.type")
 
 
 class StartMode(enum.Enum):
@@ -474,20 +476,20 @@ class ChannelFollower:
         assert self._seen is not None  # noqa: S101 - recovered
         position = self._seen.position
         chain = self.channel.chain
-        for paged in self._page[self._page_next : self._page_end]:
-            if paged.prev != position or paged.publication.type == GAP:
-                return ReplayForecast.LOSSY
-            position = paged.position
+        # No Python loops: each client of a crowd asks this about hundreds of events.
+        paged = self._page[self._page_next : self._page_end]
+        positions = [position, *map(_position, paged)]
+        position = positions.pop()
+        if positions != list(map(_prev, paged)) or GAP in map(_type, paged):
+            return ReplayForecast.LOSSY
         if self._seen.epoch != chain.epoch or self.channel.stale:
             return ReplayForecast.UNKNOWN
         if position >= chain.head:
             return ReplayForecast.COMPLETE
         if not chain.holds(position):
             return ReplayForecast.UNKNOWN
-        while (cached := chain.next_after(position)) is not None:
-            if cached.publication.type == GAP:
-                return ReplayForecast.LOSSY
-            position = cached.position
+        if GAP in map(_type, chain.list_after(position, len(chain))):
+            return ReplayForecast.LOSSY
         return ReplayForecast.COMPLETE
 
     # -- pull mode -------------------------------------------------------------------------
