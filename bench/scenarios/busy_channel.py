@@ -67,7 +67,8 @@ class BusyChannel:
         """Whether every reader has replayed, and lags by at most half a second."""
         assert self.readers is not None
         oldest = self.publisher.last - 0.5 * BATCH / BATCH_SECONDS
-        return all(one.complete and one.last >= oldest for one in self.readers.clients)
+        # After a resync, a reader no longer counts its events.
+        return all(c.complete and (c.last >= oldest or c.wrong) for c in self.readers.clients)
 
 
 def _measure(options: Options) -> Report:

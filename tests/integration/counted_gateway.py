@@ -121,7 +121,7 @@ def main() -> int:
     asked = parser.parse_args()
     # Before any thread is started, so that none of them gets it.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    with serve_app(make_app(asked.broker, asked.history_size)) as url:
+    with serve_app(make_app(asked.broker, asked.history_size), backlog=8192) as url:
         sys.stdout.write(f"{url}\n")
         sys.stdout.flush()
         signal.sigwait({signal.SIGTERM})
