@@ -61,9 +61,12 @@ async def test_reused_descriptor_gets_no_foreign_events(monkeypatch, write_each,
         used.add(follower.fd)
         return follower
 
+    def is_idle():
+        return not any(follower.record.group.queued for follower in followers)
+
     followers = [join() for _ in range(STREAMS)]
     while counts["joined"] < joins + STREAMS:
-        await eventually(lambda: engine.statistics().grouped == STREAMS)
+        await eventually(lambda: engine.statistics().grouped == STREAMS and is_idle())
         for name, channel in channels.items():
             channel.publish("n", name)
         groups = {follower.record.group for follower in followers}
