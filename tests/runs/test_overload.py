@@ -10,13 +10,15 @@ from tests.support.nats_servers import nats_server
 from tests.support.postgres_servers import postgres_broker
 from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
+from tidegate.gateway import Gateway
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.nats.broker import NatsBroker
 from tidegate.gateway.brokers.postgres.pool import Pool
 from tidegate.gateway.node import joins
 from tidegate.gateway.node.node import Node
 from tidegate.gateway.publish.publishing import DeliveryBudget
-from tidegate.runs import backpressure, producer, reader
+from tidegate.runs import Runs, backpressure, producer, reader
+from tidegate.runs.claims import StartRules
 
 
 class Gated(MemoryBroker):
@@ -152,6 +154,34 @@ async def test_heartbeats_are_rarer_after_a_slow_write():
         await runs.start("k", script("a", 600.0), user=1)
         await eventually(lambda: pauses, 60)
     assert pauses[0] > 1.5  # A busy machine only adds to it. After a fast write, it is 0.5 to 1.
+
+
+async def test_a_threads_next_run_still_waits_for_its_predecessor_after_a_slow_write():
+    stored, closed, overlaps = asyncio.Event(), asyncio.Event(), []
+    rules = StartRules(thread="thread")
+
+    class SlowWrite(MemoryBroker):
+        async def publish(self, batch):
+            if batch[0].type == "message" and not stored.is_set():
+                await asyncio.sleep(1)
+                stored.set()
+            return await super().publish(batch)
+
+    async def successor():
+        overlaps.append(not closed.is_set())
+        yield "b"
+
+    async with (
+        Gateway(SlowWrite()) as gateway,
+        Runs(gateway, producer_timeout=20, shutdown_timeout=0) as here,
+        Runs(gateway, producer_timeout=20, shutdown_timeout=0) as there,
+    ):
+        silent = script("a", 600.0, closed=closed)
+        await here.start("first", silent, user=1, replace=False, rules=rules)
+        await eventually(stored.is_set, 60)
+        await there.start("second", successor(), user=1, replace=False, rules=rules)
+        await eventually(lambda: overlaps, 60)
+    assert overlaps == [False]
 
 
 async def test_silent_reads_do_not_keep_their_turns(monkeypatch):
