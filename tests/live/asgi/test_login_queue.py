@@ -142,3 +142,19 @@ async def test_async_logins_do_not_wait_for_each_other_under_starlette(tmp_path)
         service.set()
         await asyncio.gather(*(tab.task for tab in tabs))
     assert {tab.status for tab in tabs} == {403}
+
+
+async def test_middleware_can_name_the_endpoint_under_starlette(tmp_path):
+    app, names = Starlette(), []
+    live = Live(sa.create_engine(f"sqlite:///{tmp_path}/app.db"), broker="memory:")
+    live.channels(app, "/live")(lambda _: None)
+
+    async def record_endpoint(request, call_next):  # as rate limiters and metrics do
+        response = await call_next(request)
+        names.append(request.scope["endpoint"].__name__)
+        return response
+
+    app.add_middleware(BaseHTTPMiddleware, dispatch=record_endpoint)
+    tab = Tab(app, "/live")
+    await tab.task
+    assert (tab.status, names, app.url_path_for("stream")) == (403, ["stream"], "/live")

@@ -13,9 +13,10 @@ from weakref import WeakKeyDictionary
 
 from anyio.to_thread import current_default_thread_limiter
 from starlette.concurrency import run_in_threadpool
+from starlette.middleware import Middleware
 from starlette.requests import Request  # noqa: TC002 - FastAPI evaluates the annotations
 from starlette.responses import Response
-from starlette.routing import Mount, NoMatchFound, Router, request_response
+from starlette.routing import Mount, NoMatchFound, Route, Router
 
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant
@@ -118,8 +119,9 @@ def add_routes(
                 return deny(request.scope, 400, "bad_request", str(error))
             return await respond(request, chosen)
 
-        app = _StarletteStream(request_response(stream))
-        router.add_route(path, app, methods=["GET"], name="stream")
+        # The endpoint stays a function, because rate limiters and metrics read its name.
+        middleware = [Middleware(_ReadAheadMiddleware)]
+        router.routes.append(Route(path, stream, methods=["GET"], middleware=middleware))
         for script, serve, name in scripts:
             endpoint = partial(serve_script, serve)
             router.add_route(script, endpoint, methods=["GET"], name=name, include_in_schema=False)
@@ -135,7 +137,7 @@ def add_routes(
     router.lifespan_context = lifespan
 
 
-class _StarletteStream:
+class _ReadAheadMiddleware:
     """Adds `ReadAhead` to an endpoint. Starlette would pass a plain function only the request."""
 
     def __init__(self, app: ASGIApp) -> None:
