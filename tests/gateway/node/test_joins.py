@@ -1,12 +1,14 @@
 """A wave of joins, in simulated time, on a broker of limited rate."""
 
 import asyncio
+import itertools
 from contextlib import asynccontextmanager
 
 import pytest
 
 from tests.gateway.support import HeldBroker, Namespace, Reader, hub, simulated, unavailable
 from tests.stream.driver import Exchange
+from tests.stream.engine.pairs import clients_of
 from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.node import joins
@@ -306,6 +308,29 @@ async def test_joins_are_admitted_no_faster_than_the_engine_writes(monkeypatch):
         await asyncio.sleep(1)
         assert len(queue_lengths) == 200
         assert max(queue_lengths) <= 2 * SLOTS
+
+
+async def test_replays_for_detached_sockets_do_not_pile_up(monkeypatch):
+    """These wait in the engine's queue for streams that are behind, and each holds a page."""
+    engine = engine_of_loop()
+    looks = itertools.count()
+    unwritten_counts = []
+
+    async with hub() as h:
+        streams = await start_wave(h, 200)
+
+        def use_up_slice():
+            delivered = [stream.statistics().delivered for stream in list_joined(streams)]
+            unwritten_counts.append(delivered.count(0))
+            return next(looks) / 500
+
+        with clients_of(engine) as add:
+            for stream in streams:
+                add(stream)
+            monkeypatch.setattr(engine, "now", use_up_slice)
+            await asyncio.sleep(1)
+            assert [stream.statistics().delivered for stream in streams] == [2] * 200
+        assert max(unwritten_counts) <= 2 * SLOTS
 
 
 async def test_new_join_does_not_take_a_slot_that_was_just_freed():

@@ -15,8 +15,9 @@ reading
 A slot is in use until the broker has responded to the follower that took it. A snapshot does not
 count, and neither do later pages, which depend on how fast the client reads.
 
-The response puts the stream's replay into the engine's queue, which live events share. `JoinQueue`
-enters that queue behind it, and admits further joins only on its turn. So replays cannot pile up.
+The response puts the stream's replay into the engine's queue for streams that are behind.
+`JoinQueue` waits behind the live events in the engine's other queue, and then behind those replays.
+Only then does it admit further joins. So replays, which each hold a page, cannot pile up.
 """
 
 from __future__ import annotations
@@ -87,7 +88,8 @@ class JoinQueue:
         # When the broker last completed a slot's work, and how long that slot was in use.
         self._answered_at = -math.inf
         self._slot_seconds = 0.0
-        self.queued = False  # it is in the engine's queue; the engine sets and clears this
+        self.queued = False  # it is in one of the engine's queues; the engine sets and clears this
+        self._waits_for_replays = False  # it is in the second of them; `work` sets and clears this
 
     def __len__(self) -> int:
         """Count the streams that wait for slots. Thread-safe."""
@@ -177,7 +179,11 @@ class JoinQueue:
     # -- the engine's work item ------------------------------------------------------------
 
     def work(self, _until: float) -> bool:
-        """Admit the oldest joins, now that the engine has written the earlier replays."""
+        """Admit the oldest joins, once the engine has written the earlier replays."""
+        if not self._waits_for_replays and engine_of_loop().enqueue_after_catch_ups(self):
+            self._waits_for_replays = True
+            return True
+        self._waits_for_replays = False
         now = self._monotonic()
         while self._waiting and len(self._slots) < MAX_JOINS:
             stream, join = self._waiting.popitem(last=False)

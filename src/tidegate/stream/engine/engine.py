@@ -261,6 +261,18 @@ class Engine:
         if not self._running:
             self._start()
 
+    def enqueue_after_catch_ups(self, work: Work) -> bool:
+        """Give work that is not queued its turn after each channel with streams that are behind.
+
+        Returns:
+            False if there is no such channel. The work is not queued then.
+        """
+        if not self._catch_ups:
+            return False
+        work.queued = True
+        self._catch_ups.add(work, work, keeps_turn=False)  # as a channel of its own
+        return True
+
     def _start(self) -> None:
         self._running = True
         self._loop.call_soon(self._run)
