@@ -92,6 +92,13 @@ def test_a_full_list_drops_the_oldest_of_equal_expiries_and_refuses_an_earlier_o
     assert {entry.name for entry in revocations.entries()} == {"a", "b"}
 
 
+def test_a_full_list_does_not_log_each_revocation(caplog):
+    revocations = Revocations(2, clock=Clock())
+    for user in range(100):
+        revocations.revoke(user=str(user), until=math.inf)
+    assert caplog.text.count("revocations: dropping the") == 1
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_a_full_list_agrees_with_sorting_all_entries(seed):
     rng, clock = random.Random(seed), Clock()

@@ -8,6 +8,7 @@ import time
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
+from tidegate._internal.throttle import Throttle
 from tidegate.channel.options import checked_integer
 from tidegate.errors import RevocationLimitExceeded
 from tidegate.gateway.cluster.base import Revocation
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("tidegate.gateway")
 
 _SIZE: Final = 100_000
+_LOG_INTERVAL: Final = 60.0
 
 _Heap = list[tuple[float, int, int, Revocation]]
 """Entries by expiry, then by the time of their revocation, then by their arrival."""
@@ -41,6 +43,7 @@ class Revocations:
         self._lifted: _Heap = []
         self._in_force: _Heap = []
         self._arrivals = count()
+        self._errors = Throttle(_LOG_INTERVAL)  # a full list drops an entry for each new entry
 
     def __len__(self) -> int:
         return sum(not entry.lifted for entry in self.entries())
@@ -130,10 +133,12 @@ class Revocations:
 
     def _make_room(self, now: float) -> None:
         self._prune(now)
-        if (excess := len(self._entries) - self.size) > 0:
+        excess = len(self._entries) - self.size
+        if excess > 0 and self._errors.allow():
             _log.error(
                 "more than %d revocations: dropping the %d that lapse first. "
-                "Pass until when revoking, or rotate the signing key.",
+                "Pass until when revoking, or rotate the signing key. "
+                "This is logged at most once a minute.",
                 self.size,
                 excess,
             )
