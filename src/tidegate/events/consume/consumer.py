@@ -276,7 +276,10 @@ class Consumer:
             self._wake()
         if monotonic() >= self._yield_at:
             # Handlers that never suspend would starve acknowledgements and heartbeats.
-            await asyncio.sleep(0)
+            # The message has its outcome, so a cancellation must not make it run again. The
+            # dispatcher still sees that the task is cancelled, and ends it.
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)
             self._yield_at = monotonic() + _YIELD_INTERVAL
 
     async def _attempt_after_crash(self, frame: Frame, message: Message) -> None:

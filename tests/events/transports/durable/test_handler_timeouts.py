@@ -33,6 +33,23 @@ async def test_a_hanging_call_becomes_a_dead_letter_and_its_key_continues(bus):
     assert "exceeded its timeout" in letter.error
 
 
+async def test_a_cancellation_just_after_a_call_does_not_block_its_key(backend):
+    bus = make_bus(backend)
+    seen = []
+
+    async def handler(number):
+        if not seen:
+            asyncio.current_task().cancel()  # as the application's own, late deadline would
+        seen.append(number)
+
+    bus.subscribe("item", handler, group="g")
+    async with bus:
+        await bus.publish_batch(map(item, range(2)), key="k")
+        await until(lambda: 1 in seen or len(seen) > 3)
+        assert seen == [0, 1]
+        await drained(bus)
+
+
 async def test_each_stuck_call_is_logged_once(bus, monkeypatch, caplog):
     monkeypatch.setattr("tidegate.events.consume.handler_health._STUCK_SECONDS", 0.05)
     released = asyncio.Event()
