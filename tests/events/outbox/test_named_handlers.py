@@ -122,6 +122,23 @@ async def test_no_guess_involves_an_explicit_name(url, old, received, caplog):
 
 
 @on_sqlite
+async def test_a_name_stays_explicit_after_unclaimed_ttl(url):
+    async def has_cleaned_up():
+        return not await sql(url, "SELECT id FROM tidegate_outbox_handler WHERE name = 'a.idle'")
+
+    await leave_jobs(url, "=receipts")
+    async with build_release(url, "a.idle", pattern="other", route="other"):
+        pass
+    await until_stopped(url)
+    await sql(url, "UPDATE tidegate_outbox_handler SET state = 'ended' WHERE name = 'a.idle'")
+    await sql(url, "UPDATE tidegate_outbox_handler SET seen_at = '2000-01-01 00:00:00.000000'")
+    async with make_bus(url, cleanup_interval=0.05):
+        await until(has_cleaned_up)
+    assert await deploy(url, "stats.count") == {"stats.count": []}
+    assert (await list_handlers(url))["receipts"].jobs == 1
+
+
+@on_sqlite
 async def test_an_equal_name_inherits(url):
     await leave_jobs(url, "=receipts", "=shipping")
     async with build_release(url, "=receipts", "=shipping", pattern="it*") as bus:

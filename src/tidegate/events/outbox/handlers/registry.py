@@ -334,8 +334,10 @@ class Registry:
                 sa.select(outbox.c.delivered).where(outbox.c.delivered.startswith("@")),
             )
             async with self._database.begin() as connection:
-                await self._lock(connection)
-                unused = handler.c.id.not_in([LOCK.id, *await connection.scalars(used)])
+                handlers = (await self._lock(connection)).values()
+                # Nobody renews a stopped subscription's mark, but its name must stay explicit.
+                marks = [row.id + NAME_MARK for row in handlers if row.state != "active"]
+                unused = handler.c.id.not_in([LOCK.id, *marks, *await connection.scalars(used)])
                 await connection.execute(handler.delete().where(gone, unused))
 
     @unit_of_work
