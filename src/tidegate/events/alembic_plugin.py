@@ -224,7 +224,7 @@ def _replace_operations(context: Any, ops: list[Any], outbox: Table) -> None:
 @cache
 def _define_operation() -> Any:
     from alembic.autogenerate import renderers  # noqa: PLC0415
-    from alembic.operations import MigrateOperation  # noqa: PLC0415
+    from alembic.operations import MigrateOperation, Operations  # noqa: PLC0415
 
     class Call(MigrateOperation):
         """Calls a function of a module, or with ``None`` does nothing."""
@@ -243,14 +243,23 @@ def _define_operation() -> Any:
         def to_diff_tuple(self) -> tuple[str, str | None]:
             return f"{self.function or 'keep'}_tidegate", self.schema
 
+        def build_arguments(self) -> dict[str, Any]:
+            target = {"upgrade": MIGRATION_VERSION, "downgrade": 0}.get(self.function or "")
+            arguments = {"version": target, "schema": self.schema and str(self.schema)}
+            return {name: value for name, value in arguments.items() if value is not None}
+
+    @Operations.implementation_for(Call)
+    def invoke(operations: Any, op: Call) -> None:
+        """Serve a program that runs the result of ``produce_migrations`` without a script."""
+        if op.function is not None:
+            getattr(import_module(op.module), op.function)(operations, **op.build_arguments())
+
     @renderers.dispatch_for(Call)
     def render(context: Any, op: Call) -> list[str]:
         if op.function is None:
             return []
         context.imports.add(f"import {op.module}")
-        target = {"upgrade": MIGRATION_VERSION, "downgrade": 0}.get(op.function)
-        arguments = {"version": target, "schema": op.schema and str(op.schema)}
-        given = (f", {name}={value!r}" for name, value in arguments.items() if value is not None)
+        given = (f", {name}={value!r}" for name, value in op.build_arguments().items())
         return [f"{op.module}.{op.function}(op{''.join(given)})"]
 
     return Call
