@@ -270,7 +270,7 @@ class Engine:
         if not self._catch_ups:
             return False
         work.queued = True
-        self._catch_ups.add(work, work, keeps_turn=False)  # as a channel of its own
+        self._catch_ups.add(work, id(work), keeps_turn=False)  # as a channel of its own
         return True
 
     def _start(self) -> None:
