@@ -93,3 +93,19 @@ test("a page that returns from the back/forward cache reports an outage", async 
   await page.wait(10_000);
   assert.ok(page.errors.includes("network"));
 });
+
+test("the return is noticed although the page has closed an earlier follower", async (t) => {
+  const page = await openPage(t);
+  const earlier = page.follower;
+  const onError = ({ code }) => page.errors.push(code);
+  page.follower = follow("http://server/live", { load() {}, onError, keepOpen: true });
+  await page.wait(3000);
+  earlier.close();
+  page.navigate();
+  page.cut();
+  await page.wait(2000);
+  assert.deepEqual(page.errors, []);
+  page.restore();
+  await page.wait(10_000);
+  assert.ok(page.errors.includes("network"));
+});

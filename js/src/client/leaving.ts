@@ -24,8 +24,9 @@ export function watchLeaving(signal: AbortSignal): void {
     });
   };
   globalThis.addEventListener?.("beforeunload", noteLeaving, { signal });
-  // A page that returns from the back/forward cache can make requests again.
-  globalThis.addEventListener?.("pageshow", noteResponse, { signal });
+  // A page that returns from the back/forward cache can make requests again. Each caller needs its
+  // own listener: a shared function is added only once, and the first caller's signal removes it.
+  globalThis.addEventListener?.("pageshow", () => noteResponse(), { signal });
 }
 
 /** Call it when a request has got a response, which shows that the page can make requests. */
