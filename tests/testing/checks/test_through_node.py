@@ -1,5 +1,7 @@
 """Each check through a node catches a faulty broker and passes a correct one."""
 
+import asyncio
+
 import msgspec
 import pytest
 
@@ -45,6 +47,22 @@ class ClaimsToBeDurable(MemoryBroker):
     capabilities = BrokerCapabilities(durable=True, shared=False)
 
 
+class LateSink:
+    def __init__(self, sink):
+        self._sink = sink
+
+    def __getattr__(self, name):
+        method = getattr(self._sink, name)
+        return lambda *args: asyncio.get_running_loop().call_later(0.4, method, *args)
+
+
+class NotifiesLate(MemoryBroker):
+    """A correct broker whose notifications come long after a publish returns, as with polling."""
+
+    async def start(self, sink):
+        await super().start(LateSink(sink))
+
+
 @pytest.mark.parametrize(
     ("broker", "check"),
     [
@@ -63,6 +81,12 @@ async def test_a_faulty_broker_is_caught(broker, check):
 @pytest.mark.parametrize("check", [check.__name__ for check in through_node.CHECKS])
 async def test_correct_broker_passes(check):
     assert await failures(MemoryBroker, check, patience=15.0) == set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", [check.__name__ for check in through_node.CHECKS])
+async def test_a_broker_that_notifies_late_passes(check):
+    assert await failures(NotifiesLate, check, patience=40.0) == set()
 
 
 async def test_a_durable_broker_passes(tmp_path):

@@ -32,6 +32,10 @@ async def bad_messages_are_healed(harness: BrokerHarness) -> None:
             if n % 8 == 0:
                 node.read()
                 await asyncio.sleep(0.002)
+        # A broker that polls may not have sent any message yet.
+        await node.until(
+            lambda: node.broker.counts["lost"], "a message is lost; does the broker call its sink?"
+        )
         messages.stop()
         for name in names:
             # This reveals lost final messages without waiting for the next head comparison.
@@ -42,7 +46,6 @@ async def bad_messages_are_healed(harness: BrokerHarness) -> None:
             assert sum(watch.events.values()) == 253, (
                 f"received {sum(watch.events.values())} of 253 events"
             )
-        assert node.broker.counts["lost"], "no message was lost; does the broker call its sink?"
 
 
 async def clients_resume_where_they_stopped(harness: BrokerHarness) -> None:
@@ -139,14 +142,16 @@ async def streams_are_told_of_a_trimmed_history(harness: BrokerHarness) -> None:
     async with NodeHarness(harness, size=3) as node:
         channel, other = harness.channels(2)
         watch = StreamWatch()
-        node.open(watch, (channel, other))
-        await node.until(lambda: watch.held, "the stream opens")
+        there = StreamWatch()
+        await node.open_all((channel, other), watch, there)
         await node.publish(channel, range(2))
         await node.publish(other, range(2))
         await node.until_at_heads(watch)
         node.disconnect(watch)
         results = await node.publish(channel, range(6))
         await node.publish(other, range(3))
+        # A node that has yet to receive these events would pass them all on, and owe no resync.
+        await node.until_at_heads(there)
         node.open(watch, (channel, other))
         await node.until_at_heads(watch)
         _assert_continuous(watch, resyncs=1)
