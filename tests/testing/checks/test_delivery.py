@@ -23,6 +23,14 @@ class SubscribesBehindTheHead(MemoryBroker):
         return heads
 
 
+class SilentWhenItTrims(MemoryBroker):
+    async def publish(self, batch):
+        for item in batch:
+            if len((await self.history(item.channel)).publications) == item.policy.size:
+                self._subscribed.discard(item.channel)
+        return await super().publish(batch)
+
+
 class TogglesSubscriptions(MemoryBroker):
     async def subscribe(self, channels):
         heads = await self.heads(channels)
@@ -80,6 +88,7 @@ class ClaimsToBeShared(MemoryBroker):
     [
         (DeliversNothing, "subscribe_takes_many_channels"),
         (SubscribesBehindTheHead, "a_subscriber_gets_every_event_after_the_head"),
+        (SilentWhenItTrims, "a_full_history_does_not_stop_the_delivery"),
         (TogglesSubscriptions, "subscribing_again_is_harmless"),
         (NeverUnsubscribes, "unsubscribe_ends_the_delivery"),
         (DeliversEverything, "nobody_is_told_of_other_channels"),

@@ -95,6 +95,16 @@ async def _publish_until(
             await asyncio.sleep(0)
 
 
+async def a_full_history_does_not_stop_the_delivery(harness: BrokerHarness) -> None:
+    """An event is delivered even if it pushes an older one out of the history."""
+    async with harness.broker() as (broker, sink):
+        channel = harness.channel()
+        await broker.subscribe([channel])
+        for n in range(4):
+            results = stored(await broker.publish(requests_for(channel, [n], size=2)), 1)
+            await harness.until_delivered(sink, channel, results, f"event {n} is delivered")
+
+
 async def subscribing_again_is_harmless(harness: BrokerHarness) -> None:
     """A second subscribe returns the current head, and delivery continues."""
     async with harness.broker() as (broker, sink):
@@ -266,6 +276,7 @@ async def nodes_share_one_history(harness: BrokerHarness) -> None:
 CHECKS: Final = (
     subscribe_takes_many_channels,
     a_subscriber_gets_every_event_after_the_head,
+    a_full_history_does_not_stop_the_delivery,
     subscribing_again_is_harmless,
     unsubscribe_ends_the_delivery,
     nobody_is_told_of_other_channels,

@@ -150,7 +150,7 @@ async def streams_are_told_of_a_trimmed_history(harness: BrokerHarness) -> None:
         node.disconnect(watch)
         results = await node.publish(channel, range(6))
         await node.publish(other, range(3))
-        # A node that has yet to receive these events would pass them all on, and owe no resync.
+        # If the node receives these events after the resume, it delivers all without a resync.
         await node.until_at_heads(there)
         node.open(watch, (channel, other))
         await node.until_at_heads(watch)
