@@ -38,9 +38,19 @@ def lend():
         session.add(Loan(due=datetime.now(UTC).replace(tzinfo=None)))
 
 
+def read_cursor(get):
+    """Repeat a refused request, as a client does. A slow start can outlast the first poll."""
+    for _ in range(600):
+        response = get({})
+        if response.status_code != 503:
+            return response.headers["Last-Event-ID"]
+        time.sleep(0.05)
+    raise AssertionError(f"every request was refused: {response.text}")
+
+
 def read_until_event(get):
     """Lend a book, and return its event as a reconnecting client receives it."""
-    cursor = get({}).headers["Last-Event-ID"]
+    cursor = read_cursor(get)
     lend()
     for _ in range(600):
         for line in get({"Last-Event-ID": cursor}).text.splitlines():
