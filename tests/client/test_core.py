@@ -707,6 +707,25 @@ def test_start_option_is_sent_until_first_cursor():
     assert core.request().url == "http://h/v1/stream?channel=a"
 
 
+def test_tail_is_sent_with_a_cursor_from_before_stream_open():
+    core = channels("a", selection={"tail": 3})
+    for _ in range(2):
+        opened(core).feed(b"id: c.early\n\n")
+        lose(core)
+        assert core.request().url == "http://h/v1/stream?channel=a&tail=3"
+        assert asked(core) == "c.early"
+    opened(core).feed(stream_open("a"))
+    assert core.take().type == "stream_open"
+    lose(core)
+    assert core.request().url == "http://h/v1/stream?channel=a"
+
+
+def test_reopen_with_a_cursor_sends_no_tail():
+    core = channels("a", selection={"tail": 3})
+    core.reopen(core.given("c.9"))
+    assert core.request().url == "http://h/v1/stream?channel=a"
+
+
 def test_reopen_without_cursor_is_live():
     core = channels("a", selection={"from_beginning": True})
     core.reopen(None)

@@ -143,6 +143,9 @@ class StreamCore:
                 f"{cursor.text[:_PREVIEW_CHARS]!r}"
             )
         self._reconnect = Reconnect(cursor, retry)
+        # A cursor from before ``stream_open`` cannot say where a tail starts, so until that frame
+        # the server also needs the tail's length. A caller's own cursor replaces the tail.
+        self._needs_tail = cursor is None
         self._chains = None if plain else Chains()
         self._failures = 0  # attempts since the last admission, for `max_attempts`
 
@@ -228,6 +231,8 @@ class StreamCore:
         self._acknowledge()
         while self._pending:
             frame = self._pending.popleft()
+            if self._needs_tail and frame.type == "stream_open":
+                self._needs_tail = False
             cursor = self._read_cursor(frame.id, self._epoch)
             event = self._read(frame, cursor)
             new = event is None or self._chains is None or self._linked(self._chains, event)
@@ -249,6 +254,7 @@ class StreamCore:
         self._failures = 0
         if self._chains is not None:
             self._chains.forget()
+        self._needs_tail = False
         if cursor is None:
             self._target = self._target.live_only()
         self._reconnect.restarted(cursor)
@@ -276,6 +282,7 @@ class StreamCore:
             token=self._token,
             headers=self._headers,
             parameters=parameters,
+            keep_tail=self._needs_tail,
         )
 
     def got_token(self, token: str) -> None:

@@ -230,11 +230,13 @@ class Target:
         token: str | None,
         headers: Mapping[str, str],
         parameters: Mapping[str, str],
+        keep_tail: bool = False,
     ) -> Request:
         """Build the request that opens the stream.
 
         The token is sent in a header, never in the URL. Protocol headers override `headers`, and
-        the URL's own query overrides `parameters`.
+        the URL's own query overrides `parameters`. A cursor replaces the selection's starting
+        point, but with `keep_tail` the tail's length is sent too.
         """
         own = {
             "Accept": "text/event-stream",
@@ -245,6 +247,8 @@ class Target:
         selection = self.selection
         if cursor is not None:
             selection = selection.resumed()
+            if keep_tail:
+                selection = replace(selection, tail=self.selection.tail)
             own["Last-Event-ID"] = cursor.text
             if cursor.plain and cursor.epoch is not None:
                 own["Tidegate-Epoch"] = cursor.epoch
