@@ -322,3 +322,30 @@ async def test_two_workers_call_each_id_once_and_a_kill_repeats_only_running_cal
     assert interrupted <= repeated <= {*victim.read("call of")}
     # A call is in progress until the inbox has recorded it, shortly after it has finished.
     assert calls.total() - size * 2 <= CONCURRENCY
+
+
+async def test_a_stop_records_a_call_that_has_returned_during_an_outage(postgres, postgres_url):
+    name = postgres_url.rpartition("/")[2]
+    bus = EventBus.durable(postgres_url)
+    await bus.create_tables()
+    started, may_return = asyncio.Event(), asyncio.Event()
+
+    @bus.on("item", deduplicate=True)
+    async def handler():
+        started.set()
+        await may_return.wait()
+
+    async with bus:
+        await bus.publish(item(1))
+        await asyncio.wait_for(started.wait(), 60)
+        postgres.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
+        postgres.execute(
+            f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}'"
+        )
+        stopping = asyncio.create_task(bus.stop(timeout=20))
+        await asyncio.sleep(0.2)
+        may_return.set()
+        await asyncio.wait([stopping], timeout=7)  # longer than the relay's share of the stop
+        postgres.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
+        await stopping
+    assert await sql(postgres_url, "SELECT status FROM tidegate_inbox") == [("completed",)]

@@ -43,7 +43,8 @@ class Dispatcher:
     in arrival order. Each call runs in a copy of the constructor's context.
 
     Attributes:
-        size: the number of frames that are queued, running or waiting for a retry.
+        size: the number of frames that are queued, running or waiting for a retry, and those of
+            `hold` and `count_until`. A shutdown waits for all of them.
 
     Args:
         name: the handler's display name.
@@ -154,6 +155,11 @@ class Dispatcher:
         self._done()
         if self._due:
             self._spawn_worker()
+
+    def count_until(self, stored: asyncio.Future[None]) -> None:
+        """Count a handled frame until its outcome is stored. It blocks no call and no key."""
+        self.size += 1
+        stored.add_done_callback(lambda _: self._done())
 
     @contextlib.contextmanager
     def lent(self) -> Iterator[None]:

@@ -349,6 +349,7 @@ class Worker:
             self._wakeup.set()
         else:  # until the inbox has stored the completion, a crash has to find the job
             recorded.add_done_callback(lambda _: self._note_recorded(job))
+            self.dispatcher.count_until(recorded)  # or a shutdown would cause a repeat
 
     def _note_recorded(self, job: Job) -> None:
         """Pass a deduplicated job to `_save`. In a backlog, several are deleted together."""
