@@ -1,6 +1,7 @@
 """`Sessions.start_task`: work that publishes by itself."""
 
 import asyncio
+import sys
 import threading
 from functools import partial
 
@@ -161,3 +162,21 @@ async def test_the_warning_about_a_closed_name_names_start_task(caplog, is_close
         sessions.create("job").publish("step")
     (message,) = caplog.messages
     assert "sessions.start_task(name, work)" in message
+
+
+async def exit_on_the_loop(session):
+    sys.exit(2)
+
+
+async def exit_in_a_thread(session):
+    await asyncio.to_thread(sys.exit, 2)
+
+
+@pytest.mark.parametrize("work", [exit_on_the_loop, exit_in_a_thread])
+async def test_work_that_exits_fails_only_its_session(work):
+    async with Sessions() as sessions:
+        with pytest.raises(RuntimeError, match=r"sys\.exit") as raised:
+            await sessions.start_task("job", work).wait()
+        assert raised.value.__cause__.code == 2
+        failure = "run_failed", {"error": "SystemExit"}
+        assert history(sessions.get("job")) == [failure, closed("failed")]

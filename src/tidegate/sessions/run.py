@@ -33,7 +33,7 @@ class Run:
     Attributes:
         cursor: the position before the run's first event, for a client's ``?lastEventId=``.
         published: number of the generator's items published so far.
-        error: the generator's exception, if it failed.
+        error: the generator's exception, if it failed. `SystemExit` becomes a `RuntimeError`.
         task: the task that drives the generator.
     """
 
@@ -90,7 +90,7 @@ class Run:
                 raise
             # Something that the generator awaited was cancelled, not this task.
             self._fail(error)
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001 - user code may raise anything
             self._fail(error)
@@ -98,6 +98,9 @@ class Run:
     def _fail(self, error: BaseException) -> None:
         _log.error("a run of session %s failed", self.session_id, exc_info=error)
         self.error = error
+        if isinstance(error, SystemExit):  # raised from `wait`, it would stop the event loop
+            self.error = RuntimeError("the run's work called sys.exit; raise an exception instead")
+            self.error.__cause__ = error
         self._channel.publish("run_failed", {"error": type(error).__name__})
 
     async def _publish_all(self) -> None:
