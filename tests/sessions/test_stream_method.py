@@ -1,7 +1,9 @@
 """`Sessions.stream`: the response of an application's own route."""
 
 import asyncio
+import enum
 import re
+import uuid
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import asynccontextmanager
 
@@ -268,3 +270,18 @@ async def test_the_cursor_of_a_replacing_run_causes_no_resync():
         body = (await read(sessions, query=f"lastEventId={run.cursor}")).body
     assert b"state_resync_required" not in body
     assert steps_in(body) == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("name", "session_id", "status"),
+    [
+        (7, "7", 200),
+        (uuid.UUID(int=1), "00000000-0000-0000-0000-000000000001", 200),
+        (enum.Enum("Job", {"BACKUP": "backup"}, type=str).BACKUP, "backup", 200),
+        (None, "None", 404),
+    ],
+)
+async def test_a_typed_route_parameter_names_its_session(name, session_id, status):
+    async with Sessions() as sessions:
+        await sessions.start(session_id, steps("a"), close=True).wait()
+        assert (await read(sessions, name=name)).status == status

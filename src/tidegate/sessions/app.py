@@ -142,7 +142,7 @@ class Sessions(SessionRegistry):
         """The routes, for adding to an application."""
         return self._http.routes
 
-    def stream(self, name: str, request: Request, **options: Any) -> Response:
+    def stream(self, name: str | int | uuid.UUID, request: Request, **options: Any) -> Response:
         """Return a session's stream from your own route, which may be a plain ``def``.
 
         The ids include the epoch, and a client without a cursor starts at the first event. An
@@ -153,12 +153,14 @@ class Sessions(SessionRegistry):
         session's runs may finish within ``shutdown_timeout``.
 
         Args:
-            name: the session's id.
+            name: the session's id. An integer or a UUID is converted to its string.
             request: supplies the client's cursor.
             **options: arguments of `EventStream`. They override this object's stream settings and
                 the result of ``stream_options``. ``headers`` and ``background`` also apply to a 404
                 or 204.
         """
+        if isinstance(name, int | uuid.UUID):
+            name = str(name)
         return self._http.stream_from_own_route(name, request, options)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
