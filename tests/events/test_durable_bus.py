@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 from typer.testing import CliRunner
 
 from tests.events.outbox.support import item, postgres_only, sql, sync_engine, until_status
@@ -163,3 +164,10 @@ async def test_lives_bus_names_lives_way(sqlite_url):
     with pytest.raises(InvalidConfig, match=r"Live needs more.*create_all"):
         await live.bus.create_tables()
     assert list_tables(sqlite_url) == []
+
+
+@pytest.mark.parametrize("build", [sa.create_engine, create_async_engine, sa.make_url])
+def test_an_engine_or_its_url_is_refused_with_the_fix(build):
+    with pytest.raises(InvalidConfig, match=r"render_as_string.*connect_args") as raised:
+        EventBus.durable(build("postgresql+psycopg://shop:secret@db.invalid/shop"))
+    assert "secret" not in str(raised.value)

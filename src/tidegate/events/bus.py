@@ -274,7 +274,7 @@ class EventBus:
             options: passed to the constructor, except ``routes`` and ``config``.
 
         Raises:
-            InvalidConfig: the URL or the schema is invalid.
+            InvalidConfig: the URL or the schema is invalid, or ``url`` is not a string.
             TypeError: ``routes`` or ``config`` was given, or ``retry`` is not a `Retry`.
         """
         for option in ("routes", "config"):
@@ -284,6 +284,12 @@ class EventBus:
                     "the outbox to handlers. For other routes or settings, use "
                     "EventBus.from_config(..., retry=Retry(attempts=10))."
                 )
+        if hasattr(getattr(url, "url", url), "render_as_string"):  # an engine, or its URL
+            raise InvalidConfig(
+                f"EventBus.durable takes a URL string, not SQLAlchemy's {type(url).__name__}. Pass "
+                "engine.url.render_as_string(hide_password=False). The bus opens its own "
+                "connections, so add the engine's connect_args, such as sslmode, to that URL."
+            )
         events = {
             "database": {"url": url, "schema": schema},
             "transports": {"outbox": {"enabled": True}},
