@@ -171,3 +171,17 @@ def test_an_engine_or_its_url_is_refused_with_the_fix(build):
     with pytest.raises(InvalidConfig, match=r"render_as_string.*connect_args") as raised:
         EventBus.durable(build("postgresql+psycopg://shop:secret@db.invalid/shop"))
     assert "secret" not in str(raised.value)
+
+
+async def test_the_longest_name_is_stored_and_a_longer_name_is_refused(database_url):
+    bus = EventBus.durable(database_url)
+    await bus.create_tables()
+    longest = "€" * (65_535 // 3)
+    with pytest.raises(ValueError, match="65,536 bytes"):
+        subscribe_failing(bus, name=longest + "x")
+    calls = subscribe_failing(bus, name=longest)
+    async with bus:
+        await bus.publish(item(1))
+        await until(lambda: calls)
+        status = await bus.transports["outbox"].admin.status()
+    assert [handler.name for handler in status.handlers] == [longest]

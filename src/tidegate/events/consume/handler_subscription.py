@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import json
 
@@ -31,6 +31,10 @@ if TYPE_CHECKING:
         Frame,
         TransportSubscription,
     )
+
+
+_MAX_NAME_BYTES: Final = 65_535
+"""The size of a ``TEXT`` column in MySQL, which is the smallest of the supported databases."""
 
 
 class HandlerSubscription:
@@ -150,6 +154,12 @@ def _check_name(name: object) -> None:
     if not name.strip() or not name.isprintable():
         raise ValueError(
             f'name must be printable and not empty, such as "send_receipt", not {name!r:.80}.'
+        )
+    size = len(name.encode())
+    if size > _MAX_NAME_BYTES:
+        raise ValueError(
+            f"name has {size:,} bytes, but at most {_MAX_NAME_BYTES:,} can be stored. Use a short "
+            'name, such as "send_receipt".'
         )
 
 
