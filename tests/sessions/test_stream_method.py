@@ -285,3 +285,11 @@ async def test_a_typed_route_parameter_names_its_session(name, session_id, statu
     async with Sessions() as sessions:
         await sessions.start(session_id, steps("a"), close=True).wait()
         assert (await read(sessions, name=name)).status == status
+
+
+@pytest.mark.parametrize("close", [True, False])
+async def test_an_invalid_cursor_is_logged_once_with_its_effect(close, caplog):
+    async with Sessions() as sessions:
+        await sessions.start("job", steps("a"), close=close).wait()
+        assert steps_in((await read(sessions, "?")).body) == ["a"]
+    assert caplog.messages == ["invalid cursor ignored; sending all events from the beginning: '?'"]

@@ -74,8 +74,8 @@ def parse_cursor(
     """Parse a session cursor. Never raises.
 
     A cursor is an ASCII decimal up to 2^53 - 1, optionally with leading zeros and an ``<epoch>-``
-    prefix. An invalid value is reported in ``rejected`` and selects live events only. An empty
-    value means no cursor.
+    prefix. An invalid value is reported in ``rejected`` and counts as no cursor, as does an empty
+    value.
 
     Args:
         header: raw ``Last-Event-ID``. Takes precedence over `query` unless empty.

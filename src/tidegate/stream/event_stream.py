@@ -575,8 +575,8 @@ def _read_query(raw: bytes) -> QueryParams:
 
 
 def cursor_of(request: Request) -> Cursor:
-    """Parse the request's cursor, logging a warning if it is invalid."""
-    cursor = parse_cursor(
+    """Parse the request's cursor."""
+    return parse_cursor(
         raw_header(request.scope, b"last-event-id"),
         read_query_cursor(query_of(request).multi_items()),
         epoch_header=(
@@ -584,9 +584,6 @@ def cursor_of(request: Request) -> Cursor:
         ),
         epoch_query=query_of(request).get("epoch"),
     )
-    if cursor.rejected is not None:
-        _log.warning("invalid cursor ignored; sending live events only: %s", cursor.rejected)
-    return cursor
 
 
 def _encoded(headers: Mapping[str, str]) -> list[tuple[bytes, bytes]]:
@@ -606,9 +603,13 @@ def _opener(
     if isinstance(channel, Channel):
         if ids == "auto":
             ids = "epoch" if query_of(request).get("ids") == "epoch" else "plain"
+        cursor = cursor_of(request)
+        if cursor.rejected is not None:
+            events = "all events from the beginning" if from_beginning else "live events only"
+            _log.warning("invalid cursor ignored; sending %s: %s", events, cursor.rejected)
         return ChannelOpener(
             channel,
-            cursor_of(request),
+            cursor,
             from_beginning=from_beginning,
             raw=raw,
             with_epoch=ids == "epoch",
