@@ -1,8 +1,13 @@
 """Warnings about Redis settings that share or skip events, and their remedies."""
 
+import asyncio
+import re
+import shlex
+
 import pytest
 
 from tests.events.transports.durable.support import item, make_bus, record, until
+from tidegate.events import RawEvent
 
 
 @pytest.mark.parametrize(
@@ -25,3 +30,73 @@ async def test_stream_prefix_separates_buses_and_silences_the_warning(redis, cap
         await until(lambda: seen)
     assert seen == ["test"]
     assert "stream_prefix" not in caplog.text
+
+
+def list_remedies(caplog):
+    return [shlex.split(command) for command in re.findall(r"`(XGROUP SETID .*)`", caplog.text)]
+
+
+async def publish(redis, *types, **settings):
+    async with make_bus(redis, **settings) as bus:
+        await bus.publish_batch([RawEvent(event_type, event_type) for event_type in types])
+
+
+async def run_worker(redis, *patterns, start_id="$", expect=0):
+    bus = make_bus(redis, start_id=start_id)
+    seen = [record(bus, "my group", pattern) for pattern in patterns]
+    async with bus:
+        await until(lambda: len(seen[0]) >= expect)
+    return seen[0]
+
+
+async def test_a_new_group_skips_quietly_when_its_workers_start_together(redis, caplog):
+    await publish(redis, *(f"order.type{number}" for number in range(50)))
+    await asyncio.gather(*(run_worker(redis, "order.*") for _ in range(3)))
+    await run_worker(redis, "order.*")
+    assert list_remedies(caplog) == []
+
+
+async def test_a_new_subscription_of_a_group_skips_quietly(redis, caplog):
+    await publish(redis, "order.paid", "order.sent")
+    await run_worker(redis, "order.paid")
+    await publish(redis, "user.joined")
+    await run_worker(redis, "order.*", "user.joined")
+    assert list_remedies(caplog) == []
+
+
+@pytest.mark.parametrize(
+    ("earlier_type", "start_id"), [("order.paid", "$"), ("order.paid", "0"), ("unrelated", "$")]
+)
+async def test_a_type_that_appears_without_workers_is_reported(
+    redis, caplog, earlier_type, start_id
+):
+    await run_worker(redis, earlier_type, start_id=start_id)
+    await run_worker(redis, "order.*", start_id=start_id)
+    await publish(redis, "order.refunded")
+    assert await run_worker(redis, "order.*") == []
+    redis.server.command(*list_remedies(caplog)[0])
+    assert await run_worker(redis, "order.*", expect=1) == ["order.refunded"]
+    assert len(list_remedies(caplog)) == 1
+
+
+async def test_a_partition_that_appears_without_workers_is_reported(redis, caplog):
+    await run_worker(redis, "item")
+    await publish(redis, *["item"] * 60, partitions=2)
+    await run_worker(redis, "item")
+    assert list_remedies(caplog) == [["XGROUP", "SETID", "tidegate:events:item:1", "my group", "0"]]
+
+
+async def test_a_group_that_starts_at_the_oldest_event_skips_nothing(redis, caplog):
+    await run_worker(redis, "order.*", start_id="0")
+    await publish(redis, "order.paid")
+    assert await run_worker(redis, "order.*", start_id="0", expect=1) == ["order.paid"]
+    assert list_remedies(caplog) == []
+
+
+async def test_a_swept_group_leaves_no_record(redis):
+    await run_worker(redis, "item")
+    assert redis.server.command("EXISTS", "tidegate:events::started")
+    async with make_bus(
+        redis, block_timeout=0.05, idle_group_retention=0.2, idle_group_sweep_interval=0.1
+    ):
+        await until(lambda: not redis.server.command("EXISTS", "tidegate:events::started"))

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
+import logging
 import math
 import secrets
+import shlex
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from tidegate.events.transports.redis_stream.watcher import StreamWatcher
 
 
+_LOG: Final = logging.getLogger("tidegate.events")
 _BUSY_RECHECK: Final = 0.05
 _ERROR_PAUSE: Final = 0.25
 _STREAMS_PER_HEARTBEAT: Final = 500
@@ -62,10 +65,28 @@ class RedisStreamSubscription(GroupSubscription):
         self.discover(await store.list_streams())
         if not is_pattern(pattern):
             self.discover(store.stream_key(pattern, n) for n in range(store.config.partitions))
+        if store.config.start_id == "$":
+            await self._warn_of_skipped_streams()
         joins = [reader.join(store.config.start_id) for reader in self.readers.values()]
         for error in await asyncio.gather(*joins, return_exceptions=True):
             if error is not None:
                 raise error
+
+    async def _warn_of_skipped_streams(self) -> None:
+        """Report the types and partitions that appeared while the group had no worker."""
+        keys = [self._store.started, *self.readers]
+        has_wildcard = "1" if is_pattern(self._pattern.text) else ""
+        for key, length in await self._store.run("skipped", keys, self.group, has_wildcard):
+            stream = key.decode()
+            _LOG.warning(
+                "The consumer group %a has never read %s, and skips its %d events because start_id "
+                'is "$". To handle them, stop the group\'s workers and run `XGROUP SETID %s 0` in '
+                "Redis. That also repeats the stream's events that the group handles until then.",
+                self.group,
+                stream,
+                length,
+                shlex.join([stream, self.group]),
+            )
 
     def discover(self, streams: Iterable[str]) -> None:
         """Add the matching streams. Those that appear after `join` are read from their start."""
