@@ -57,7 +57,12 @@ _ATTEMPTS_TTL: Final = 86_400.0
 
 
 class JetStreamSubscription(GroupSubscription):
-    """Feeds a `Consumer`, and is the `MessageSource` of its messages."""
+    """Feeds a `Consumer`, and is the `MessageSource` of its messages.
+
+    Attributes:
+        name: the durable consumer's name.
+        is_new: that consumer did not exist before `join`.
+    """
 
     def __init__(
         self,
@@ -74,10 +79,11 @@ class JetStreamSubscription(GroupSubscription):
         self._group = spec.group or ""
         self._pattern = Pattern(spec.pattern)
         identity = f"{self._group} {spec.pattern}"
-        self._name = f"{re.sub(r'[^A-Za-z0-9-]', '_', identity)[:48]}_{digest(identity)[:12]}"
+        self.name = f"{re.sub(r'[^A-Za-z0-9-]', '_', identity)[:48]}_{digest(identity)[:12]}"
+        self.is_new = False
         self._inbox = f"{store.connection.inbox}.pull.{secrets.token_hex(6)}"
-        self._announcements = store.build_announcement_subject(self._name)
-        self._surveys = store.build_survey_subject(self._name)
+        self._announcements = store.build_announcement_subject(self.name)
+        self._surveys = store.build_survey_subject(self.name)
         self._survey: Survey | None = None
         self._order = KeyOrder(store.events)
         self._held: dict[bytes, HeldMessage] = {}
@@ -85,7 +91,7 @@ class JetStreamSubscription(GroupSubscription):
         self._acks: list[bytes] = []
         self._waiting_bytes = self._requested = 0
         self._pulled_at = self._refreshed_at = self._surveyed_at = 0.0
-        self._ack_wait = AckWait(store, self._name, config.claim_idle)
+        self._ack_wait = AckWait(store, self.name, config.claim_idle)
         self._is_group_full = False  # the server delivers no more until some are acknowledged
         self._stream_created = self._instance = self._floor_time = ""
         self._generation = self._floor_generation = store.events.generation
@@ -93,7 +99,7 @@ class JetStreamSubscription(GroupSubscription):
 
     async def join(self) -> None:
         """Create the durable consumer if it is new, and apply ``claim_idle``."""
-        await self._store.attempts.delete(self._store.build_idle_key(self._name))
+        await self._store.attempts.delete(self._store.build_idle_key(self.name))
         await self._ack_wait.apply((await self._refresh())["config"])
 
     async def run(self) -> None:
@@ -153,7 +159,7 @@ class JetStreamSubscription(GroupSubscription):
         delivery = self._held[message_id]
         envelope = delivery.envelope
         letter = DeadLetter(
-            id=f"{self._name}.{message_id.decode()}",
+            id=f"{self.name}.{message_id.decode()}",
             kind="malformed" if envelope is None else "handler",
             type=store.parse_type(delivery.subject),
             event_id=None if envelope is None else envelope.id,
@@ -175,7 +181,7 @@ class JetStreamSubscription(GroupSubscription):
         self.ack(message_id)
 
     def _build_attempt_key(self, message_id: bytes) -> str:
-        return f"{self._store.attempts.root}.{self._name}.{message_id.decode()}"
+        return f"{self._store.attempts.root}.{self.name}.{message_id.decode()}"
 
     async def _load_attempts(self, message_id: bytes) -> tuple[int, float | None]:
         """Return the attempts so far, and the seconds left of a retry delay."""
@@ -265,7 +271,7 @@ class JetStreamSubscription(GroupSubscription):
         size = max(_MAX_WAITING_BYTES // 4, 2 * self._connection.max_data)
         request = {"batch": demand, "max_bytes": size, "expires": round(_PULL_SECONDS * 1e9)}
         request |= {name: min(request[name], most) for name, most in self._pull_limits.items()}
-        subject = f"$JS.API.CONSUMER.MSG.NEXT.{self._store.events.name}.{self._name}"
+        subject = f"$JS.API.CONSUMER.MSG.NEXT.{self._store.events.name}.{self.name}"
         await self._connection.send(Outgoing(subject, msgspec.json.encode(request)), self._inbox)
         self._requested = request["batch"]
         self._pulled_at = monotonic()
@@ -398,12 +404,12 @@ class JetStreamSubscription(GroupSubscription):
             await self._respond_to_all(b"-NAK")
             await self._connection.ping()
         except BrokerUnavailable as error:
-            _LOG.warning("Events of %s stay pending until claim_idle. %s", self._name, error)
+            _LOG.warning("Events of %s stay pending until claim_idle. %s", self.name, error)
 
     async def _refresh(self) -> Any:
         """Read the consumer's floor. Create the consumer if it is new or was deleted."""
         events = self._store.events
-        info = await self._store.read_consumer(self._name) or await self._create()
+        info = await self._store.read_consumer(self.name) or await self._create()
         generation = events.generation
         instance = info["config"]["metadata"].get("instance", "")
         if instance != self._instance:
@@ -429,6 +435,8 @@ class JetStreamSubscription(GroupSubscription):
         stream = await self._store.events.api("STREAM.INFO")
         last = stream["state"]["last_seq"]
         floor = self._order.floor
+        if not self._stream_created:
+            self.is_new = True
         if not self._stream_created and self._config.start_id == "$":
             floor = last  # a new group starts at the end, but a re-created consumer must not
         elif floor and self._floor_generation != self._store.events.generation:
@@ -439,7 +447,7 @@ class JetStreamSubscription(GroupSubscription):
             floor = 0  # the floor belongs to another stream, so read this stream from its start
         metadata = {"group": self._group, "pattern": self._pattern.text}
         config = {
-            "durable_name": self._name,
+            "durable_name": self.name,
             "filter_subject": self._store.build_filter(self._pattern.text),
             "deliver_policy": "by_start_sequence",
             "opt_start_seq": floor + 1,
