@@ -93,10 +93,13 @@ async def test_a_group_that_starts_at_the_oldest_event_skips_nothing(redis, capl
     assert list_remedies(caplog) == []
 
 
-async def test_a_swept_group_leaves_no_record(redis):
+async def test_a_group_starts_and_is_swept_under_an_acl_that_lists_the_keys(redis):
+    keys = "item", ":streams", ":checkpoints", ":retries", ":stopped", ":format", ":dead", ":wake:*"
+    rules = [f"~tidegate:events:{key}" for key in keys]
+    redis.server.command("ACL", "SETUSER", "default", "resetkeys", *rules)
     await run_worker(redis, "item")
-    assert redis.server.command("EXISTS", "tidegate:events::started")
+    assert redis.server.command("HEXISTS", "tidegate:events::stopped", ":started my group")
     async with make_bus(
         redis, block_timeout=0.05, idle_group_retention=0.2, idle_group_sweep_interval=0.1
     ):
-        await until(lambda: not redis.server.command("EXISTS", "tidegate:events::started"))
+        await until(lambda: not redis.server.command("EXISTS", "tidegate:events::stopped"))

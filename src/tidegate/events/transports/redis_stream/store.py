@@ -48,9 +48,9 @@ class RedisStreamStore:
         dead_letters: the key of the stream of dead letters and quarantined entries.
         checkpoints: the key of a hash with the store id in ``:store``, and each source's value.
         retries: the key of a sorted set of ``STREAM GROUP ID``, scored by the next attempt's time.
-        started: the key of a hash of each group with ``start_id = "$"`` to its first start, in
-            milliseconds. Only a warning depends on it.
-        stopped: the key of a hash of ``STREAM GROUP`` to when its last consumer left.
+        stopped: the key of a hash of ``STREAM GROUP`` to when its last consumer left. With
+            ``start_id = "$"``, ``:started GROUP`` has the group's first start, for a warning. That
+            has no key of its own, because an ACL may list the keys.
     """
 
     def __init__(self, url: RedisUrl, config: RedisStreamTransportConfig) -> None:
@@ -64,7 +64,6 @@ class RedisStreamStore:
         self.dead_letters = f"{self._prefix}:dead"
         self.checkpoints = f"{self._prefix}:checkpoints"
         self.retries = f"{self._prefix}:retries"
-        self.started = f"{self._prefix}:started"
         self.stopped = f"{self._prefix}:stopped"
         self._wake_key = ""  # set by `open`, so that forked processes do not share it
         self._slot = slot_of(self.registry)

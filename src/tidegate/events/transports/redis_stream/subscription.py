@@ -74,7 +74,7 @@ class RedisStreamSubscription(GroupSubscription):
 
     async def _warn_of_skipped_streams(self) -> None:
         """Report the types and partitions that appeared while the group had no worker."""
-        keys = [self._store.started, *self.readers]
+        keys = [self._store.stopped, *self.readers]
         has_wildcard = "1" if is_pattern(self._pattern.text) else ""
         for key, length in await self._store.run("skipped", keys, self.group, has_wildcard):
             stream = key.decode()

@@ -350,7 +350,7 @@ class RedisStreamTransport(GroupTransport[RedisStreamSubscription]):
                 for subscription in self._subscriptions.values()
                 if stream in subscription.readers
             ]
-            keys = [stream, self._store.stopped, self._store.started]
+            keys = [stream, self._store.stopped]
             for group, unread in await self._store.run("sweep", keys, retention, *own):
                 name = group.decode(errors="replace")
                 _LOG.warning(

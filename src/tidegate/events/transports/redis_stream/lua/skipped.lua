@@ -1,5 +1,5 @@
 -- Finds the streams that are newer than a group, and that the group has not joined yet.
--- KEYS: started, streams. ARGV: group, '1' if its pattern has a wildcard.
+-- KEYS: stopped, streams. ARGV: group, '1' if its pattern has a wildcard.
 -- Returns {stream, length} for each.
 local name, has_wildcard = ARGV[1], ARGV[2] == '1'
 
@@ -19,11 +19,12 @@ end
 -- The streams alone cannot show that a group is new: its pattern may have matched none so far, or
 -- another of its workers may be joining them right now. So its first start is recorded. A group
 -- that exists without that record is of unknown age, and counts as older than every stream.
-local is_first = redis.call('HSETNX', KEYS[1], name, has_joined and 0 or string.format('%d', now_ms())) == 1
+local field = ':started ' .. name
+local is_first = redis.call('HSETNX', KEYS[1], field, has_joined and 0 or string.format('%d', now_ms())) == 1
 -- A subscription to one type creates its stream, so it is new unless it has joined one.
 if not has_joined and (is_first or not has_wildcard) then return {} end
 
-local started, skipped = tonumber(redis.call('HGET', KEYS[1], name)), {}
+local started, skipped = tonumber(redis.call('HGET', KEYS[1], field)), {}
 for _, stream in ipairs(missing) do
   local oldest = redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]
   if oldest and tonumber(string.match(oldest[1], '%d+')) > started then

@@ -1,6 +1,5 @@
 -- Destroys groups whose consumers have stopped, or are idle with nothing pending.
--- KEYS: stream, stopped, started. ARGV: retention in ms, groups to keep.
--- Returns {name, unread entries} for each.
+-- KEYS: stream, stopped. ARGV: retention in ms, groups to keep. Returns {name, unread entries} for each.
 local stream, retention, keep, destroyed = KEYS[1], tonumber(ARGV[1]), {}, {}
 if redis.call('TYPE', stream).ok ~= 'stream' then return destroyed end
 for i = 2, #ARGV do keep[ARGV[i]] = true end
@@ -22,8 +21,7 @@ for _, group in ipairs(xinfo('GROUPS', stream)) do
   local field = stream .. ' ' .. group.name
   if not keep[group.name] and is_retired(group, field) then
     redis.call('XGROUP', 'DESTROY', stream, group.name)
-    redis.call('HDEL', KEYS[2], field)
-    redis.call('HDEL', KEYS[3], group.name)
+    redis.call('HDEL', KEYS[2], field, ':started ' .. group.name)
     -- Redis cannot always compute the lag.
     destroyed[#destroyed + 1] = {group.name, group.lag and group.lag + group.pending or redis.call('XLEN', stream)}
   end
