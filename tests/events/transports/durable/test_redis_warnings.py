@@ -103,3 +103,22 @@ async def test_a_group_starts_and_is_swept_under_an_acl_that_lists_the_keys(redi
         redis, block_timeout=0.05, idle_group_retention=0.2, idle_group_sweep_interval=0.1
     ):
         await until(lambda: not redis.server.command("EXISTS", "tidegate:events::stopped"))
+
+
+async def test_a_stream_of_another_group_is_reported_unless_it_is_empty(redis, caplog):
+    await run_worker(redis, "order.*")
+    other = make_bus(redis)
+    record(other, "other", "order.paid")
+    record(other, "other", "order.sent")
+    async with other:
+        await other.publish(RawEvent("order.paid", 1))
+    await run_worker(redis, "order.*")
+    assert [command[2] for command in list_remedies(caplog)] == ["tidegate:events:order.paid"]
+
+
+async def test_a_new_group_skips_quietly_after_the_clock_was_set_back(redis, caplog):
+    stream = "tidegate:events:order.paid"
+    redis.server.command("XADD", stream, "99999999999999-0", "frame", "")
+    redis.server.command("SADD", "tidegate:events::streams", stream)
+    await run_worker(redis, "order.*")
+    assert list_remedies(caplog) == []
