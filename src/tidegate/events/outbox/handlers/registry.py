@@ -16,6 +16,7 @@ from uuid import uuid4
 import sqlalchemy as sa
 
 from tidegate.backends.postgres.session import INDEX_SCANS
+from tidegate.errors import TidegateError
 from tidegate.events.model.patterns import Pattern
 from tidegate.events.outbox.database import OutboxDatabase, bind_fetch
 from tidegate.events.outbox.handlers.skipped import has_note, has_skipped
@@ -76,6 +77,10 @@ class Locked(NamedTuple):
     handlers: dict[str, HandlerRow]  # the subscriptions, by id
     last_job: int
     now: datetime
+
+
+class StillCopying(TidegateError):
+    """A hand-over has to wait for the end of an inheritance."""
 
 
 class Registry:
@@ -190,6 +195,9 @@ class Registry:
         The successor gets the jobs that it has missed, and those that it had are deleted. If
         neither is known, the job stays. Each chunk of jobs is moved in one transaction, so an
         interrupted call can be repeated.
+
+        Raises:
+            StillCopying: `inherit` has copied only some of the jobs.
         """
         job = self._job
         own = job.c.handler == old_id
@@ -204,6 +212,7 @@ class Registry:
                     return False
                 if old_id in await self.running(connection):
                     return False
+                _check_not_copying(old, handlers.values())
                 types = [name for name in stored if _compile(heir.pattern).matches(name)]
                 missed = _match_missed(job, heir, old, types, handlers)
                 if rows := await self._chunk(connection, own, missed):
@@ -546,6 +555,17 @@ def _can_succeed(heir: HandlerRow, old: HandlerRow) -> bool:
     if heir.state != "active" or heir.created_at <= old.created_at:
         return False
     return heir.target == old.target and _compile(heir.pattern).overlaps(_compile(old.pattern))
+
+
+def _check_not_copying(old: HandlerRow, handlers: Collection[HandlerRow]) -> None:
+    # Only the end of an inheritance records who has received the copies. Without a candidate, no
+    # worker will continue it, so a refusal would never end.
+    if old.last_job and any(is_candidate(new, old) for new in handlers):
+        raise StillCopying(
+            f"A worker is still copying the jobs of {old.name} to a handler that seems to replace "
+            "it, so a hand-over would repeat jobs. Keep that handler's worker running, and try "
+            "again when the copy has ended."
+        )
 
 
 def _match_missed(
