@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 
 from tidegate._internal.health import Monitored, Problems
 from tidegate._internal.tasks import Jobs, on_the_second
+from tidegate.backends.sql.database import Database
 from tidegate.backends.sql.sqlite_file import request_read_only
 from tidegate.checkpoints import LogStore
 from tidegate.config import load_config
@@ -159,6 +160,8 @@ class OutboxTransport(PreparesRelay, Monitored):
     def bind(self, context: BusContext) -> None:
         """Attach the transport to its bus."""
         self._context = context
+        if TARGET in context.transports:  # a gateway may need more than the bus's tables
+            self._database.migration_advice = Database.migration_advice
 
     async def start(self) -> None:
         """Check that the database is reachable and has the tables."""

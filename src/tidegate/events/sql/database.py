@@ -24,8 +24,12 @@ _CANCEL_DELAY: Final = 1.0
 
 
 class BackgroundDatabase(Database):
-    """Use its connections only inside `run`."""
+    """The database of a bus's outbox or inbox. Use its connections only inside `run`."""
 
+    migration_advice = (
+        "Create them with `tidegate db upgrade --url URL`. If you use only an EventBus, add "
+        "--no-broker, or call `await bus.create_tables()`."
+    )
     _loop: asyncio.AbstractEventLoop | None = None
 
     async def run(self, work: Coroutine[Any, Any, _T]) -> _T:
