@@ -15,6 +15,7 @@ Module                     Part
 ``pool_listeners.py``      Keeps an application's pool listeners from failing our connections
 ``names.py``               Table names in plain SQL
 ``missing_tables.py``      Errors for tables that no migration has created
+``reused_ids.py``          Advice for an id sequence that is behind its table
 =========================  ==================================================================
 
 On SQLite, Tidegate opens the application's own file. These modules keep that from harming the

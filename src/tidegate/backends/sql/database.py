@@ -19,6 +19,7 @@ from urllib.parse import unquote
 
 from tidegate._internal.extras import require_modules
 from tidegate.backends.sql.missing_tables import EventTablesMissing, is_missing_table
+from tidegate.backends.sql.reused_ids import SEQUENCE_ADVICE, is_reused_id
 from tidegate.errors import DatabaseUnavailable, InvalidConfig, MissingExtra, SchemaMismatch
 
 try:
@@ -274,6 +275,8 @@ class Database:
             reason += ". If it is encrypted, use plain SQLite: Tidegate's connections have no key."
         if self._connector.lacks_password(getattr(error, "orig", None) or error):
             reason += _PASSWORD_ADVICE
+        if is_reused_id(error):
+            reason = f"{SEQUENCE_ADVICE} ({reason})"  # first, because the relay truncates errors
         return DatabaseUnavailable(f"Cannot use the database {self}: {reason}")
 
     @asynccontextmanager

@@ -24,7 +24,11 @@ def upgrade(
         bool, typer.Option("--no-broker", help="Only the tables of the event bus.")
     ] = False,
 ) -> None:
-    """Create or upgrade the tables. Safe to repeat and to run concurrently."""
+    """Create or upgrade the tables. Safe to repeat and to run concurrently.
+
+    On PostgreSQL, this also advances an id sequence that is behind its table, as after logical
+    replication. Run it as the tables' owner for that.
+    """
     from tidegate.events.sql import migrations, tables  # noqa: PLC0415 - needs an extra
 
     database = load_database_config(config, url, schema).events.database

@@ -21,6 +21,7 @@ from sqlalchemy.util import await_only
 
 from tidegate.backends.sql.database import DIALECTS, Database, describe_connection
 from tidegate.backends.sql.missing_tables import is_missing_table
+from tidegate.backends.sql.reused_ids import explain_reused_id
 from tidegate.errors import DatabaseUnavailable, MissingExtra, SchemaMismatch, TxRequired
 from tidegate.events.outbox.notifier import Notifier, announce_write
 from tidegate.events.outbox.sessions import run_after_flush
@@ -185,6 +186,7 @@ class Writer(DbapiWriter):
         except Exception as error:
             if is_missing_table(error) and not isinstance(error, SchemaMismatch):
                 raise self._database.missing_tables() from error
+            explain_reused_id(error)
             raise
 
     def _insert_from(self, rows: sa.Select[*tuple[Any, ...]]) -> sa.Insert:

@@ -17,6 +17,7 @@ from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidegate.backends.sql.names import qualify_table
+from tidegate.backends.sql.reused_ids import explain_reused_id
 from tidegate.events.codec import encode
 from tidegate.events.outbox.log import LOGGED_TARGETS, TARGET
 from tidegate.events.outbox.notifier import Notifier
@@ -145,7 +146,11 @@ class DbapiWriter:
         is_django = hasattr(tx, "in_atomic_block")
         logged, queued = self._separate(rows)
         if queued:
-            _execute_all(tx, _list_queue_inserts(self._dialect, schema, queued))
+            try:
+                _execute_all(tx, _list_queue_inserts(self._dialect, schema, queued))
+            except Exception as error:
+                explain_reused_id(error)
+                raise
         if logged:
             _execute_all(tx, _list_log_inserts(logged))
             if is_django:

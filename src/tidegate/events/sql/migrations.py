@@ -18,6 +18,7 @@ from tidegate.backends.sql.database import DIALECTS, Database
 from tidegate.backends.sql.missing_tables import TablesMissing
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql.publish_function import build_publish_function
+from tidegate.events.sql.sequences import advance_sequences
 from tidegate.events.sql.tables import CREATED_BY_DJANGO, RELAY_VERSION, SCHEMA_VERSION, Tables
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ async def upgrade(url: str, *, schema: str | None = None, broker: bool = True) -
     """Create or upgrade Tidegate's tables. Safe to repeat, and to run from several processes.
 
     ``broker=False`` omits PostgreSQL's broker tables and SQL functions, which a bus does not use.
+    An id sequence that is behind its table is advanced, with a warning.
 
     Raises:
         DatabaseUnavailable: the database cannot be reached or rejects a statement.
@@ -208,6 +210,8 @@ def _upgrade(connection: sa.Connection, database: Database, *, broker: bool) -> 
         if not _read_version(connection, database, table, version):
             connection.execute(table.insert().values(version=version))
     create_missing_tables(connection, tables)
+    if database.dialect == "postgresql":
+        advance_sequences(connection, tables)
     if broker and database.dialect == "postgresql":
         connection.execute(_do(build_broker_schema(database.schema)))
         table = sa.Table("tidegate_broker_schema", tables.metadata, sa.Column("version"))
