@@ -43,7 +43,7 @@ _Type = Annotated[str | None, typer.Option("--type", metavar="TYPE", help="Only 
 
 @outbox.command()
 def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOption = False) -> None:
-    """Show the backlog, its age, the running relays and the durable handlers."""
+    """Show the backlog, its age, the relays with their leases, and the durable handlers."""
     if as_json:
         print_json(_run(config, url, lambda admin: admin.status(), only_reads=True))
         return
@@ -53,8 +53,11 @@ def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOpti
     age = f"The oldest waiting row is {found.oldest_seconds:.1f} s old."
     write_line(f"\n{age if found.backlog else 'There is no backlog.'}\n")
     if found.relays:
-        rows = [(r.host, r.pid, r.slots, ", ".join(r.targets)) for r in found.relays]
-        print_table(("RELAY", "PID", "SLOTS", "SERVES"), rows)
+        rows = []
+        for relay in found.relays:
+            ends_at = relay.lease_ends_at and f"{relay.lease_ends_at:%F %T}"
+            rows.append((relay.host, relay.pid, relay.slots, ", ".join(relay.targets), ends_at))
+        print_table(("RELAY", "PID", "SLOTS", "SERVES", "LEASE ENDS (UTC)"), rows)
     else:
         write_line(
             "No relay is running. If your application uses Live or the Django app, it may be "

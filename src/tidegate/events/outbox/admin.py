@@ -49,12 +49,16 @@ _PAGE: Final = 200
 
 
 class RelayInfo(msgspec.Struct, frozen=True):
-    """A running relay with the targets and handlers that it serves, and its most slots for one."""
+    """A running relay with the targets and handlers that it serves, and its most slots for one.
+
+    A crashed relay is listed until ``lease_ends_at``. Readers of SQLite's log have no lease.
+    """
 
     host: str
     pid: int
     slots: int
     targets: Sequence[str] = ()
+    lease_ends_at: datetime | None = None
 
 
 class OutboxStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -421,12 +425,13 @@ class OutboxAdmin:
                 held[stored.relay][stored.name] = len(stored.slots.split())
         relays = []
         for row in rows:
+            ends_at = as_utc(row.expires_at)
             if row.id in held:
                 claims = held[row.id]
                 most_slots = max(claims.values(), default=0)
-                relays.append(RelayInfo(row.host, row.pid, most_slots, sorted(claims)))
+                relays.append(RelayInfo(row.host, row.pid, most_slots, sorted(claims), ends_at))
             else:
-                relays.append(RelayInfo(row.host, row.pid, row.slots))
+                relays.append(RelayInfo(row.host, row.pid, row.slots, (), ends_at))
         return relays
 
     def _filter(

@@ -1,7 +1,8 @@
 """The relay, which sends committed outbox rows to their targets.
 
 A `Relay` (``relay.py``) has one `Lease` and one `Lane` per target. The lease says which slots this
-process may work on (``claims.py``). The lane repeats three steps:
+process may work on (``claims.py``), and warns if a dead relay seems to keep them
+(``stale_leases.py``). The lane repeats three steps:
 
 1. Read the oldest pending rows (``store.py``, ``postgres.py``), when ``wakeups.py`` says so.
    ``sizing.py`` decides how many.

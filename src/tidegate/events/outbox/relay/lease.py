@@ -31,6 +31,12 @@ from tidegate.events.outbox.relay.liveness import (
     is_running,
     read_pid_namespace,
 )
+from tidegate.events.outbox.relay.stale_leases import (
+    PLAUSIBLE_EXCESS,
+    PLAUSIBLE_LOCAL_EXCESS,
+    LongLease,
+    StaleLeases,
+)
 from tidegate.events.outbox.writer import SLOTS
 from tidegate.events.sql.database import unit_of_work
 from tidegate.events.sql.tables import RELAY_VERSION
@@ -75,6 +81,7 @@ class View(NamedTuple):
     live: set[str]  # the ids of those that are running
     owners: dict[int, str | None]  # the slot table, if it was selected
     holders: _Holders
+    long_leases: list[LongLease]
 
 
 class Lease:
@@ -110,6 +117,7 @@ class Lease:
         self._neighbors: list[int] = []  # the pids of the other relays in that namespace
         self._lock = SleepLock(database.name) if database.dialect == "sqlite" else None
         self._extended = False  # the registration is marked with `_ASLEEP`
+        self._stale_leases = StaleLeases(tables.relay)
         self._view = self._select_view()
         self._renewal = (
             self._relay.update()
@@ -181,6 +189,7 @@ class Lease:
         if self.id and not self.usable:
             # If the database was unavailable, the other relays could not renew either.
             self._lenient_until = monotonic() + self.seconds / 2
+            self._stale_leases.observe([])
         view = await self._read()
         if self.id not in view.live:
             if self.id:
@@ -194,7 +203,21 @@ class Lease:
             await self._register()
             view = await self._read()
         self.all_announce_jobs = all(relay.startswith(_ANNOUNCING_PREFIX) for relay in view.live)
+        self._stale_leases.observe(
+            lease for lease in view.long_leases if self._waits_behind(lease.relay, view)
+        )
         await self._distribute(view)
+
+    def _waits_behind(self, relay_id: str, view: View) -> bool:
+        """Return whether another relay keeps this relay from some of its work."""
+        if not relay_id.startswith(ID_PREFIX):
+            return True  # a legacy relay has a share of every target
+        for name, claim in self._claims.items():
+            holder = view.holders.get(name, {}).get(relay_id, _NOTHING)
+            has_share = holder.role == "member" and not claim.exclusive
+            if holder.slots or has_share:
+                return True
+        return False
 
     def orders_channels(self, claim: Claim) -> bool:  # noqa: ARG002
         """Return whether a failed row may hold back its channels, and not only its key."""
@@ -385,12 +408,19 @@ class Lease:
         Each row has its kind, a relay id, a number and four texts.
         """
         relay = self._relay
-        null = sa.null()
         expired = relay.c.expires_at < self._database.now()
         kind: sa.Case[str] = sa.case(
             (expired, sa.literal_column("'late'")), else_=sa.literal_column("'live'")
         )
-        relays = sa.select(kind, *relay.c["id", "pid", "pid_namespace", "host"], null, null)
+        is_local = relay.c.pid_namespace == self._pid_namespace
+        plausible_end = sa.case(
+            (is_local, self._database.now(self.seconds + PLAUSIBLE_LOCAL_EXCESS)),
+            else_=self._database.now(self.seconds + PLAUSIBLE_EXCESS),
+        )
+        end = relay.c.expires_at
+        implausible_end = sa.case((end > plausible_end, sa.cast(end, sa.String)))
+        process = relay.c["id", "pid", "pid_namespace", "host"]
+        relays = sa.select(kind, *process, implausible_end, sa.null())
         return sa.union_all(relays, *self._select_holdings())
 
     def _select_holdings(self) -> list[sa.Select[*tuple[Any, ...]]]:
@@ -401,7 +431,7 @@ class Lease:
     @unit_of_work
     async def _read(self) -> View:
         """Return the current view, after unregistering the relays that have expired or exited."""
-        view = View(live=set(), owners={}, holders={})
+        view = View(live=set(), owners={}, holders={}, long_leases=[])
         neighbors = []
         for kind, relay, number, *texts in await self._database.fetch(self._view):
             if kind == "slot":
@@ -411,10 +441,12 @@ class Lease:
                 view.holders.setdefault(name, {})[relay] = _parse_holder(slots, role, destination)
             else:  # a registration, which is "live" or "late"
                 pid = number
-                namespace, host, *_ = texts
+                namespace, host, implausible_end, _ = texts
                 if await self._evict(relay, pid, namespace, host, expired=kind == "late"):
                     continue
                 view.live.add(relay)
+                if implausible_end and not host.endswith(_ASLEEP):
+                    view.long_leases.append(LongLease(relay, host, pid, implausible_end))
                 if namespace == self._pid_namespace:
                     neighbors.append(pid)
         self._neighbors = neighbors
