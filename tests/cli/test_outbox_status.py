@@ -1,11 +1,11 @@
-"""``tidegate outbox status`` advises a worker only if events wait for handlers."""
+"""What ``tidegate outbox status`` says about waiting rows, and when it advises a worker."""
 
 import asyncio
 
 import pytest
 import sqlalchemy as sa
 
-from tests.events.outbox.support import make_bus
+from tests.events.outbox.support import make_bus, until_status
 from tests.support.servers import eventually
 from tidegate import EventBus
 from tidegate.cli.app import run
@@ -110,3 +110,19 @@ async def test_an_unclaimed_event_needs_a_worker_unless_a_handler_runs(url, capf
         await eventually(lambda: handled)
         assert not await advises_worker(url, capfd)
     assert await advises_worker(url, capfd)
+
+
+async def test_no_backlog_mentions_the_rows_that_remain(url, capfd):
+    assert await asyncio.to_thread(run, ["outbox", "status", "--url", url]) == 0
+    assert "no delayed, dead or unclaimed rows" in capfd.readouterr().out
+    async with build_bus(url) as bus:
+        await bus.publish(RawEvent("status.paid", {}))
+        await until_status(bus.transports["outbox"], unclaimed=1)
+    with begin(url) as tx:
+        for status in "delayed", "dead":
+            build_bus(url).publish_sync(RawEvent("status.paid", {}), tx=tx)
+            tx.exec_driver_sql(
+                "UPDATE tidegate_outbox SET status = ? WHERE status = 'pending'", (status,)
+            )
+    assert await asyncio.to_thread(run, ["outbox", "status", "--url", url]) == 0
+    assert "these rows remain: 1 delayed, 1 dead, 1 unclaimed." in capfd.readouterr().out

@@ -50,8 +50,7 @@ def status(config: ConfigOption = None, url: UrlOption = None, as_json: JsonOpti
     found, needs_worker = _run(config, url, _read_status, only_reads=True)
     names = ("pending", "failed", "blocked", "delayed", "dead", "queued", "unclaimed")
     print_table(("STATUS", "ROWS"), [(name, getattr(found, name)) for name in names])
-    age = f"The oldest waiting row is {found.oldest_seconds:.1f} s old."
-    write_line(f"\n{age if found.backlog else 'There is no backlog.'}\n")
+    write_line(f"\n{_describe_backlog(found)}\n")
     if found.relays:
         rows = []
         for relay in found.relays:
@@ -194,7 +193,8 @@ def replay(
     """Send delivered events again, after a handlers' transport lost its data.
 
     Select it with --transport. Clients of live need no replay: they resync, and replayed events
-    would follow newer ones.
+    would follow newer ones. Do not replay in a copy of another system's database, such as staging:
+    its handlers would repeat that system's work.
     """
     try:
         start = datetime.fromisoformat(since)
@@ -247,6 +247,16 @@ async def _read_status(admin: OutboxAdmin) -> tuple[OutboxStatus, bool]:
     # Until a started bus turns rows into jobs, only the rows' targets tell.
     rows = await admin.records(limit=_SAMPLED_ROWS)
     return found, any("memory" in row.targets and row.status != "dead" for row in rows)
+
+
+def _describe_backlog(found: OutboxStatus) -> str:
+    if found.backlog:
+        return f"The oldest waiting row is {found.oldest_seconds:.1f} s old."
+    counts = {"delayed": found.delayed, "dead": found.dead, "unclaimed": found.unclaimed}
+    remaining = [f"{count} {name}" for name, count in counts.items() if count]
+    if remaining:
+        return f"There is no backlog, but these rows remain: {', '.join(remaining)}."
+    return "There is no backlog. There are no delayed, dead or unclaimed rows either."
 
 
 def _describe_state(handler: HandlerInfo) -> str:
