@@ -48,6 +48,18 @@ class Gated(MemoryBroker):
         return await super().history(channel, **options)
 
 
+async def settle():
+    for _ in range(200):
+        await asyncio.sleep(0)
+
+
+async def export(start, counts, key, size=1):
+    await start.wait()
+    while True:
+        counts[key] += 1
+        yield "x" * size
+
+
 @pytest.mark.parametrize(("size", "tokens", "limit"), [(1, 70, 2500), (17_000, 12, 900)])
 async def test_runs_share_a_bounded_queue(size, tokens, limit):
     store, start, counts = Gated(), asyncio.Event(), Counter()
@@ -67,6 +79,52 @@ async def test_runs_share_a_bounded_queue(size, tokens, limit):
         store.writes.set()
         assert {await run.wait() for run in started} == {"finished"}
     assert queued < limit
+
+
+@pytest.mark.parametrize(("exports", "size"), [(8, 1), (15, 1), (10, 60_000)])
+async def test_fast_runs_leave_a_chat_its_share(exports, size, monkeypatch):
+    monkeypatch.setattr(backpressure, "_NODE_RECORDS", 200)
+    store, start, model, counts = Gated(), asyncio.Event(), asyncio.Queue(), Counter()
+
+    async def chat():
+        while True:
+            yield await model.get()
+
+    async with node(store, producer_timeout=500) as runs:
+        for key in range(exports):
+            await runs.start(str(key), export(start, counts, key, size), user=1)
+        await runs.start("chat", chat(), user=1)
+        store.writes.clear()
+        start.set()
+        for trip in range(8):
+            for _ in range(6):  # Two trips of these fit into a share.
+                model.put_nowait("token")
+            await settle()
+            if trip == 2:
+                counts.clear()  # The first runs began with an empty queue.
+            store.writes.set()  # Completes only the writes that are waiting.
+            store.writes.clear()
+            await settle()
+        unread, taken = model.qsize(), [counts[key] for key in range(exports)]
+        store.writes.set()
+    assert unread == 0
+    assert max(taken) <= 1.5 * min(taken)
+
+
+async def test_runs_that_are_stopped_in_a_pause_return_their_shares(monkeypatch):
+    monkeypatch.setattr(backpressure, "_NODE_RECORDS", 40)
+    store, start, counts = Gated(), asyncio.Event(), Counter()
+    start.set()
+    async with node(store, producer_timeout=500) as runs:
+        for key in range(3):
+            run = await runs.start("k", export(start, counts, key), user=1)
+            store.writes.clear()
+            await settle()
+            queued = counts[key]
+            store.writes.set()
+            await run.stop()
+            await run.wait()
+            assert queued == 40
 
 
 @pytest.mark.slow

@@ -7,19 +7,19 @@ The broker serves requests in order, and a run is cancelled if its next one take
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Final
 
 from tidegate.gateway.publish.publishing import TURN_BYTES, TURN_EVENTS
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable
+    from collections.abc import AsyncIterator, Iterable, Iterator
 
     from tidegate.gateway.brokers.base import PublishRequest
 
 
 _NODE_RECORDS: Final = 2048
-"""The records that all runs together may queue. Each run may always queue its smallest batch."""
+"""The records that a node's runs divide into equal shares."""
 
 _RECORD_BYTES: Final = TURN_BYTES // TURN_EVENTS
 """A record counts once more for each time that it has this size."""
@@ -35,7 +35,8 @@ class Backpressure:
     """
 
     def __init__(self) -> None:
-        self._queued: dict[str, int] = {}  # The records of each run that has any.
+        self._queued: dict[str, int] = {}  # The records of each run that has any, or is paused.
+        self._paused: set[str] = set()
         self._total = 0
         self.page_at = 0.0
         self._reads = asyncio.Semaphore(_MAX_READS)
@@ -50,15 +51,32 @@ class Backpressure:
         """Stop counting records that were stored or given up."""
         weight = sum(map(_weigh, records))
         self._total -= weight
-        if remaining := self._queued.pop(channel, 0) - weight:
+        remaining = self._queued.pop(channel, 0) - weight
+        if remaining or channel in self._paused:
             self._queued[channel] = remaining
 
-    def is_full(self, channel: str, min_batch: int) -> bool:
+    @contextmanager
+    def keep_share(self, channel: str) -> Iterator[None]:
+        """Count a paused run, or the runs that resume before it would take all the room."""
+        self._paused.add(channel)
+        try:
+            yield
+        finally:
+            self._paused.remove(channel)
+            self.remove(channel, ())
+
+    def is_full(self, channel: str, min_batch: int, *, has_paused: bool) -> bool:
         """Return whether a run's generator must wait for the run's next write."""
-        if self._queued.get(channel, 0) < min_batch:
+        queued = self._queued.get(channel, 0)
+        if queued < min_batch:
             return False
-        share = _NODE_RECORDS / len(self._queued)
-        return self._total >= _NODE_RECORDS or self._queued[channel] >= share
+        if self._total >= 2 * _NODE_RECORDS:
+            return True
+        # Other runs can fill the queue by exceeding their shares, as with a large last record. That
+        # stops a burst of new runs, but a run that has already waited still gets its share.
+        if self._total >= _NODE_RECORDS and not has_paused:
+            return True
+        return queued >= _NODE_RECORDS // len(self._queued)
 
     @asynccontextmanager
     async def take_read_turn(self, seconds: float) -> AsyncIterator[None]:
