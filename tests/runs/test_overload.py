@@ -127,6 +127,20 @@ async def test_runs_that_are_stopped_in_a_pause_return_their_shares(monkeypatch)
             assert queued == 40
 
 
+async def test_overloaded_runs_queue_batches_only_while_the_queue_is_short(monkeypatch):
+    monkeypatch.setattr(backpressure, "_NODE_RECORDS", 8)
+    store, start, counts = Gated(), asyncio.Event(), Counter()
+    async with node(store, producer_timeout=500) as runs:
+        for key in range(6):
+            await runs.start(str(key), export(start, counts, key), user=1)
+        store.writes.clear()
+        start.set()
+        await eventually(lambda: len(counts) == 6)
+        queued = list(counts.values())
+        store.writes.set()
+    assert queued == [8, 4, 4, 1, 1, 1]
+
+
 @pytest.mark.slow
 async def test_overloaded_runs_still_write_batches_on_nats(monkeypatch):
     monkeypatch.setattr(backpressure, "_NODE_RECORDS", 1)

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 _NODE_RECORDS: Final = 2048
 """The records that a node's runs divide into equal shares."""
 
+_EFFICIENT_BATCH: Final = 4
+"""Smaller writes cost more per record, so a run may queue this many even beyond its share."""
+
 _RECORD_BYTES: Final = TURN_BYTES // TURN_EVENTS
 """A record counts once more for each time that it has this size."""
 
@@ -71,7 +74,9 @@ class Backpressure:
         if queued < min_batch:
             return False
         if self._total >= 2 * _NODE_RECORDS:
-            return True
+            return True  # With thousands of runs, even small batches would make writes time out.
+        if queued < _EFFICIENT_BATCH:
+            return False
         # Other runs can fill the queue by exceeding their shares, as with a large last record. That
         # stops a burst of new runs, but a run that has already waited still gets its share.
         if self._total >= _NODE_RECORDS and not has_paused:
