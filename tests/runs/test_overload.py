@@ -267,9 +267,26 @@ async def test_silent_reads_do_not_keep_their_turns(monkeypatch):
         store.reads.set()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("gate", ["writes", "reads"])
+async def test_a_complete_answer_outlasts_its_timeout(gate):
+    store, save, timed_out = Gated(), Save(), asyncio.Event()
+    async with node(store, timeout=0.3, producer_timeout=20) as runs:
+        endless = await runs.start("endless", script(600.0, closed=timed_out), user=1)
+        run = await runs.start("k", script("a"), user=1, on_end=save)
+        getattr(store, gate).clear()
+        await eventually(timed_out.is_set, 60)
+        getattr(store, gate).set()
+        assert await read(endless) == ([], "timeout")
+        assert (await read(run), save.saved) == ((["a"], None), [("finished", ["a"])])
+
+
 @pytest.mark.parametrize(
     ("options", "code"),
-    [({"producer_timeout": 0.5}, "producer_lost"), ({"timeout": 0.1}, "timeout")],
+    [
+        ({"producer_timeout": 0.5}, "producer_lost"),
+        ({"producer_timeout": 0.5, "timeout": 0.1}, "producer_lost"),
+    ],
 )
 async def test_the_deadlines_end_a_run_that_cannot_be_verified(options, code):
     store, save = Gated(), Save()

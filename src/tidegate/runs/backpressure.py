@@ -85,7 +85,7 @@ class Backpressure:
 
     @asynccontextmanager
     async def take_read_turn(self, seconds: float) -> AsyncIterator[None]:
-        """Wait for a turn to read a page of history. The run's deadlines end this wait.
+        """Wait for a turn to read a page of history. Turns are given in order.
 
         The turn ends early if no run has received a page for ``seconds``, so that a silent shard
         does not hold up the other runs. A broker that is only slow gets no further reads.
