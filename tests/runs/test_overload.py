@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from contextlib import AsyncExitStack, aclosing
 
 import pytest
 
@@ -12,6 +13,7 @@ from tests.support.servers import eventually
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway import Gateway
 from tidegate.gateway.brokers.memory import MemoryBroker
+from tidegate.gateway.brokers.nats import broker as nats_broker
 from tidegate.gateway.brokers.nats.broker import NatsBroker
 from tidegate.gateway.brokers.postgres.pool import Pool
 from tidegate.gateway.node import joins
@@ -327,7 +329,11 @@ async def test_a_slow_page_is_awaited_while_other_runs_get_theirs(page, monkeypa
 
 
 @pytest.mark.parametrize("is_busy", [True, False])
-async def test_a_join_that_times_out_is_repeated_only_if_others_succeed(is_busy, monkeypatch):
+@pytest.mark.parametrize("places", [0, 1])
+async def test_a_join_that_times_out_is_repeated_only_if_others_succeed(
+    is_busy, places, monkeypatch
+):
+    monkeypatch.setattr(reader, "_MAX_URGENT", places)
     monkeypatch.setattr(reader, "_BUSY_SECONDS", 600)
     store, finish, attempts = Gated(), asyncio.Event(), []
     subscribe = Node.subscribe
@@ -354,8 +360,12 @@ async def test_a_join_that_times_out_is_repeated_only_if_others_succeed(is_busy,
         assert await reading == ((["a"], None) if is_busy else ([], "interrupted"))
 
 
-async def test_a_reader_does_not_probe_a_busy_broker_while_it_joins(monkeypatch):
+@pytest.mark.parametrize("sign", ["another reader has joined", "no place is free"])
+async def test_a_reader_does_not_probe_a_busy_broker_while_it_joins(sign, monkeypatch):
     monkeypatch.setattr(reader, "_BUSY_SECONDS", 600)
+    if sign == "no place is free":
+        monkeypatch.setattr(reader, "_BUSY_SECONDS", 0)
+        monkeypatch.setattr(reader, "_MAX_URGENT", 0)
     monkeypatch.setattr(reader, "_PROBE_SECONDS", 0)
     monkeypatch.setattr(joins, "CALL_SECONDS", 600)
 
@@ -374,6 +384,64 @@ async def test_a_reader_does_not_probe_a_busy_broker_while_it_joins(monkeypatch)
         await eventually(lambda: store.types["run_heartbeat"] >= 30, 60)  # Over producer_timeout.
         store.reads.set()
         assert (await reading).data == "a"
+
+
+@pytest.mark.parametrize("are_running", [True, False])
+async def test_reloads_take_turns_and_new_answers_overtake_them(are_running, monkeypatch):
+    monkeypatch.setattr(reader, "_MAX_URGENT", 2)
+    monkeypatch.setattr(joins, "MAX_JOINS", 3)
+    store = Gated()
+    async with node(store, producer_timeout=500) as runs, AsyncExitStack() as streams:
+        pause = 600.0 if are_running else 0.0
+        old = [await runs.start(str(key), script("a", pause), user=1) for key in range(10)]
+        for run in old:
+            if are_running:
+                await read(run, "invalid")  # A first reader that leaves nothing in the cache.
+            else:
+                await run.wait()
+        await settle()
+        old_pages = store.reads
+        old_pages.clear()
+        store.held_reads = 0
+        reloads = [asyncio.create_task(first_event(run)) for run in old]
+        await eventually(lambda: store.held_reads >= 5)
+        await settle()
+        assert store.held_reads == 2 + 3
+
+        store.reads = asyncio.Event()
+        store.reads.set()
+        for key in range(5):  # Their streams stay open, but return their places.
+            run = await runs.start(f"new{key}", script("b", 600.0), user=1)
+            events = await streams.enter_async_context(aclosing(run.events()))
+            assert (await anext(events)).data == "b"
+        assert not any(reload.done() for reload in reloads)
+        old_pages.set()
+        assert [(await reload).data for reload in reloads] == ["a"] * 10
+
+
+@pytest.mark.slow
+async def test_a_lookup_overtakes_the_pages_of_readers_on_nats(monkeypatch):
+    monkeypatch.setattr(nats_broker, "_CONCURRENT_PAGES", 1)
+    is_held, released = asyncio.Event(), asyncio.get_running_loop().create_future()
+    read_page = nats_broker.read_page
+
+    async def hold_first_page(*arguments, **options):
+        if not is_held.is_set():
+            is_held.set()
+            await released
+        return await read_page(*arguments, **options)
+
+    with nats_server() as server:
+        async with node(server.url) as runs:
+            run = await runs.start("k", script(*"a" * 30), user=1)
+            await run.wait()
+            monkeypatch.setattr(nats_broker, "read_page", hold_first_page)
+            reading = asyncio.create_task(read(run))
+            await eventually(is_held.is_set, 60)
+            assert (await runs.get("k", user=1)).status == "finished"
+            assert not released.cancelled()  # The page has not timed out, so it kept its turn.
+            released.set_result(None)
+            assert await reading == (["a"] * 30, None)
 
 
 async def test_a_shutdown_does_not_fail_a_run_that_is_being_verified():

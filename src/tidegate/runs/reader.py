@@ -30,6 +30,9 @@ _BLOCKED_SECONDS: Final = 1.0
 _BUSY_SECONDS: Final = 10.0
 """If another reader has joined this recently, a slow broker is only busy."""
 
+_MAX_URGENT: Final = 32
+"""The limit of each set of urgent readers. Lookups would time out behind a whole wave's reads."""
+
 
 def interruption() -> RunFailed:
     """Build the error for a stream that ends while its run may continue."""
@@ -52,6 +55,9 @@ class Reader:
 
     If the run `saves`, its end is held back until ``on_end`` has returned, or until a probe.
 
+    A first token should not wait in the node's queue of joins. So the reader skips that queue if
+    `urgent` has room for it. That set holds the readers that have done so and may still be joining.
+
     Attributes:
         channel: holds the run's records.
         on_ready: see `ReadFeed.on_ready`.
@@ -64,7 +70,14 @@ class Reader:
     """Makes the subscription serve a slow reader from history instead of evicting it."""
 
     def __init__(
-        self, log: RunLog, channel: str, cursor: str | None, readers: set[Reader], *, saves: bool
+        self,
+        log: RunLog,
+        channel: str,
+        cursor: str | None,
+        readers: set[Reader],
+        *,
+        saves: bool,
+        urgent: set[Reader],
     ) -> None:
         self._saves = saves  # Cleared by the mark that follows ``on_end``.
         self._final_taken = False  # The outcome is known, although `end` may wait for that mark.
@@ -84,8 +97,12 @@ class Reader:
         )
         self._has_joined = False  # Set by the first record.
         self._may_join_again = False  # A blocked loop may have made the join time out.
-        self._is_urgent = True  # A first token must not wait in the node's queue of joins.
-        self.subscription = self._subscribe()
+        self._has_requeued = False  # Set when a join that a busy broker has failed is repeated.
+        self._urgent = urgent
+        # A place is free once the broker has responded, however slowly its client reads.
+        urgent.difference_update([other for other in urgent if not other.subscription.undecided])
+        self._is_urgent = len(urgent) < _MAX_URGENT
+        self.subscription: Subscription = self._subscribe()
         readers.add(self)
         if cursor and not parts:
             self.end(RunFailed("invalid_cursor", "the cursor is invalid; reconnect without one"))
@@ -93,6 +110,8 @@ class Reader:
     def _subscribe(self) -> Subscription:
         subscription = self._log.gateway.node.subscribe(self._request, urgent=self._is_urgent)
         subscription.on_ready = self
+        if self._is_urgent:
+            self._urgent.add(self)
         return subscription
 
     @property
@@ -140,7 +159,9 @@ class Reader:
     def _join_again_or_end(self) -> None:
         if self._may_join_again and not self._has_joined:
             self._may_join_again = False
-        elif self._is_urgent and self.subscription.refused and self._is_broker_busy:
+        elif not self._has_requeued and self.subscription.refused and self._is_broker_busy:
+            self._has_requeued = True
+            self._urgent.discard(self)
             self._is_urgent = False  # In a wave of readers, the queue gives each one its turn.
         else:
             self.end(interruption())
@@ -168,6 +189,7 @@ class Reader:
             if not self._final_taken:
                 self.failure = failure
             self._readers.discard(self)
+            self._urgent.discard(self)
             self.subscription.abort()
 
     def discount(self, seconds: float, now: float) -> None:
@@ -184,7 +206,8 @@ class Reader:
         self._checked_version = self._version
         self._progress_at = now
         # A join has its own deadline, and a probe would wait behind the same reads.
-        return silent and not (self.subscription.undecided and self._is_broker_busy)
+        is_in_wave = self._is_broker_busy or not self._is_urgent
+        return silent and not (self.subscription.undecided and is_in_wave)
 
     async def probe(self) -> None:
         """Fail the run if the broker confirms that the producer is silent."""

@@ -51,6 +51,10 @@ _NOT_RUNNING: Final = "the broker is not running"
 _PROBE_INTERVAL: Final = 0.5
 _CONCURRENT_PAGES: Final = 32
 """Keeps the responses in flight below the 64 MiB at which NATS disconnects a client."""
+_CONCURRENT_LOOKUPS: Final = 8
+"""Further turns for short reads, so that the lookup of a run need not wait for a wave's pages."""
+_LOOKUP_EVENTS: Final = 16
+"""The largest ``limit`` of such a read."""
 
 
 class _Running(NamedTuple):
@@ -58,6 +62,7 @@ class _Running(NamedTuple):
     store: ChannelStore
     publisher: BatchPublisher
     pages: asyncio.Semaphore
+    lookups: asyncio.Semaphore
     appending: set[BatchPublisher]
 
 
@@ -105,7 +110,8 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         connection = Connection(self.url, self._timeout)
         store = ChannelStore(connection)
         pages = asyncio.Semaphore(_CONCURRENT_PAGES)
-        self._state = _Running(sink, store, BatchPublisher(store), pages, set())
+        lookups = asyncio.Semaphore(_CONCURRENT_LOOKUPS)
+        self._state = _Running(sink, store, BatchPublisher(store), pages, lookups, set())
         try:
             await connection.open()
             await store.open()
@@ -184,7 +190,11 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
     ) -> HistoryPage:
         """Read a page that is consistent with its head; see `Broker.history`."""
         store = self._running.store
-        async with self._running.pages:
+        turns = self._running.pages
+        # A crowd of lookups also uses the pages' turns, because its own few would slow it down.
+        if limit <= _LOOKUP_EVENTS and not self._running.lookups.locked():
+            turns = self._running.lookups
+        async with turns:
             return await read_page(store, channel, after, limit, newest_first=newest_first)
 
     async def measure_quiet(self, heads: Mapping[str, Head]) -> float:
