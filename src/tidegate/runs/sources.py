@@ -29,6 +29,9 @@ Source = AsyncIterable[Any] | Iterable[Any]
 
 CLEANUP_SECONDS: Final = 5.0
 
+APPLICATION_ERRORS: Final = (Exception, SystemExit)
+"""A ``sys.exit``, as from argparse, would stop the event loop if it left a run's task."""
+
 _log = logging.getLogger("tidegate.runs")
 
 _MAX_THREADS: Final = 1000
@@ -75,7 +78,7 @@ async def close_source(source: ClosableIterator) -> None:
     try:
         async with deadline:
             await source.aclose()
-    except Exception:  # noqa: BLE001 - must not replace the outcome of a run or of its start
+    except APPLICATION_ERRORS:  # They must not replace the outcome of a run or of its start.
         if deadline.expired():
             _log.warning(
                 "the source of a run has not closed within %g s, because a read or its cleanup "

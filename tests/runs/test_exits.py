@@ -1,0 +1,117 @@
+"""`sys.exit` in the code of a run is an ordinary error, and does not stop the event loop."""
+
+import asyncio
+import sys
+
+import pytest
+
+from tests.runs.support import Save, first_event, node, read, script
+from tidegate.integrations import ag_ui, ai_sdk, openai
+
+
+def leave(*_, **__):
+    sys.exit(2)
+
+
+async def exit_directly():
+    yield "a"
+    leave()
+
+
+async def exit_in_a_thread():
+    yield "a"
+    await asyncio.to_thread(leave)
+
+
+def exit_synchronously():
+    yield "a"
+    leave()
+
+
+class ExitsWhenEncoded:
+    model_dump = leave
+
+
+class SyncStream:
+    close = leave
+
+    def __iter__(self):
+        yield "a"
+
+
+class AsyncStream:
+    close = leave
+
+    def __aiter__(self):
+        return script("a")
+
+
+@pytest.mark.parametrize(
+    ("source", "merge"),
+    [
+        (exit_directly, None),
+        (exit_in_a_thread, None),
+        (exit_synchronously, None),
+        (lambda: script("a", "b"), leave),
+        (lambda: script("a", ExitsWhenEncoded(), 600.0), lambda _, item: item),
+    ],
+)
+async def test_an_exit_fails_the_run(source, merge, caplog):
+    save = Save()
+    async with node() as runs:
+        run = await runs.start("k", source(), user=1, merge=merge, on_end=save)
+        assert await read(run) == (["a"], "internal")
+    assert save.saved == [("failed", ["a"])]
+    assert "SystemExit: 2" in caplog.text
+
+
+@pytest.mark.parametrize("stream", [SyncStream, AsyncStream])
+async def test_an_exit_in_close_is_logged_whether_or_not_the_source_was_read(stream, caplog):
+    async with node() as runs:
+        await runs.start("k", stream(), user=1)
+        assert await read(await runs.start("k", stream(), user=1, replace=False)) == (["a"], None)
+    assert caplog.text.count("cannot close the source") == 2
+
+
+async def test_an_exit_in_the_cleanup_leaves_a_run_stopped():
+    async def answer():
+        try:
+            yield "a"
+            await asyncio.sleep(600)
+        finally:
+            leave()
+
+    async with node() as runs:
+        run = await runs.start("k", answer(), user=1)
+        await first_event(run)
+        await run.stop()
+        assert await run.wait() == "stopped"
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_an_exit_in_on_end_leaves_a_run_unsaved(is_cancelled, caplog):
+    async def save(status, output):
+        try:
+            if is_cancelled:
+                asyncio.current_task().cancel()
+            await asyncio.sleep(0)
+        finally:
+            leave()
+
+    async with node() as runs:
+        run = await runs.start("k", script("a"), user=1, on_end=save)
+        assert await read(run) == (["a"], None)
+        assert (await runs.get("k", user=1)).unsaved
+    assert "SystemExit: 2" in caplog.text
+
+
+@pytest.mark.parametrize("source", [exit_directly, exit_synchronously])
+async def test_an_exit_fails_the_run_of_each_adapter(source):
+    body = {"threadId": "t", "runId": "r", "messages": []}
+    async with node() as runs:
+        started = [
+            await ai_sdk.start(runs, "k", source(), user=1, on_end=leave),
+            await ag_ui.start(runs, body, source(), user=1, on_end=leave),
+            await openai.start(runs, source(), user=1, model="m", on_end=leave),
+        ]
+        assert [await run.wait() for run in started] == ["failed"] * 3
