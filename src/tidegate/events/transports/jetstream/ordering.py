@@ -8,18 +8,15 @@ floor or, while a retry holds the floor back, from a `Survey`.
 
 from __future__ import annotations
 
-import secrets
-import zlib
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from tidegate.backends.nats.jetstream import Stream
     from tidegate.events.model.envelope import Envelope
+    from tidegate.events.transports.jetstream.survey import Survey
 
 
 _MAX_SUBJECTS: Final = 50_000
@@ -47,42 +44,6 @@ class HeldMessage(msgspec.Struct):
     generation: int
     blocker: int = 0
     envelope: Envelope | None = None
-
-
-class Survey:
-    """Asks all workers what they hold. Once that adds up to ``pending``, the rest is acknowledged.
-
-    Args:
-        delivered: the consumer's last delivered sequence, read before asking.
-        pending: its number of unacknowledged messages at that moment.
-    """
-
-    def __init__(self, delivered: int, pending: int) -> None:
-        self.id = secrets.token_hex(8)
-        self.delivered = delivered
-        self._pending = pending
-        self._held: dict[int, int] = {}
-        self._floors: dict[int, int] = {}  # by the hash of each subject that has held messages
-
-    @staticmethod
-    def build_response(held: Iterable[HeldMessage]) -> dict[int, int]:
-        """Map sequences to the hashes of their subjects."""
-        return {
-            message.seq: zlib.crc32(message.subject.encode()) for message in held if message.seq
-        }
-
-    def add(self, response: dict[int, int]) -> bool:
-        """Count a worker's response, and return whether it has completed the survey."""
-        self._held |= {seq: code for seq, code in response.items() if seq <= self.delivered}
-        if len(self._held) != self._pending:
-            return False
-        # In descending order, so that each subject's oldest held message sets its floor.
-        self._floors = {code: seq - 1 for seq, code in sorted(self._held.items(), reverse=True)}
-        return True
-
-    def get_floor(self, subject: str) -> int:
-        """Return up to where a subject is acknowledged. The survey must be complete."""
-        return self._floors.get(zlib.crc32(subject.encode()), self.delivered)
 
 
 class KeyOrder:
@@ -113,6 +74,10 @@ class KeyOrder:
         self._last_seq = seq
         self._last_serial = -1 if redelivered else serial
         return self._after
+
+    def reset_serial(self) -> None:
+        """Note that the consumer was deleted. Its successor numbers its deliveries from 1 again."""
+        self._last_serial = -1
 
     def mark_passed(self, subject: str, seq: int) -> None:
         """Note that a message is acknowledged, or queued in this worker."""

@@ -32,8 +32,9 @@ from tidegate.events.model.patterns import Pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.jetstream.ack_wait import AckWait
 from tidegate.events.transports.jetstream.dead_letters import store_letter
-from tidegate.events.transports.jetstream.ordering import HeldMessage, KeyOrder, Survey
+from tidegate.events.transports.jetstream.ordering import HeldMessage, KeyOrder
 from tidegate.events.transports.jetstream.store import ONLY_FOR, read_floor, translate_errors
+from tidegate.events.transports.jetstream.survey import Survey
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -84,6 +85,7 @@ class JetStreamSubscription(GroupSubscription):
         self._inbox = f"{store.connection.inbox}.pull.{secrets.token_hex(6)}"
         self._announcements = store.build_announcement_subject(self.name)
         self._surveys = store.build_survey_subject(self.name)
+        self._advisories = f"$JS.EVENT.ADVISORY.CONSUMER.*.{store.events.name}.{self.name}"
         self._survey: Survey | None = None
         self._order = KeyOrder(store.events)
         self._held: dict[bytes, HeldMessage] = {}
@@ -109,6 +111,7 @@ class JetStreamSubscription(GroupSubscription):
         await connection.subscribe(self._inbox, self._on_message)
         await connection.subscribe(self._announcements, self._on_announcement, self._inbox)
         await connection.subscribe(self._surveys, self._on_survey, self._inbox)
+        await connection.subscribe(self._advisories, self._on_advisory, self._inbox)
         heartbeat = connection.spawn(self._report_progress())
         lowering = connection.spawn(self._ack_wait.lower())
         while not self._leaving and (consumer.busy or not consumer.dispatcher.closed):
@@ -230,14 +233,27 @@ class JetStreamSubscription(GroupSubscription):
         await self._submit_ready()
         interval = _RECHECK_SECONDS if self._waiting else _REFRESH_SECONDS
         if monotonic() > self._refreshed_at + interval:
-            await self._start_survey(await self._refresh())
+            await self._refresh_and_survey()
             self._wakeup.set()
         await self._pull()
 
-    async def _start_survey(self, info: Any) -> None:
-        blocked = any(0 < message.blocker < message.seq for message in self._waiting.values())
-        if blocked and monotonic() > self._surveyed_at + _SURVEY_SECONDS:
-            self._survey = Survey(info["delivered"]["stream_seq"], info["num_ack_pending"])
+    def _list_blocked(self) -> list[HeldMessage]:
+        waiting = self._waiting.values()
+        return [message for message in waiting if self._order.check(message) is False]
+
+    async def _refresh_and_survey(self) -> None:
+        # A re-created consumer would confirm probes too. A survey therefore applies only after a
+        # refresh that began once it was complete, and that drops it if the consumer is new.
+        was_complete = self._survey is not None and self._survey.is_complete
+        info = await self._refresh()
+        if self._survey and was_complete:
+            self._order.survey = self._survey
+            self._survey = None
+        if self._survey and self._survey.has_failed:
+            self._survey = None
+        is_due = monotonic() > self._surveyed_at + _SURVEY_SECONDS
+        if self._survey is None and is_due and self._list_blocked():
+            self._survey = Survey(info)
             self._surveyed_at = monotonic()
             request = msgspec.msgpack.encode((self._instance, self._survey.id, None))
             await self._connection.send(Outgoing(self._surveys, request))
@@ -255,10 +271,18 @@ class JetStreamSubscription(GroupSubscription):
                 await self._connection.send(
                     Outgoing(self._surveys, msgspec.msgpack.encode(response))
                 )
-        elif self._survey and self._survey.id == survey_id and self._survey.add(held):
-            self._order.survey = self._survey
-            self._survey = None
-            self._wakeup.set()
+        elif self._survey and self._survey.id == survey_id:
+            self._survey.add_response(held)
+            with suppress(BrokerUnavailable):
+                for probe in self._survey.take_probes(self._list_blocked()):
+                    await self._connection.send(probe)
+
+    async def _on_advisory(self, message: Incoming) -> None:
+        kind = bytes(message.subject).split(b".")[4]
+        if kind == b"DELETED":
+            self._order.reset_serial()
+        elif kind == b"MSG_NAKED" and self._survey:
+            self._survey.add_advisory(message.data)
 
     async def _pull(self) -> None:
         demand = self.consumer.demand()
@@ -395,6 +419,7 @@ class JetStreamSubscription(GroupSubscription):
                 await self._connection.send(Outgoing(delivery.reply, response))
 
     async def _release(self) -> None:
+        await self._connection.unsubscribe(self._advisories, self._inbox)
         await self._connection.unsubscribe(self._surveys, self._inbox)
         await self._connection.unsubscribe(self._announcements, self._inbox)
         try:
@@ -416,6 +441,7 @@ class JetStreamSubscription(GroupSubscription):
             self._stream_created = (await events.api("STREAM.INFO"))["created"]
             self._instance = instance
             self._order = KeyOrder(events)
+            self._survey = None
             self._requested = 0
         self._order.set_floor(read_floor(info))
         self._ack_wait.note_server_value(info["config"]["ack_wait"] / 1e9)

@@ -1,0 +1,286 @@
+"""On NATS, a stale copy of an acknowledged event neither reorders nor stalls another key.
+
+The events "first" and "second" share a key. A silent `Peer` holds the first, and the worker gets
+the second. "retry" holds the consumer's floor back, so that only a survey can free the second.
+"""
+
+import asyncio
+import json
+import zlib
+from contextlib import asynccontextmanager, closing, suppress
+
+import msgspec
+import pytest
+
+from tests.events.transports.durable.support import (
+    NatsBackend,
+    drained,
+    item,
+    make_bus,
+    record,
+    until,
+)
+from tidegate.backends.nats.connection import Connection, NatsUrl, Outgoing
+
+pytestmark = pytest.mark.backends
+
+
+def read_seq(message):
+    return int(message.reply.split(b".")[-4])
+
+
+class Link:
+    """A proxy that holds a client's traffic from the next `trigger` on, until that is cleared."""
+
+    def __init__(self, port):
+        self.trigger = None
+        self.is_holding = False
+        self._port = port
+        self._tasks = []
+
+    async def __aenter__(self):
+        self._server = await asyncio.start_server(self._connect, "127.0.0.1", 0)
+        self.url = f"nats://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+        return self
+
+    async def __aexit__(self, *_):
+        self._server.close()
+        await asyncio.wait(self._tasks, timeout=30)
+
+    async def hold(self, trigger):
+        self.trigger = trigger
+        await until(lambda: self.is_holding)
+
+    async def _connect(self, reader, writer):
+        self._tasks.append(asyncio.current_task())
+        responses, requests = await asyncio.open_connection("127.0.0.1", self._port)
+        await asyncio.gather(self._forward(reader, requests), self._forward(responses, writer))
+
+    async def _forward(self, reader, writer):
+        with closing(writer), suppress(OSError):
+            while data := await reader.read(65536):
+                if self.trigger and self.trigger in data:
+                    self.is_holding = True
+                    await until(lambda: not self.trigger)
+                    self.is_holding = False
+                writer.write(data)
+
+
+class Peer:
+    """Another worker of the group, with the protocol of 0.10.0. Its announcements never arrive."""
+
+    def __init__(self, server, bus):
+        self.server = server
+        self.bus = bus
+        self.connection = Connection(NatsUrl.parse(server.url), 30)
+        self.name = self.read_consumer()["name"]
+        self.reported = []  # the messages in its response to a survey
+        self.surveys = 0
+        self.advisories = []
+        self._pulled = []
+
+    async def open(self):
+        await self.connection.open()
+        await self.connection.subscribe("peer", self._on_message)
+        await self.connection.subscribe(f"tidegate.held.v1.{self.name}", self._on_survey)
+        advisories = "$JS.EVENT.ADVISORY.CONSUMER.MSG_NAKED.>"
+        await self.connection.subscribe(advisories, self._on_advisory)
+
+    def read_consumer(self):
+        return self.server.api("CONSUMER.LIST.tidegate_events")["consumers"][0]
+
+    def configure(self, config):
+        operation = f"CONSUMER.CREATE.tidegate_events.{self.name}"
+        result = self.server.api(operation, stream_name="tidegate_events", config=config)
+        assert "error" not in result
+
+    def recreate_consumer(self, start=1):
+        config = self.read_consumer()["config"]
+        config["metadata"]["instance"] = "new"
+        self.server.api(f"CONSUMER.DELETE.tidegate_events.{self.name}")
+        self.configure(config | {"opt_start_seq": start})
+
+    async def publish(self, *names):
+        for name in names:
+            await self.bus.publish(item(name), key="k" if name in ("first", "second") else name)
+
+    async def pull(self, count):
+        self._pulled = []
+        subject = f"$JS.API.CONSUMER.MSG.NEXT.tidegate_events.{self.name}"
+        await self.connection.send(Outgoing(subject, b"%d" % count), "peer")
+        await until(lambda: len(self._pulled) == count)
+        return self._pulled
+
+    async def respond(self, message, response=b"+ACK"):
+        deadline = asyncio.get_running_loop().time() + 30
+        await self.connection.request([Outgoing(message.reply.decode(), response)], deadline)
+
+    async def _on_message(self, message):
+        self._pulled.append(message)
+
+    async def _on_advisory(self, message):
+        self.advisories.append(message)
+
+    async def _on_survey(self, message):
+        instance, survey_id, held = msgspec.msgpack.decode(message.data)
+        if held is None:
+            self.surveys += 1
+            held = {read_seq(copy): zlib.crc32(copy.subject) for copy in self.reported}
+            response = msgspec.msgpack.encode((instance, survey_id, held))
+            await self.connection.send(Outgoing(message.subject.decode(), response))
+
+
+@pytest.fixture
+async def peer(nats, monkeypatch):
+    monkeypatch.setattr("tidegate.events.transports.jetstream.subscription._PULL_SECONDS", 0.2)
+    creator = make_bus(nats, claim_idle=600)
+    record(creator)
+    async with creator:
+        pass
+    async with make_bus(nats) as bus:
+        peer = Peer(nats.server, bus)
+        await peer.open()
+        yield peer
+        await peer.connection.close()
+
+
+@asynccontextmanager
+async def run_worker(server):
+    """Yield the events whose calls have started. Those of "retry" and "copy" do not return."""
+    bus = make_bus(NatsBackend(server), claim_idle=600, request_timeout=30)
+    started = []
+    may_finish = asyncio.Event()
+
+    @bus.on("item", group="g", concurrency=4)
+    async def handler(data):
+        started.append(data)
+        if data in ("retry", "copy"):
+            await may_finish.wait()
+
+    async with bus:
+        try:
+            yield started
+        finally:
+            may_finish.set()
+
+
+async def check_second_waits(peer, started):
+    wanted = peer.surveys + 2
+    await until(lambda: peer.surveys >= wanted or "second" in started)
+    assert "second" not in started
+
+
+async def check_second_follows(first, peer, started):
+    await check_second_waits(peer, started)
+    await peer.respond(first)
+    await until(lambda: "second" in started)
+    assert len(started) == len(set(started))
+
+
+@pytest.mark.parametrize("responds", [True, False])
+async def test_an_ordinary_wait_sends_no_probes(peer, responds):
+    await peer.publish("retry", "first", "second")
+    retry, first = await peer.pull(2)
+    peer.reported = [retry, first] if responds else [retry]
+    async with run_worker(peer.server) as started:
+        await check_second_waits(peer, started)
+        assert peer.advisories == []
+        await peer.respond(first)
+        peer.reported = [retry]
+        await until(lambda: started)
+    assert started == ["second"]  # the probe has not taken "retry" from its worker
+
+
+async def test_a_copy_in_a_worker_that_paused_beyond_claim_idle(peer):
+    await peer.publish("retry", "copy")
+    async with Link(peer.server.port) as link, run_worker(link) as started:
+        await until(lambda: "copy" in started)
+        await link.hold(b"MSG.NEXT")
+        await until(lambda: not peer.read_consumer()["num_waiting"])
+        config = peer.read_consumer()["config"]
+        peer.configure(config | {"ack_wait": 500_000_000})
+        redelivered = await peer.pull(2)
+        peer.configure(config)
+        for message in redelivered:
+            # The delay also cancels another redelivery, which a slow machine may have scheduled.
+            await peer.respond(message, b"+ACK" if b"copy" in message.data else b"-NAK 10m")
+        await peer.publish("first", "second")
+        (first,) = await peer.pull(1)
+        link.trigger = None
+        await check_second_follows(first, peer, started)
+
+
+async def test_a_copy_whose_announcement_was_missed(peer):
+    await peer.publish("retry", "first", "copy")
+    retry, first, copy = await peer.pull(3)
+    peer.reported = [retry]
+    await peer.respond(copy, b"-NAK")
+    async with run_worker(peer.server) as started:
+        await until(lambda: "copy" in started)
+        await peer.respond(copy)
+        await peer.publish("second")
+        await check_second_follows(first, peer, started)
+
+
+async def test_a_copy_that_a_worker_of_the_deleted_consumer_acknowledges(peer):
+    await peer.publish("retry", "first", "copy")
+    *_, copy = await peer.pull(3)
+    peer.recreate_consumer()
+    retry, first = await peer.pull(2)
+    peer.reported = [retry]
+    async with run_worker(peer.server) as started:
+        await until(lambda: "copy" in started)
+        await peer.respond(copy)
+        await peer.publish("second")
+        await check_second_follows(first, peer, started)
+
+
+async def test_a_copy_in_the_response_of_an_old_worker(peer):
+    await peer.publish("retry", "first", "copy", "second")
+    retry, first, copy = await peer.pull(3)
+    peer.reported = [retry, copy]
+    await peer.respond(copy)
+    async with run_worker(peer.server) as started:
+        await check_second_follows(first, peer, started)
+
+
+async def test_a_late_advisory_does_not_confirm_a_copy(peer):
+    await peer.publish("retry", "first", "copy", "second")
+    retry, first, copy = await peer.pull(3)
+    peer.reported = [retry, copy]
+    await peer.respond(copy, b"-NAK 10m")
+    (late,) = await until(lambda: peer.advisories)
+    await peer.respond(copy)
+
+    async def deliver_late(advisory):
+        if json.loads(advisory.data)["stream_seq"] == read_seq(retry):
+            await peer.connection.send(Outgoing(late.subject.decode(), late.data))
+
+    await peer.connection.subscribe(late.subject.decode(), deliver_late)
+    async with run_worker(peer.server) as started:
+        await check_second_follows(first, peer, started)
+
+
+async def test_a_new_consumer_does_not_confirm_the_survey_of_the_deleted_one(peer):
+    await peer.publish("retry", "first", "copy", "second")
+    retry, first, copy = await peer.pull(3)
+    peer.reported = [retry, copy]
+    await peer.respond(copy)
+    async with Link(peer.server.port) as link, run_worker(link) as started:
+        await link.hold(b"-NAK")
+        peer.recreate_consumer()
+        await peer.pull(4)  # "copy" is pending again
+        link.trigger = None
+        await check_second_follows(first, peer, started)
+
+
+async def test_a_new_consumers_delivery_numbers_do_not_continue_the_old_ones(peer):
+    await peer.publish("handled")
+    async with Link(peer.server.port) as link, run_worker(link) as started:
+        await drained(peer.bus)
+        await link.hold(b"MSG.NEXT")
+        peer.recreate_consumer(start=peer.read_consumer()["ack_floor"]["stream_seq"] + 1)
+        await peer.publish("first", "second")
+        (first,) = await peer.pull(1)
+        link.trigger = None  # the worker had delivery 1, and now gets the new consumer's 2
+        await check_second_follows(first, peer, started)
