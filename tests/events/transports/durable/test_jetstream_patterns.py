@@ -34,7 +34,7 @@ async def leave_backlog(nats, pattern="order.paid"):
         [("billing", "order.paid")],
         [("billing", "user.*"), ("audit", "order.*")],
         [("billing", "order.paid"), ("billing", "order.*")],
-        [("billing", "order.*"), ("billing", "order.paid")],
+        [("billing", "order.*"), ("audit", "*"), ("mail", "*"), ("billing", "order.paid")],
     ],
     ids=["restart", "unrelated", "added after", "added before"],
 )
