@@ -3,8 +3,8 @@
 The server applies a new ``ack_wait`` at once, also to the messages that workers hold. A worker
 therefore announces a shorter one first, so that the others renew their messages in time.
 
-The notice is a survey request whose id is the new number of seconds. Workers of 0.9.0 and earlier
-cannot follow it, and respond as to any survey. The longer ``ack_wait`` stays until none responds.
+Workers of 0.9.0 and earlier cannot follow that `AckWaitNotice`, and respond as to a survey. The
+longer ``ack_wait`` stays until none responds.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import msgspec
 from tidegate._internal.clock import monotonic
 from tidegate.backends.nats.connection import Outgoing
 from tidegate.errors import BrokerUnavailable
+from tidegate.events.transports.jetstream.survey_messages import AckWaitNotice
 
 if TYPE_CHECKING:
     from tidegate.events.transports.jetstream.store import JetStreamStore
@@ -77,13 +78,13 @@ class AckWait:
             return
         self._seconds = seconds
 
-    def note_notice(self, seconds: float, *, is_response: bool) -> None:
+    def note_notice(self, notice: AckWaitNotice) -> None:
         """Follow a worker's notice, or note an old worker's response to it."""
-        if is_response:
+        if notice.held is not None:
             self._has_old_worker = True
         else:
             self._notice_until = monotonic() + _NOTICE_LIFETIME
-            self.note_server_value(seconds)
+            self.note_server_value(notice.seconds)
 
     async def wait_for_renewal(self) -> None:
         """Return when the held messages have to be renewed."""
@@ -94,7 +95,7 @@ class AckWait:
 
     async def _announce(self, instance: str) -> None:
         connection = self._store.connection
-        notice = msgspec.msgpack.encode((instance, self._claim_idle, None))
+        notice = msgspec.msgpack.encode(AckWaitNotice(instance, self._claim_idle))
         await connection.send(Outgoing(self._store.build_survey_subject(self._consumer), notice))
         await connection.ping()  # the others' time starts once the server has the notice
         await asyncio.sleep(_NOTICE_SECONDS)

@@ -35,6 +35,11 @@ from tidegate.events.transports.jetstream.dead_letters import store_letter
 from tidegate.events.transports.jetstream.ordering import HeldMessage, KeyOrder
 from tidegate.events.transports.jetstream.store import ONLY_FOR, read_floor, translate_errors
 from tidegate.events.transports.jetstream.survey import Survey
+from tidegate.events.transports.jetstream.survey_messages import (
+    AckWaitNotice,
+    SurveyMessage,
+    decode_message,
+)
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -255,24 +260,25 @@ class JetStreamSubscription(GroupSubscription):
         if self._survey is None and is_due and self._list_blocked():
             self._survey = Survey(info)
             self._surveyed_at = monotonic()
-            request = msgspec.msgpack.encode((self._instance, self._survey.id, None))
+            request = msgspec.msgpack.encode(SurveyMessage(self._instance, self._survey.id))
             await self._connection.send(Outgoing(self._surveys, request))
 
-    async def _on_survey(self, message: Incoming) -> None:
-        instance, survey_id, held = msgspec.msgpack.decode(message.data)
-        if isinstance(survey_id, float):
-            self._ack_wait.note_notice(survey_id, is_response=held is not None)
+    async def _on_survey(self, incoming: Incoming) -> None:
+        message = decode_message(incoming.data)
+        if isinstance(message, AckWaitNotice):
+            self._ack_wait.note_notice(message)
             return
-        if (instance, self._generation) != (self._instance, self._store.events.generation):
+        if (message.instance, self._generation) != (self._instance, self._store.events.generation):
             return
-        if held is None:
-            response = instance, survey_id, Survey.build_response(self._held.values())
+        if message.held is None:
+            held = Survey.build_response(self._held.values())
+            response = SurveyMessage(message.instance, message.survey_id, held)
             with suppress(BrokerUnavailable):
                 await self._connection.send(
                     Outgoing(self._surveys, msgspec.msgpack.encode(response))
                 )
-        elif self._survey and self._survey.id == survey_id:
-            self._survey.add_response(held)
+        elif self._survey and self._survey.id == message.survey_id:
+            self._survey.add_response(message.held)
             with suppress(BrokerUnavailable):
                 for probe in self._survey.take_probes(self._list_blocked()):
                     await self._connection.send(probe)
