@@ -18,6 +18,8 @@ BYTES = (300, 20_000)
 BUDGETS = {
     ("brokers.memory.PAGE_BYTES",): BYTES,
     ("node.hub.BATCH", "node.node.BATCH"): FEW,
+    ("node.hub.MAX_SUBSCRIBING",): FEW,
+    ("node.hub._BOUNDED_BATCH",): FEW,
     ("node.idle._CHANNELS_PER_TURN",): FEW,
     ("node.joins.MAX_JOINS",): FEW,
     ("node.local.MAX_UNLINKED",): FEW,

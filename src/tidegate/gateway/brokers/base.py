@@ -54,11 +54,14 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         durable: its history survives the end of the process.
         shared: several nodes may use it.
         paced: it lets streams write while it delivers a burst, so batches need not be kept small.
+        subscribes_in_bulk: a subscribe takes a few round trips, however many channels it has.
+            Otherwise a node bounds the channels that it subscribes to at once.
     """
 
     durable: bool
     shared: bool
     paced: bool = False
+    subscribes_in_bulk: bool = False
 
 
 class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):

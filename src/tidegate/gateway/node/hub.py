@@ -25,6 +25,16 @@ _log = logging.getLogger("tidegate.gateway")
 BATCH: Final = 512
 """The maximum number of channels per broker call."""
 
+MAX_SUBSCRIBING: Final = 384
+"""With this many channels in flight, new streams wait. Otherwise a wave would time out together.
+
+A broker that subscribes in bulk needs no bound. There, the calls that wait for a silent shard or a
+locked row would only take the room of healthy channels.
+"""
+
+_BOUNDED_BATCH: Final = 128
+"""The channels per subscribe under that bound, so that one stalled call leaves room for others."""
+
 
 class Hub:
     """Keeps one broker subscription per channel in use.
@@ -55,6 +65,8 @@ class Hub:
         self._vacated: dict[LocalChannel, None] = {}
         # Channels that the next `_flush` subscribes to.
         self._wanted: dict[str, LocalChannel] = {}
+        self._subscribing = 0  # the number of channels that `_subscribe` tasks work on
+        self.confirmed_at = float("-inf")  # when a subscribe last succeeded
         # Channels with an unsubscribe in flight. One that a stream joins is then subscribed again.
         self._unsubscribing: set[LocalChannel] = set()
         self._flushing = False  # set by `subscribe`, cleared by `_flush`
@@ -98,6 +110,16 @@ class Hub:
 
     # -- subscribing -----------------------------------------------------------------------
 
+    @property
+    def has_room(self) -> bool:
+        """Whether another stream may subscribe; see `MAX_SUBSCRIBING`."""
+        return self._is_bulk or self._subscribing + len(self._wanted) < MAX_SUBSCRIBING
+
+    @property
+    def _is_bulk(self) -> bool:
+        # A custom broker's capabilities may be of its own class, which lacks newer fields.
+        return getattr(self._host.broker.capabilities, "subscribes_in_bulk", False)
+
     def subscribe(self, channel: LocalChannel) -> None:
         """Subscribe if necessary, together with all channels requested in this loop iteration."""
         # A channel is still leaving if its unsubscribe failed, so the broker's state is unknown.
@@ -112,28 +134,40 @@ class Hub:
     def _flush(self) -> None:
         # One task per batch, so a stalled batch does not block the others.
         self._flushing = False
+        size = BATCH if self._is_bulk else _BOUNDED_BATCH
         while self._wanted and not self._closed:
-            batch = dict(islice(self._wanted.items(), BATCH))
+            batch = dict(islice(self._wanted.items(), size))
             for name in batch:
                 del self._wanted[name]
+            self._subscribing += len(batch)
             self._host.start_task(partial(self._subscribe, batch), "subscribe")
 
     async def _subscribe(self, batch: dict[str, LocalChannel]) -> None:
         try:
+            error = await self._try_subscribe(batch)
+            if error is not None:
+                self._fail_batch(batch, error)
+        finally:
+            self._subscribing -= len(batch)
+            self._host.joins.subscribe_deferred()
+
+    async def _try_subscribe(self, batch: dict[str, LocalChannel]) -> BrokerUnavailable | None:
+        """Start the channels, or return the error for their streams."""
+        try:
             async with asyncio.timeout(CALL_SECONDS):
                 await self._wake()
                 heads = await self._host.broker.subscribe(batch)
+        except BrokerUnavailable as error:
+            return error
         except Exception as error:  # noqa: BLE001 - reported to the waiting streams
-            problem = error
-            if not isinstance(error, BrokerUnavailable):
-                _log.warning("subscribe failed: %r", error)
-                problem = BrokerUnavailable("the broker failed to subscribe to the channel")
-            self._fail_batch(batch, problem)
-            return
+            _log.warning("subscribe failed: %r", error)
+            return BrokerUnavailable("the broker failed to subscribe to the channel")
+        self.confirmed_at = self._clock()
         for name, channel in batch.items():
             channel.ready(heads[name])
             if not channel.followers:
                 self.vacated(channel)
+        return None
 
     def _fail_batch(self, batch: dict[str, LocalChannel], error: Exception) -> None:
         # Remove them before notifying streams, so an immediate retry starts clean.

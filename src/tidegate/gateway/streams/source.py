@@ -10,7 +10,6 @@ import msgspec
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.node.joins import MAX_WAIT
-from tidegate.gateway.node.reader import CALL_SECONDS
 from tidegate.gateway.subscription.follower import ReplayForecast
 from tidegate.gateway.subscription.iteration import GatewaySubscription
 from tidegate.gateway.subscription.subscription import Subscription, build_share_key
@@ -29,6 +28,11 @@ if TYPE_CHECKING:
 
 
 _HEAD_SECONDS: Final = 1.0
+_MAX_HEAD_SECONDS: Final = 25.0
+"""Many proxies respond with 504 after 30 s without a head, and `EventSource` then stops for good.
+
+Only a stream behind other subscribes waits this long. `JoinQueue` fails the others after 10 s.
+"""
 
 
 class StreamSubscription(GatewaySubscription):
@@ -87,11 +91,13 @@ class StreamSubscription(GatewaySubscription):
 
         Raises:
             OpeningDenied: all channels are denied.
-            OpeningRefused: the broker is unavailable or has not subscribed within 10 s, or all
+            OpeningRefused: the broker is unavailable or has not subscribed in time, or all
                 channels are full.
         """
         request = self._build_request(cursor, max_queued)
-        stream = self._node.subscribe(request, timeout=self._join_timeout, drain=self._drain)
+        stream = self._node.subscribe(
+            request, timeout=self._join_timeout, head_timeout=_MAX_HEAD_SECONDS, drain=self._drain
+        )
         try:
             with suppress(TimeoutError):
                 await stream.joined(_HEAD_SECONDS)
@@ -115,7 +121,7 @@ class StreamSubscription(GatewaySubscription):
     async def _prepare_early_head(self, stream: Subscription) -> None:
         """Wait until a stream that is slow to join can keep the promises of an open stream."""
         try:
-            await stream.subscribed(CALL_SECONDS - _HEAD_SECONDS)
+            await stream.subscribed(_MAX_HEAD_SECONDS - _HEAD_SECONDS)
         except TimeoutError:
             raise BrokerUnavailable("the broker did not confirm the subscription in time") from None
         if stream.undecided:  # its stream_open follows when it has joined, or a stream_error

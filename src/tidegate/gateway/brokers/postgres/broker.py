@@ -132,7 +132,9 @@ class PostgresBroker(
         ConfigError: an argument is invalid.
     """
 
-    capabilities: Final = BrokerCapabilities(durable=True, shared=True, paced=True)
+    capabilities: Final = BrokerCapabilities(
+        durable=True, shared=True, paced=True, subscribes_in_bulk=True
+    )
 
     def __init__(self, url: str, *, timeout: float = 10.0, sweep_interval: float = 5.0) -> None:
         for name, value in ("timeout", timeout), ("sweep_interval", sweep_interval):

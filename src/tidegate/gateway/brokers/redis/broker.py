@@ -77,7 +77,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         ConfigError: the URL or the timeout is invalid.
     """
 
-    capabilities: Final = BrokerCapabilities(durable=True, shared=True)
+    capabilities: Final = BrokerCapabilities(durable=True, shared=True, subscribes_in_bulk=True)
 
     def __init__(self, url: str, *, timeout: float = 5.0) -> None:
         if not timeout > 0:
