@@ -16,6 +16,7 @@ import random
 from dataclasses import dataclass, field
 
 from tests.stream.driver import Exchange
+from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.access import Grant
 from tidegate.gateway.access.revocation import Revocations
 from tidegate.gateway.brokers.base import PublishRequest
@@ -46,7 +47,7 @@ QUIET_SECONDS = 20
 
 
 class SlowBroker(FaultyBroker):
-    """While it is busy, reads take about a second, and some subscribes take several."""
+    """While it is busy, reads take about a second, and some subscribes take several or fail."""
 
     is_busy = True
 
@@ -57,7 +58,10 @@ class SlowBroker(FaultyBroker):
     async def subscribe(self, channels):
         if self.is_busy and self._delays.random() < 0.3:
             await asyncio.sleep(self._delays.uniform(0, 6))
-        return await super().subscribe(channels)
+        heads = await super().subscribe(channels)
+        if self.is_busy and self._delays.random() < 0.1:
+            raise BrokerUnavailable("the response was lost")
+        return heads
 
     async def history(self, channel, **options):
         if self.is_busy:

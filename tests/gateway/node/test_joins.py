@@ -160,6 +160,42 @@ async def test_short_outage_does_not_refuse_the_whole_queue():
         assert list_joined(streams) == streams
 
 
+async def test_short_outage_of_subscribes_does_not_refuse_the_whole_queue():
+    async with wave(50) as (h, streams):
+        h.broker.failures["subscribe"] = unavailable()
+        await asyncio.sleep(0.5)
+        h.broker.failures.clear()
+        await asyncio.sleep(7)
+        assert [Reader(stream).take().data for stream in streams[SLOTS:]] == [[1, 2]] * (50 - SLOTS)
+
+
+async def test_short_outage_spares_a_channel_that_the_wave_shares():
+    async with hub() as h:
+        streams = [h.stream("team", f"user-{number}") for number in range(50)]
+        h.broker.lost["subscribe"] = unavailable()
+        await asyncio.sleep(0.5)
+        h.broker.lost.clear()
+        await h.publish("team", "before")
+        await asyncio.sleep(1)
+        await h.publish("team", "after")
+        assert list_joined(streams) == streams[SLOTS:]
+        assert Reader(streams[-1]).take().data == ["after"]
+
+
+async def test_lasting_outage_refuses_a_wave_after_one_retry():
+    async with wave(50) as (h, streams):
+        h.broker.failures["subscribe"] = unavailable()
+        await asyncio.sleep(0.5)
+        streams[-1].abort()
+        await asyncio.sleep(0.6)
+        assert all(stream.refused for stream in streams)
+        sizes = [len(channels) for name, channels in h.broker.calls if name == "subscribe"]
+        assert sizes == [50, 49 - SLOTS]
+        assert h.node.statistics().channels == 0
+        with pytest.raises(BrokerUnavailable):
+            await h.stream("alone").joined(0.1)
+
+
 async def test_urgent_joins_and_polls_bypass_the_queue():
     async with wave(100) as (h, streams):
         urgent = await resume(h, "run", urgent=True)

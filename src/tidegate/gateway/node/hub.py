@@ -35,12 +35,16 @@ locked row would only take the room of healthy channels.
 _BOUNDED_BATCH: Final = 128
 """The channels per subscribe under that bound, so that one stalled call leaves room for others."""
 
+_RETRY_SECONDS: Final = 1.0
+
 
 class Hub:
     """Keeps one broker subscription per channel in use.
 
     Concurrent first subscribers share one subscribe call. If it fails, they all fail and no state
-    remains. A channel is unsubscribed once it has been unused for ``unsubscribe_delay`` seconds on
+    remains. In a wave, most channels are tried once more before that.
+
+    A channel is unsubscribed once it has been unused for ``unsubscribe_delay`` seconds on
     the monotonic ``clock``. It is never subscribed while its unsubscribe is in flight. Each
     subscribe first awaits ``wake``, so that no stream starts on a node that has not caught up.
     """
@@ -146,7 +150,7 @@ class Hub:
         try:
             error = await self._try_subscribe(batch)
             if error is not None:
-                self._fail_batch(batch, error)
+                await self._refuse_or_retry(batch, error)
         finally:
             self._subscribing -= len(batch)
             self._host.joins.subscribe_deferred()
@@ -168,6 +172,30 @@ class Hub:
             if not channel.followers:
                 self.vacated(channel)
         return None
+
+    async def _refuse_or_retry(self, batch: dict[str, LocalChannel], error: Exception) -> None:
+        # This counts streams, because one channel may be shared by a whole wave.
+        claim_refusals = self._host.joins.claim_refusals
+        batch = self._fail_where(batch, error, lambda channel: claim_refusals(channel.streams))
+        if not batch:
+            return
+        await asyncio.sleep(_RETRY_SECONDS)
+        batch = self._fail_where(batch, error, lambda channel: not channel.followers)
+        # Only once, or one broken channel would keep the others of its call waiting.
+        if batch and (second_error := await self._try_subscribe(batch)):
+            self._fail_batch(batch, second_error)
+
+    def _fail_where(
+        self,
+        batch: dict[str, LocalChannel],
+        error: Exception,
+        should_fail: Callable[[LocalChannel], bool],
+    ) -> dict[str, LocalChannel]:
+        """Fail some of the channels, and return the others."""
+        failed = {name: channel for name, channel in batch.items() if should_fail(channel)}
+        if failed:
+            self._fail_batch(failed, error)
+        return {name: channel for name, channel in batch.items() if name not in failed}
 
     def _fail_batch(self, batch: dict[str, LocalChannel], error: Exception) -> None:
         # Remove them before notifying streams, so an immediate retry starts clean.
