@@ -285,6 +285,35 @@ async def test_late_messages_without_a_mark_lose_no_event(h, start):
         assert not client.complete
 
 
+@pytest.mark.parametrize("has_mark", [False, True])
+@pytest.mark.parametrize("channel", ["latest:a", "small:a"])
+async def test_read_that_is_ahead_of_its_messages_waits_for_them(h, channel, has_mark):
+    async with connect(h, channel) as client:
+        h.node.on_burst(channel, 600)
+        await h.publish(channel, *range(600))
+        h.broker.holding = True
+        if has_mark:
+            await publish_mark(h, channel)
+        await h.publish(channel, *["newest"] * 5)
+        await asyncio.sleep(0.4)
+        h.broker.release()
+        await asyncio.sleep(1)
+        assert client.complete == has_mark
+        assert ("newest" in client.data) != has_mark
+
+
+async def test_refresh_that_is_ahead_of_its_messages_causes_no_resync(h):
+    async with connect(h, "small:a") as live:
+        h.broker.holding = True
+        cursor = await miss_an_event(h, "small:a")
+        hold(h, "history")
+        async with connect(h, "small:a", cursor=cursor):
+            await h.publish("small:a", 1, 2)
+            asyncio.get_running_loop().call_later(0.4, h.broker.release)
+            await release(h, "history")
+            assert live.data == ["seen", "missed", 1, 2]
+
+
 @pytest.mark.parametrize("start", STARTS)
 async def test_mark_before_the_head_ends_nothing(h, start):
     channel, request = STARTS[start]
