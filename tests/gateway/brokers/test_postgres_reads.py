@@ -11,10 +11,13 @@ from tests.gateway.brokers.postgres_support import running
 from tests.support.databases import pgbouncer
 from tests.support.postgres_servers import create_owned_database, query, query_in_thread
 from tests.support.servers import eventually
+from tidegate._internal.clock import monotonic
 from tidegate.backends.postgres.session import Session
 from tidegate.errors import BrokerUnavailable
 from tidegate.events.sql import schema_sql
 from tidegate.gateway.brokers.base import PAGE_BYTES, PublishError, PublishResult
+from tidegate.gateway.brokers.memory import KEEP_SECONDS
+from tidegate.gateway.brokers.postgres import reader
 from tidegate.testing.broker_harness import requests_for, stored
 
 pytestmark = pytest.mark.slow
@@ -306,6 +309,43 @@ async def test_a_locked_channel_holds_up_no_other_on_four_connections(url, read_
             await asyncio.sleep(0.2)
             await read_head(broker, "other")
             assert not locked.done()
+        await locked
+
+
+async def test_known_channels_take_the_prepared_call_on_four_connections(url, monkeypatch):
+    are_prepared = []
+    fetch = Session.fetch
+
+    async def record(session, statement, arguments, **options):
+        if ["polled"] in arguments:
+            are_prepared.append(options["reuse"])
+        return await fetch(session, statement, arguments, **options)
+
+    monkeypatch.setattr(Session, "fetch", record)
+    monkeypatch.setattr(reader, "_MAX_KNOWN", 2)
+    async with (
+        running(url, timeout=60, max_connections=4) as broker,
+        broker._running.shared.keep_session(),
+    ):
+        heads = await broker.heads(["polled"])
+        await query_in_thread(url, AGE_CHANNELS)
+        async with transaction(url, "UPDATE tidegate_broker_channel SET used = used"):
+            assert await broker.heads(["polled"]) == heads
+        await broker.heads(["too", "many"])
+        await broker.heads(["polled"])
+    assert are_prepared == [False, True, False]
+
+
+async def test_a_channel_is_forgotten_before_a_sweep_can_remove_it(url, monkeypatch):
+    async with running(url, timeout=60, max_connections=4) as broker:
+        async with broker._running.shared.keep_session():
+            await broker.heads(["swept"])
+            monkeypatch.setattr(reader, "monotonic", lambda: monotonic() + KEEP_SECONDS / 2)
+            await query_in_thread(url, "DELETE FROM tidegate_broker_channel")
+            async with creating(url, ["swept"]):
+                locked = asyncio.create_task(broker.heads(["swept"]))
+                await asyncio.sleep(0.2)
+                await asyncio.wait_for(broker.heads(["other"]), 20)
         await locked
 
 

@@ -9,8 +9,9 @@ rows, but creation waits for any transaction that is creating the same channel. 
 - The channels that these find missing or old are opened together, with a short lock timeout.
 - A read whose channel is locked then makes a direct call. It polls instead while another read makes
   one.
-- If all reads share one connection, none may wait for a row there. So channels are always opened
-  with the short lock timeout, and a locked channel is polled.
+- If all reads share one connection, none may wait for a row there. So heads are read with a direct
+  call, whose plan is kept, only if the channels are known to exist. Other channels are opened with
+  the short lock timeout, and a locked channel is polled.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
+from tidegate._internal.clock import monotonic
 from tidegate._internal.tasks import is_periodic
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PAGE_BYTES, Head, HistoryPage
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
 
 
 _HEADS: Final = 2000
+_MAX_KNOWN: Final = 20_000
+_KNOWN_SECONDS: Final = 3600.0  # a sweep spares a channel for at least a day after it was opened
 _USUAL_COMMIT: Final = "50ms"
 _NO_WAIT: Final = "1ms"  # a lock_timeout of 0 would wait forever
 _LOCK_POLL_SECONDS: Final = 0.25
@@ -110,6 +114,9 @@ class BatchReader:
         self._existing = ReadQueue(self._fetch_existing)
         self.queues = self._heads, self._pages, self._unopened, self._locked, self._existing
         self._combined_reads = 0  # in progress
+        # The channels that lone reads have opened, and when they all stop counting as known.
+        self._known: set[str] = set()
+        self._known_until = float("-inf")
 
     async def read_heads(self, names: list[str]) -> dict[str, Head]:
         """See `Broker.heads`."""
@@ -121,7 +128,7 @@ class BatchReader:
             elif not self._is_idle:
                 heads |= await self._combine(self._queue_heads, names[:_HEADS])
             elif names and self._direct_pool.has_one_reader:
-                heads |= await self._combine(self._open, names[:_HEADS])
+                heads |= await self._read_without_blocking(names[:_HEADS])
             else:
                 heads |= await self._call_heads(names[:_HEADS])
             if not (names := [name for name in names if name not in heads]):
@@ -146,6 +153,17 @@ class BatchReader:
     @property
     def _is_idle(self) -> bool:
         return not self._combined_reads and not self._direct_pool.is_busy
+
+    async def _read_without_blocking(self, names: list[str]) -> dict[str, Head]:
+        now = monotonic()
+        if now >= self._known_until or len(self._known) > _MAX_KNOWN:
+            self._known.clear()
+            self._known_until = now + _KNOWN_SECONDS
+        if self._known.issuperset(names):
+            return await self._call_heads(names)
+        heads = await self._combine(self._open, names)
+        self._known.update(heads)
+        return heads
 
     async def _call_heads(self, names: list[str]) -> dict[str, Head]:
         rows = await self._direct_pool.call("heads", names, columns="name, epoch, head", check=True)
