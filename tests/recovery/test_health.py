@@ -17,7 +17,7 @@ from tests.support.redis_servers import HOST, free_port, redis_server
 from tests.support.servers import eventually, wait_until
 from tests.web.support import TOKEN, api_client, make_token, serve_secured
 from tidegate import EventBus, Gateway
-from tidegate._internal.health import Health
+from tidegate._internal.health import Health, Stall
 from tidegate.cli.app import run
 from tidegate.events import RawEvent
 from tidegate.events.sql import upgrade
@@ -27,7 +27,7 @@ from tidegate.metrics import METRICS, Metrics
 from tidegate.server.health_report import build_health_report, list_faults
 
 RULES = Path(__file__).parents[2] / "examples/deploy/alerts.yml"
-STALL = "Too many events are waiting for retries."
+STALL = Stall("Too many events are waiting for retries.")
 
 
 async def test_doctor_reports_old_tables_and_a_missing_relay_to_admins(tmp_path, redis_url, capfd):
@@ -100,6 +100,12 @@ async def test_a_stalled_handler_is_in_the_health_report_but_fails_no_readiness_
 def test_a_stall_hides_no_error_of_a_handler_with_several_subscriptions(problems):
     health = Health(*({"handler charge": problem}.copy for problem in problems))
     assert [fault.cause for fault in health.faults()] == ["timed out"]
+
+
+def test_an_error_that_mentions_retries_is_no_stall():
+    health = Health(lambda: {"broker": "Timed out waiting for retries.", "handler charge": STALL})
+    assert [(fault.part, fault.cause) for fault in health.faults()] == [("broker", "timed out")]
+    assert [fault.stalled for fault in health.faults(include_stalled=True)] == [False, True]
 
 
 def test_metrics_quote_no_address_and_reasons_no_password():

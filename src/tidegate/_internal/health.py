@@ -14,16 +14,12 @@ from tidegate._internal.clock import monotonic
 Problems = Mapping[str, str | None]
 """Why each part is failing, by its name. ``None`` for a part that works."""
 
-WAITING_FOR_RETRIES: Final = "waiting for retries"
-"""The cause of a handler that has stopped reading until some of its retries have ended."""
-
 _MAX_REASON: Final = 500
 _RECENT_SECONDS: Final = 10.0
 _CREDENTIALS: Final = re.compile(r"(?<=://)\S*(?=@)|(?<=password=)\S+|(?<=token=)\S+")
 # Redaction can miss a host name or a secret, so public output quotes only these phrases.
 # The first match wins.
 _CAUSES: Final = (
-    WAITING_FOR_RETRIES,
     *("maxmemory", "out of memory", "no space left", "disk is full", "insufficient resources"),
     *("insufficient storage", "resource limits exceeded", "maximum bytes exceeded", "is full"),
     *("read only", "read-only", "readonly", "misconf", "noreplicas", "clusterdown", "loading"),
@@ -36,6 +32,12 @@ _CAUSES: Final = (
 )
 
 
+class Stall(str):
+    """The problem of a handler that has stopped reading until some of its retries have ended."""
+
+    __slots__ = ()
+
+
 class Fault(msgspec.Struct, frozen=True):
     """A failing part.
 
@@ -43,11 +45,13 @@ class Fault(msgspec.Struct, frozen=True):
         part: such as ``broker`` or ``relay to live``.
         reason: the error message. It can name internal hosts, so show it only to administrators.
         cause: a phrase of the reason that is safe to publish, or ``other``.
+        stalled: whether the part is a handler that only waits for its retries.
     """
 
     part: str
     reason: str
     cause: str
+    stalled: bool = False
 
 
 class Monitored(ABC):
@@ -89,11 +93,16 @@ class Health:
                 inherits that state, so a readiness check that counts it blocks the deploy of a fix.
         """
         faults = [
-            Fault(part, _CREDENTIALS.sub("***", problem)[:_MAX_REASON], _find_cause(problem))
+            Fault(
+                part,
+                _CREDENTIALS.sub("***", str(problem))[:_MAX_REASON],
+                _find_cause(problem),
+                stalled=isinstance(problem, Stall),
+            )
             for part, problem in self.find_problems().items()
             if problem is not None
         ]
-        return [fault for fault in faults if include_stalled or fault.cause != WAITING_FOR_RETRIES]
+        return [fault for fault in faults if include_stalled or not fault.stalled]
 
     def readings(self) -> dict[str, dict[tuple[str, ...], int]]:
         """Return the metrics; see `tidegate.metrics.Readings`."""
@@ -110,7 +119,7 @@ class Health:
             for part, problem in source().items():
                 known = found.get(part)
                 # A stalled handler must not hide an error, which `faults` has to list.
-                is_minor = not known or WAITING_FOR_RETRIES in known
+                is_minor = not known or isinstance(known, Stall)
                 found[part] = (problem or known) if is_minor else known
         return found
 
@@ -121,5 +130,7 @@ def describe_problem(error: BaseException | str) -> str:
 
 
 def _find_cause(problem: str) -> str:
+    if isinstance(problem, Stall):
+        return "waiting for retries"
     text = problem.lower()
     return next((phrase for phrase in _CAUSES if phrase in text), "other")

@@ -7,7 +7,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
-from tidegate._internal.health import WAITING_FOR_RETRIES, Problems, RecentError
+from tidegate._internal.health import Problems, RecentError, Stall
 from tidegate._internal.throttle import Throttle
 from tidegate.errors import DatabaseUnavailable, InboxInProgress, TidegateError
 
@@ -37,7 +37,7 @@ class HandlerHealth:
         self._inbox = RecentError()
         self._warnings = Throttle(_WARNING_INTERVAL)
         self._stalled_since: float | None = None  # see `note_stall`
-        self._stall: str | None = None  # the problem, once the stall has lasted `_STALL_SECONDS`
+        self._stall: Stall | None = None  # the problem, once the stall has lasted `_STALL_SECONDS`
         self._stall_warnings = Throttle(_WARNING_INTERVAL)
 
     def start_call(self, call: object, envelope: Envelope) -> None:
@@ -67,7 +67,7 @@ class HandlerHealth:
         elif self._stalled_since is None:
             self._stalled_since = monotonic()
         elif monotonic() - self._stalled_since >= _STALL_SECONDS:
-            self._stall = f"It reads no new events, because too many are {WAITING_FOR_RETRIES}."
+            self._stall = Stall("It reads no new events, because too many are waiting for retries.")
             if self._stall_warnings.allow():
                 _LOG.warning(
                     "Handler %s reads no new events, because too many are waiting for retries or "
