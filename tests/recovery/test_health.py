@@ -102,6 +102,24 @@ def test_a_stall_hides_no_error_of_a_handler_with_several_subscriptions(problems
     assert [fault.cause for fault in health.faults()] == ["timed out"]
 
 
+async def test_a_gateway_reports_the_outage_of_its_broker():
+    with redis_server() as redis:
+        async with Gateway(redis.url, drain_seconds=0) as gateway:
+            assert gateway.health.faults() == []
+            redis.kill()
+            await eventually(lambda: "broker" in [fault.part for fault in gateway.health.faults()])
+
+
+def test_a_subclass_of_gateway_keeps_its_own_health():
+    class WithMethod(Gateway):
+        def health(self):
+            return "own"
+
+    gateway = Gateway()
+    gateway.health = "own"
+    assert gateway.health == WithMethod().health() == "own"
+
+
 def test_an_error_that_mentions_retries_is_no_stall():
     health = Health(lambda: {"broker": "Timed out waiting for retries.", "handler charge": STALL})
     assert [(fault.part, fault.cause) for fault in health.faults()] == [("broker", "timed out")]
