@@ -121,6 +121,8 @@ class Tables:
             sa.Column("sent_at", _TIME, nullable=False),
             sa.Column("entries", _BLOB, nullable=False),  # MessagePack, without payloads
         )
+        # Not every row is a subscription. An ended row without a target, whose id is "ID:named",
+        # says that subscription ID has an explicit name. Released workers read that mark.
         self.handler = self._table(  # see outbox/handlers/registry.py
             "tidegate_outbox_handler",
             sa.Column("id", sa.String(32), primary_key=True),
@@ -143,7 +145,10 @@ class Tables:
             sa.Column("id", sa.BigInteger, primary_key=True, autoincrement=False),
             sa.Column("attempts", sa.Integer, nullable=False, server_default="0"),
             sa.Column("crashes", sa.Integer, nullable=False, server_default="0"),
-            sa.Column("last_error", sa.Text),  # at first a note; see outbox/handlers/skipped.py
+            # Until the job fails, this is no error: "Not queued for ID ID" lists the matching
+            # subscriptions that got no job for its event. It is empty if there are none, and NULL
+            # if they are unknown. That is a released format; see outbox/handlers/skipped.py.
+            sa.Column("last_error", sa.Text),
             sa.Column("due_at", _TIME),  # failed jobs
             sa.Column("failed_key", _KEY),  # likewise
             *_event_columns()[1:],
