@@ -289,7 +289,7 @@ class OutboxAdmin:
         try:
             return await self._forget(handler_id, successor)
         except StillCopying as refusal:
-            _LOG.warning("%s", refusal)
+            _LOG.warning("The hand-over to a successor was refused. %s", refusal)
             return False
 
     async def _forget(self, handler_id: str, successor: str | None) -> bool:
