@@ -12,8 +12,8 @@ from tidegate.errors import InvalidEvent
 from tidegate.events.model.declaration import RawEvent
 from tidegate.events.outbox.writer import build_row
 from tidegate.events.publish.publisher import Options, Preparer, encode_frame
-from tidegate.gateway.publish.reauthorization import REAUTHORIZE
-from tidegate.gateway.publish.side_effects import SIDE_EFFECT, choose_mark
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE, REQUEST_ID
+from tidegate.gateway.publish.side_effects import SIDE_EFFECT, choose_mark, choose_request_id
 
 if TYPE_CHECKING:
     from tidegate.events.transports.base import Frame
@@ -48,6 +48,8 @@ def build_frame(event: LiveEvent, *, reauthorize: bool = False) -> Frame:
     """
     channel = encode_channel(event.channel)
     headers = {REAUTHORIZE: "true"} if reauthorize else {}
+    if reauthorize and (request_id := choose_request_id()):
+        headers[REQUEST_ID] = request_id
     if mark := choose_mark(event.type, reauthorize=reauthorize):
         headers[SIDE_EFFECT] = str(mark)
     options = Options(key=channel, headers=headers or None)

@@ -142,6 +142,7 @@ class Live:
         self._unwatched = parse_tables(unwatched)
         self._renew_sessions = renew_sessions
         options["wsgi_push"] = check_wsgi_push(wsgi_push)
+        self._wsgi_push = wsgi_push
         options["wsgi_max_streams"] = check_wsgi_max_streams(wsgi_max_streams)
         options["poll_interval"] = check_poll_interval(poll_interval)
         # Any of these makes `Binding` load the gateway at once, so the defaults are left out.
@@ -410,7 +411,12 @@ class Live:
             from tidegate.live.flask import routes as flask  # noqa: PLC0415 - not a dependency of Tidegate
 
             flask.check_path(path)
-            add = partial(flask.add_routes, cast("Flask", app), get_binding=self._get_binding)
+            add = partial(
+                flask.add_routes,
+                cast("Flask", app),
+                get_binding=self._get_binding,
+                wsgi_push=self._wsgi_push,
+            )
         elif _is_instance(app, "litestar", "Router"):
             from tidegate.live.asgi import litestar  # noqa: PLC0415 - not a dependency of Tidegate
 
@@ -420,9 +426,8 @@ class Live:
         else:
             from tidegate.live.asgi import routes  # noqa: PLC0415 - only servers need the gateway
 
-            add = partial(
-                routes.add_routes, routes.find_router(app, path), get_service=self._get_service
-            )
+            routes.find_router(app, path)  # raises now, and not in the decorator
+            add = partial(routes.add_routes, app, get_service=self._get_service)
 
         def decorate(function: _Function) -> _Function:
             add(path, function, renew_sessions=self._renew_sessions)

@@ -42,7 +42,7 @@ from tidegate.gateway.publish.appending import (
     send_in_rounds,
 )
 from tidegate.gateway.publish.publishing import Publishable, publish_all
-from tidegate.gateway.publish.reauthorization import REAUTHORIZE
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE, REQUEST_ID
 from tidegate.gateway.publish.side_effects import read_mark
 from tidegate.gateway.wire.gaps import GAP
 
@@ -399,7 +399,9 @@ def _convert_frame(channel: str, frame: Frame) -> RelayedEvent:
     key, data = _key_and_data(frame)
     type_ = frame.envelope.type
     headers = frame.envelope.headers
-    return RelayedEvent(channel, key, type_, data, REAUTHORIZE in headers, read_mark(headers))
+    reauthorize = REAUTHORIZE in headers
+    request_id = headers.get(REQUEST_ID, "")
+    return RelayedEvent(channel, key, type_, data, reauthorize, read_mark(headers), request_id)
 
 
 def _convert_error(error: PublishError) -> Exception:

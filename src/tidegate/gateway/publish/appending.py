@@ -15,7 +15,7 @@ from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRe
 from tidegate.gateway.brokers.memory import MemoryBroker, keep_seconds
 from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.publish.publishing import Publishable, encode_request
-from tidegate.gateway.publish.reauthorization import REAUTHORIZE
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE, REQUEST_ID
 from tidegate.gateway.publish.side_effects import SIDE_EFFECT
 from tidegate.gateway.wire.gaps import GAP, encode_gap
 
@@ -55,6 +55,7 @@ class RelayedEvent(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     data: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"null"))
     reauthorize: bool = False
     side_effect: int = 0
+    request_id: str = ""
 
     def build_meta(self) -> dict[str, Any] | None:
         """Return the metadata that carries its marks, if it has any."""
@@ -63,6 +64,8 @@ class RelayedEvent(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
             meta[REAUTHORIZE] = True
         if self.side_effect:
             meta[SIDE_EFFECT] = self.side_effect
+        if self.request_id:
+            meta[REQUEST_ID] = self.request_id
         return meta or None
 
 

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from tidegate.gateway.publish.reauthorization import REAUTHORIZE
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE, REQUEST_ID, Arrival
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -54,12 +54,14 @@ class Origin:
         route: its URL pattern, if the mark is `SECOND_ORDER`.
         is_stream: it is a poll, or opens a stream.
         reauthorizing_type: that of its latest event with ``reauthorize``.
+        arrival: set by a hook that runs before the application's middleware.
     """
 
     mark: int = 0
     route: str = ""
     is_stream: bool = False
     reauthorizing_type: str = ""
+    arrival: Arrival | None = None
 
 
 class _ThreadOrigin(threading.local):
@@ -90,13 +92,26 @@ def choose_mark(event_type: str, *, reauthorize: bool) -> int:
     return origin.mark
 
 
+def choose_request_id() -> str:
+    """Return the `REQUEST_ID` of a reauthorizing event that the caller publishes, or ``""``."""
+    origin = find_origin()
+    if origin is None or origin.arrival is None:
+        return ""
+    return origin.arrival.claim_event()
+
+
 def add_mark(event: Publishable) -> Publishable:
-    """Apply `choose_mark` to an event that bypasses the outbox."""
+    """Apply `choose_mark` and `choose_request_id` to an event that bypasses the outbox."""
     meta = {} if event.meta is None else event.meta
-    is_valid = isinstance(meta, dict)  # or encoding it reports that
-    if is_valid and (mark := choose_mark(event.type, reauthorize=REAUTHORIZE in meta)):
-        return replace(event, meta={**meta, SIDE_EFFECT: mark})
-    return event
+    is_valid = isinstance(meta, dict)
+    if not is_valid:
+        return event  # encoding it reports that
+    added: dict[str, object] = {}
+    if mark := choose_mark(event.type, reauthorize=REAUTHORIZE in meta):
+        added[SIDE_EFFECT] = mark
+    if REAUTHORIZE in meta and (request_id := choose_request_id()):
+        added[REQUEST_ID] = request_id
+    return replace(event, meta=meta | added) if added else event
 
 
 def read_mark(headers: Mapping[str, str]) -> int:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 from anyio.lowlevel import RunVar
 
-from tidegate.gateway.publish.reauthorization import note_request_start
+from tidegate.gateway.publish.reauthorization import note_arrival, note_request_start
 from tidegate.stream.responses import refuse
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ _MAX_MESSAGES: Final = 4
 """A GET has one message before its disconnect, but middleware may repeat that message forever."""
 
 _SCOPE_KEY: Final = "tidegate.read_ahead"
-_logins: Final[RunVar[dict[int, asyncio.Semaphore]]] = RunVar("tidegate logins")
+_logins: Final[RunVar[dict[int, _Turns]]] = RunVar("tidegate logins")
 """The turns by their number, because one event loop can serve several frameworks."""
 
 
@@ -90,6 +90,43 @@ class ReadAhead:
         calls[-1].add_done_callback(check)
 
 
+class _Turns:
+    """A semaphore that serves the newest request first.
+
+    A reauthorization during a request's wait ends its stream. In a fair queue that is longer than
+    the time between two reauthorizations, that would happen to every request.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._free = limit  # 0 while any request waits
+        self._waiting: dict[asyncio.Future[None], None] = {}  # oldest first
+
+    def locked(self) -> bool:
+        return self._free == 0
+
+    async def acquire(self) -> None:
+        if self._free:
+            self._free -= 1
+            return
+        turn = asyncio.get_running_loop().create_future()
+        self._waiting[turn] = None
+        try:
+            await turn
+        except asyncio.CancelledError:
+            self._waiting.pop(turn, None)
+            if not turn.cancelled():  # it had just received its turn
+                self.release()
+            raise
+
+    def release(self) -> None:
+        while self._waiting:
+            turn, _ = self._waiting.popitem()
+            if not turn.cancelled():
+                turn.set_result(None)
+                return
+        self._free += 1
+
+
 async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Response | None:
     """Take one of the event loop's ``limit`` turns until ``turn`` closes, or return a refusal.
 
@@ -98,7 +135,9 @@ async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Resp
     if (by_limit := _logins.get(None)) is None:
         by_limit = {}
         _logins.set(by_limit)
-    logins = by_limit.setdefault(limit, asyncio.Semaphore(limit))
+    logins = by_limit.setdefault(limit, _Turns(limit))
+    if logins.locked():  # middleware around the whole application may have loaded the user
+        note_arrival(scope)
     if not await _acquire(logins, scope.pop(_SCOPE_KEY, None)):
         return refuse(scope, "rate_limited", "too many streams are opening; retry later")
     turn.callback(logins.release)
@@ -106,7 +145,7 @@ async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Resp
     return None
 
 
-async def _acquire(logins: asyncio.Semaphore, messages: ReadAhead | None) -> bool:
+async def _acquire(logins: _Turns, messages: ReadAhead | None) -> bool:
     """Return false if the wait takes too long, or if the client leaves during it."""
     deadline = asyncio.timeout(_WAIT_SECONDS)
 
@@ -118,7 +157,8 @@ async def _acquire(logins: asyncio.Semaphore, messages: ReadAhead | None) -> boo
         async with deadline:
             if messages is not None and logins.locked():
                 messages.start(give_up)
-            return await logins.acquire()
+            await logins.acquire()
+            return True
     except TimeoutError:
         return False
     finally:

@@ -9,9 +9,12 @@ import json
 import re
 from base64 import b64decode, b64encode
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
+from starlette.middleware import Middleware
 from starlette.requests import HTTPConnection
 
+from tidegate.gateway.publish.reauthorization import note_arrival
 from tidegate.gateway.publish.side_effects import context_origin
 from tidegate.live.pages.requests import find_tracked, track_asgi_request
 from tidegate.live.pages.session_changes import RequestKind, should_store
@@ -28,6 +31,8 @@ if TYPE_CHECKING:
 
 _SIGNED: Final = re.compile(r"(.+)\.[\w-]{6}\.[\w-]{27,}")
 """The cookie of Starlette's ``SessionMiddleware``: a payload, a timestamp and a signature."""
+
+_covered: Final[WeakSet[Any]] = WeakSet()  # the applications of `track_first_requests`
 
 
 class RequestHook:
@@ -53,6 +58,7 @@ class RequestHook:
             await self.app(scope, receive, send)
             return
         tracked.renews_session = self._renew_sessions
+        tracked.arrival = note_arrival(scope)
 
         async def send_filtered(message: Message) -> None:
             if message["type"] == "http.response.start":
@@ -92,6 +98,28 @@ def track_requests(app: Any, *, renew_sessions: bool) -> None:
     is_application = hasattr(app, "build_middleware_stack")  # and not a bare router
     if is_application and stack is not None and not isinstance(stack, RequestHook):
         app.middleware_stack = RequestHook(stack, _filter_cookies, renew_sessions=renew_sessions)
+
+
+def track_first_requests(app: Any, *, renew_sessions: bool) -> None:
+    """Cover a Starlette application that gets no lifespan, such as a mounted one.
+
+    Its first request builds the stack, and has passed the middleware when it reaches a route.
+    """
+    build = getattr(app, "build_middleware_stack", None)
+    if build is None or app in _covered:  # a bare router has no stack
+        return
+    _covered.add(app)
+    hook = Middleware(RequestHook, filter_cookies=_filter_cookies, renew_sessions=renew_sessions)
+
+    def build_with_hook() -> Any:
+        # Tracing libraries expect Starlette's own class as the result, so the hook goes inside.
+        app.user_middleware.insert(0, hook)
+        try:
+            return build()
+        finally:
+            app.user_middleware.remove(hook)
+
+    app.build_middleware_stack = build_with_hook
 
 
 def note_stream(scope: Scope) -> None:

@@ -21,7 +21,13 @@ from starlette.routing import Mount, NoMatchFound, Route, Router
 from tidegate.errors import ConfigError
 from tidegate.gateway import Grant
 from tidegate.live.asgi.login_queue import ReadAhead, wait_for_login_turn
-from tidegate.live.asgi.requests import describe_route, note_stream, serve_script, track_requests
+from tidegate.live.asgi.requests import (
+    describe_route,
+    note_stream,
+    serve_script,
+    track_first_requests,
+    track_requests,
+)
 from tidegate.live.pages.blocks import PageRequest
 from tidegate.live.pages.requests import find_tracked
 from tidegate.live.pages.submissions import list_asgi_fields
@@ -72,7 +78,7 @@ async def respond_to_choice(
 
 
 def add_routes(
-    router: Any,
+    app_or_router: object,
     path: str,
     choose: Callable[..., Any],
     get_service: Callable[[], LiveService],
@@ -80,6 +86,8 @@ def add_routes(
     renew_sessions: bool,
 ) -> None:
     """Stream the channels that ``choose`` returns at ``path``."""
+    router: Any = find_router(app_or_router, path)
+    track_first_requests(app_or_router, renew_sessions=renew_sessions)
     respond = partial(respond_to_choice, get_service)
     serve_blocks = build_blocks_route().endpoint
     # Routers can be nested and mounted later, so a block finds its URL through this name.
@@ -92,7 +100,7 @@ def add_routes(
     ]
 
     def note_route(scope: Scope) -> None:
-        if find_tracked(scope) is None:  # no lifespan has run, as in a mounted application
+        if find_tracked(scope) is None:  # a router, in an application that gets no lifespan
             track_requests(scope.get("app"), renew_sessions=renew_sessions)
         note_stream(scope)
 

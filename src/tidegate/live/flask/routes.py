@@ -17,6 +17,7 @@ from werkzeug.wrappers import Response
 
 from tidegate.errors import ConfigError
 from tidegate.gateway.publish.reauthorization import STARTED, note_request_start
+from tidegate.live.flask.arrivals import note_arrivals
 from tidegate.live.flask.requests import mark_view, track_requests
 from tidegate.live.flask.unwatched import check_refreshes, note_channels
 from tidegate.live.pages.blocks import REFRESH_HEADER, PageRequest
@@ -108,6 +109,7 @@ def add_routes(
     get_binding: Callable[[], Binding],
     *,
     renew_sessions: bool,
+    wsgi_push: bool,
 ) -> None:
     """Serve polls or streams of the channels that ``choose`` returns at ``path``."""
 
@@ -137,6 +139,8 @@ def add_routes(
         mark_view(script, "script")
     track_requests(app, renew_sessions=renew_sessions)
     flask.request_started.connect(_note_start)
+    if wsgi_push:  # a poll keeps no stream
+        note_arrivals(app)
     check_refreshes()
     name = getattr(choose, "__name__", "live")
     app.add_url_rule(path, name, poll)

@@ -96,6 +96,7 @@ class TrackedRequest(Origin):
     def finish(self) -> None:
         """Stop marking events, and note how long its page took."""
         self.mark = 0
+        self.arrival = None
         if self.has_block:
             self.has_block = False
             timing.record_duration(self.page_key, self.measure_duration())

@@ -15,7 +15,7 @@ from starlette.responses import Response
 
 from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
-from tidegate.gateway.publish.reauthorization import STARTED
+from tidegate.gateway.publish.reauthorization import ARRIVAL, STARTED
 from tidegate.gateway.streams.polling import Polled, poll_channels
 from tidegate.gateway.streams.source import denial
 from tidegate.gateway.wire.audience import encode_audiences
@@ -126,6 +126,7 @@ class Responder:
             query=selection.query,
             results=self._results,
             authorized_at=request.scope.get(STARTED),
+            arrival=request.scope.get(ARRIVAL),
             reports_quiet=client.reports_quiet and selection.query is None,
             takes_differences=client.takes_differences,
             syncs=client.sync is not None,

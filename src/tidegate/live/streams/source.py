@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING, Final, cast
+from weakref import WeakSet
 
 from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.publish.publishing import read_publish_time
-from tidegate.gateway.publish.reauthorization import reauthorizes
+from tidegate.gateway.publish.reauthorization import Arrival, read_request_id, reauthorizes
 from tidegate.gateway.streams.source import StreamSubscription, build_start_headers, denial
+from tidegate.gateway.subscription.stream_request import StreamRequest
 from tidegate.gateway.wire.gaps import GAP
 from tidegate.live.streams.quiet import build_quiet_header
 from tidegate.queries.delivery.feed import QueryFeed
@@ -22,7 +24,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway import Gateway
     from tidegate.gateway.subscription.follower import FollowerSource
-    from tidegate.gateway.subscription.stream_request import StreamRequest
     from tidegate.gateway.subscription.subscription import Subscription
     from tidegate.queries.declaration import BoundQuery
     from tidegate.queries.evaluation.results import Results
@@ -32,6 +33,9 @@ _OPEN_SECONDS: Final = 8.0
 _MAX_CHECKED_EVENTS: Final = 256
 _MAX_CLOCK_SKEW_MS: Final = 1000
 """An event further in the future is ignored, because it would end every attempt until then."""
+
+_KEEP_SECONDS: Final = 30.0
+_kept: Final[WeakSet[FollowerSource]] = WeakSet()  # the channels of `_keep_subscribed`
 
 
 class AuthorizedSource(StreamSubscription):
@@ -44,6 +48,7 @@ class AuthorizedSource(StreamSubscription):
         results: the process's query results.
         authorized_at: see `reauthorization.STARTED`. ``None`` if no event can change the
             authorization's outcome.
+        arrival: the request's, if a hook has seen it before ``authorized_at``.
         reports_quiet: add the header of `build_quiet_header`.
         takes_differences: the client can apply edits to the query's result.
         syncs: the client asks for a new evaluation of the query.
@@ -59,6 +64,7 @@ class AuthorizedSource(StreamSubscription):
         query: BoundQuery | None,
         results: Results,
         authorized_at: float | None,
+        arrival: Arrival | None = None,
         reports_quiet: bool = False,
         takes_differences: bool = False,
         syncs: bool = False,
@@ -67,6 +73,7 @@ class AuthorizedSource(StreamSubscription):
         self._query = query
         self._results = results
         self._authorized_at = authorized_at
+        self._arrival = arrival
         self._reports_quiet = reports_quiet
         self._takes_differences = takes_differences
         self._syncs = syncs
@@ -120,25 +127,31 @@ class AuthorizedSource(StreamSubscription):
     async def _is_outdated(self, channels: Iterable[FollowerSource], cursor: str) -> bool:
         if (authorized_at := self._authorized_at) is None:
             return False
-        # Events' times are rounded down. Unless this is too, one that came within the request's
-        # first millisecond would look older than the request.
-        since_ms = int(self._node.now_ms() - 1000 * (monotonic() - authorized_at))
+        arrival = self._arrival or Arrival(authorized_at)
+        is_outdated = False
         for channel in channels:
-            if channel.reauthorized_at > authorized_at:
+            if channel.reauthorizations.outdate(arrival, authorized_at):
                 return True
-            if channel.ready_at < authorized_at or not channel.chain.head:
+            if channel.ready_at < arrival.at or not channel.chain.head:
                 continue
             # A client that knows the head has sent its request after that event.
             knows_head = channel.head_location().text.decode() in cursor
-            if not knows_head and await self._has_mark(channel.name, since_ms):
-                return True
-        return False
+            if not knows_head and await self._has_mark(channel, arrival, authorized_at):
+                is_outdated = True  # the other channels may need `_keep_subscribed` too
+        return is_outdated
 
-    async def _has_mark(self, channel: str, since_ms: int) -> bool:
-        """Return whether a reauthorizing event or a gap may have been stored since a Unix time."""
+    def _to_unix_ms(self, monotonic_time: float) -> int:
+        # Events' times are rounded down. Unless this is too, one that came within the request's
+        # first millisecond would look older than the request.
+        return int(self._node.now_ms() - 1000 * (monotonic() - monotonic_time))
+
+    async def _has_mark(self, channel: FollowerSource, arrival: Arrival, started: float) -> bool:
+        """Return whether the history may have a gap or an event that outdates the request."""
+        since_ms = self._to_unix_ms(arrival.at)
+        started_ms = self._to_unix_ms(started) + 1  # rounded up, to follow every earlier event
         has_recent_event = False
         for limit in 1, _MAX_CHECKED_EVENTS:  # the newest event is usually old enough
-            page = await self._node.broker.history(channel, limit=limit, newest_first=True)
+            page = await self._node.broker.history(channel.name, limit=limit, newest_first=True)
             latest_ms = self._node.now_ms() + _MAX_CLOCK_SKEW_MS
             for event in page.publications:
                 published_ms = read_publish_time(event)
@@ -146,9 +159,32 @@ class AuthorizedSource(StreamSubscription):
                     continue
                 if published_ms < since_ms:
                     return False
-                if event.type == GAP or reauthorizes(event):
+                if event.type == GAP:
                     return True
+                if reauthorizes(event):
+                    is_own = arrival.owns(read_request_id(event))
+                    if not is_own or published_ms > started_ms:
+                        return True
                 has_recent_event = True
             if page.complete:
                 return False
-        return has_recent_event  # too many to check, and doubt costs only a reconnect
+        if has_recent_event:  # too many to check, and doubt costs only a reconnect
+            self._keep_subscribed(channel)
+        return has_recent_event
+
+    def _keep_subscribed(self, channel: FollowerSource) -> None:
+        """Let the node see a busy channel's events until the client has reconnected.
+
+        Otherwise the channel would be new to the node again, and a slow login would never succeed.
+        """
+        if channel in _kept or not channel.followers:  # a stopped node has no followers
+            return
+        # Nothing reads this subscription, so it buffers no events.
+        subscription = self._node.subscribe(StreamRequest(channels=(channel.name,)), urgent=True)
+        _kept.add(channel)
+
+        def release() -> None:
+            _kept.discard(channel)
+            subscription.abort()
+
+        asyncio.get_running_loop().call_later(_KEEP_SECONDS, release)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from starlette.requests import Request
 
 from tidegate._internal.clock import monotonic
-from tidegate.gateway.publish.reauthorization import STARTED
+from tidegate.gateway.publish.reauthorization import ARRIVAL, STARTED
 from tidegate.live.wsgi.push import sockets
 from tidegate.live.wsgi.push.probe import HOP_BY_HOP
 from tidegate.stream.detach import EXTENSION, VERSION
@@ -114,6 +114,7 @@ class Opening:
         scope = build_scope(request.environ)
         if request.authorized_at is not None:
             scope[STARTED] = request.authorized_at
+            scope[ARRIVAL] = request.environ.get(ARRIVAL)
         scope["extensions"] = {
             EXTENSION: {"version": VERSION, "prepare": self._prepare, "take": self._take}
         }

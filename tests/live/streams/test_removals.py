@@ -1,0 +1,237 @@
+"""Reauthorizing events that come while a request is in middleware, or waits for its login."""
+
+import asyncio
+import json
+import shutil
+import sys
+import time
+import uuid
+from contextlib import ExitStack, chdir, closing, contextmanager
+from http.client import HTTPConnection
+from urllib.parse import urlencode, urlsplit
+
+import flask
+import pytest
+import sqlalchemy as sa
+from fastapi import FastAPI
+from werkzeug.middleware.proxy_fix import ProxyFix
+
+from tests.live import member_site
+from tests.live.helpers import on_sqlite
+from tests.support.servers import serve_app, serve_command, wait_until
+from tidegate import Live
+from tidegate.gateway import Publishable
+
+TURNS = {"starlette": 40, "fastapi": 16, "litestar": 4, "django_asgi": 8}
+FRAMEWORKS = [*TURNS, "django_wsgi", "flask"]
+
+
+class Visitor:
+    """Sends requests without waiting for their responses."""
+
+    def __init__(self, url, stack):
+        self._address = urlsplit(str(url)).netloc
+        self._stack = stack
+
+    def send(self, path="/live", **query):
+        connection = self._stack.enter_context(closing(HTTPConnection(self._address, timeout=60)))
+        headers = {"Accept": "text/event-stream"}
+        connection.request("GET", f"{path}?{urlencode(query)}", headers=headers)
+        return connection
+
+    def do(self, user="", steps=""):
+        with closing(self.send("/do", user=user, before=steps)) as connection:
+            return json.load(connection.getresponse())
+
+    def wait_for(self, state, user, count=1):
+        wait_until(lambda: self.do()[state].count(user) == count, 60, pause=0.02)
+
+    def receives(self, connection, user):
+        """Return whether the stream delivers an event that is published after its head."""
+        response = self._stack.enter_context(connection.getresponse())
+        assert response.status == 200
+        self.do(user, "say")
+        return any(b'"said"' in line for line in response)
+
+
+@contextmanager
+def serve_site(framework, folder):
+    command = sys.executable, shutil.copy(member_site.__file__, folder), framework
+    with ExitStack() as stack:
+        with chdir(folder):
+            url = stack.enter_context(serve_command(*command, alive="/do"))
+        yield url
+
+
+def define_site(framework):
+    """Return a fixture, so that each site starts once in any order of the tests."""
+
+    @pytest.fixture(scope="module")
+    def site(tmp_path_factory):
+        with serve_site(framework, tmp_path_factory.mktemp(framework)) as url, ExitStack() as stack:
+            visitor = Visitor(url, stack)
+            # Under WSGI, the first stream starts the service, and polls if that is slow.
+            wait_until(lambda: visitor.receives(visitor.send(user="first"), "first"), 60)
+            yield url
+
+    return site
+
+
+globals().update({f"{framework}_site": define_site(framework) for framework in FRAMEWORKS})
+
+
+@pytest.fixture
+def visitor(request, framework):
+    with ExitStack() as stack:
+        yield Visitor(request.getfixturevalue(f"{framework}_site"), stack)
+
+
+def create_user(visitor, *, is_followed=False):
+    """A node knows the events of a followed channel, and reads the history of a new channel."""
+    user = uuid.uuid4().hex
+    if is_followed:
+        assert visitor.receives(visitor.send(user=user), user)
+    return user
+
+
+@pytest.mark.parametrize("framework", ["starlette", "fastapi", "litestar", "flask"])
+@pytest.mark.parametrize("is_followed", [False, True])
+def test_a_write_of_its_own_middleware_does_not_end_a_stream(visitor, is_followed):
+    user = create_user(visitor, is_followed=is_followed)
+    stream = visitor.send(user=user, before="save publish hold")
+    visitor.wait_for("held", user)
+    visitor.do(user, "pause release")
+    assert visitor.receives(stream, user)
+
+
+@pytest.mark.parametrize("framework", ["django_asgi", "django_wsgi"])
+def test_a_write_of_middleware_around_django_does_not_end_a_stream(visitor):
+    user = create_user(visitor)
+    assert visitor.receives(visitor.send(user=user, outside="save pause"), user)
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize("is_followed", [False, True])
+def test_a_removal_during_middleware_ends_the_stream(visitor, is_followed):
+    for steps in "hold", "save hold", "hold save publish pause":
+        user = create_user(visitor, is_followed=is_followed)
+        stream = visitor.send(user=user, before=steps)
+        visitor.wait_for("held", user)
+        visitor.do(user, "save say pause release")
+        assert not visitor.receives(stream, user), steps
+    assert visitor.receives(visitor.send(user=user), user)
+
+
+@pytest.mark.parametrize("framework", TURNS)
+def test_the_newest_request_logs_in_first_and_an_outdated_request_ends(visitor, framework):
+    slow, user = create_user(visitor), create_user(visitor)
+    for _ in range(TURNS[framework]):
+        visitor.send(user=slow, login="hold")
+    try:
+        visitor.wait_for("held", slow, TURNS[framework])
+        older = visitor.send(user=user, login="hold")
+        visitor.wait_for("arrived", user)
+        visitor.do(user, "save pause")
+        newer = visitor.send(user=user)
+        visitor.wait_for("arrived", user, 2)
+        visitor.do(slow, "release")
+        visitor.wait_for("held", user)
+        assert visitor.receives(newer, user)  # although the older request now has the free turn
+        visitor.do(user, "release")
+        assert not visitor.receives(older, user)
+    finally:
+        visitor.do(slow, "release " * TURNS[framework])
+
+
+@pytest.mark.parametrize("framework", ["django_wsgi", "flask"])
+def test_a_new_request_does_not_wait_for_outdated_requests_under_wsgi(visitor):
+    user = create_user(visitor)
+    crowd = [visitor.send(user=user, login="hold") for _ in range(10)]
+    visitor.wait_for("held", user, len(crowd))
+    visitor.do(user, "save pause")
+    assert visitor.receives(visitor.send(user=user), user)
+    visitor.do(user, "release " * len(crowd))
+    assert not any(visitor.receives(stream, user) for stream in crowd)
+
+
+@pytest.mark.parametrize("framework", ["flask", "mounted"])
+def test_the_first_request_is_covered(framework, tmp_path):
+    with serve_site(framework, tmp_path) as url, ExitStack() as stack:
+        visitor = Visitor(url, stack)
+        stream = visitor.send(user="ann", before="hold")
+        visitor.wait_for("held", "ann")
+        visitor.do("ann", "publish pause release")
+        assert not visitor.receives(stream, "ann")
+
+
+def opens(connection):
+    with connection.getresponse() as response:
+        assert response.status == 200
+        return any(b"stream_open" in line for line in response)
+
+
+@on_sqlite
+@pytest.mark.parametrize("is_followed", [False, True])
+def test_its_own_write_ends_a_stream_if_it_commits_during_the_login(live, engine, is_followed):
+    """Middleware may find that a membership has expired, after it has loaded that."""
+    app, connection = FastAPI(), engine.connect()
+
+    @app.middleware("http")
+    async def expire(request, call_next):
+        if request.query_params:
+            live.publish(connection, "user:1", "left", reauthorize=True)
+        return await call_next(request)
+
+    @live.channels(app)
+    def channels(expires: bool = False):
+        if expires:
+            time.sleep(0.01)
+            connection.commit()
+            wait_until(lambda: live.gateway.sync.channel("user:1").position, 60)
+            time.sleep(0.1)
+        return ["user:1"]
+
+    with connection, serve_app(app) as url, ExitStack() as stack:
+        visitor = Visitor(url, stack)
+        if is_followed:
+            assert opens(visitor.send())
+        assert not opens(visitor.send(expires=1))
+
+
+@on_sqlite
+def test_a_crowd_recovers_if_each_wait_has_too_many_events_to_check(engine, live):
+    live = Live(engine, metadata=sa.MetaData(), unsubscribe_delay=0)
+    app, rooms, gate, arrived = FastAPI(), ["room:1", "room:2"], asyncio.Semaphore(0), []
+
+    @app.middleware("http")
+    async def wait(request, call_next):
+        arrived.append(request)
+        await gate.acquire()
+        return await call_next(request)
+
+    live.channels(app)(lambda: ["quiet", *rooms])
+
+    def connect_crowd():
+        arrived.clear()
+        crowd = [visitor.send() for _ in range(20)]
+        wait_until(lambda: len(arrived) == len(crowd))
+        events = [Publishable(channel=room, type="said") for room in rooms * 300]
+        url.call(lambda: live.gateway.publish_many(events))
+        for _ in crowd:
+            url.call(gate.release)
+        return [opens(stream) for stream in crowd]
+
+    with serve_app(app) as url, ExitStack() as stack:
+        visitor = Visitor(url, stack)
+        assert not any(connect_crowd())
+        wait_until(lambda: live.gateway.node._hub.get("quiet") is None)  # it has unsubscribed
+        assert all(connect_crowd())
+
+
+def test_flasks_middleware_keeps_its_attributes():
+    app = flask.Flask(__name__)
+    app.wsgi_app = middleware = ProxyFix(app.wsgi_app, x_for=2)
+    Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)
+    app.wsgi_app.x_for += 1
+    assert middleware.x_for == 3
+    assert app.test_client().get("/live").status_code == 403
