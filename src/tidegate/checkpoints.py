@@ -89,6 +89,10 @@ class CheckpointStore(ABC, Generic[_Item, _Result]):
           successes, it has, and every copy of the store with that checkpoint has the items.
         """
 
+    def _describe_channel_storage(self) -> str:
+        """Name what an operator deletes to resync all clients; empty if that is not known."""
+        return ""
+
 
 class LogStore(ABC):
     """A history file into which any of its processes copies the log of a SQLite database.

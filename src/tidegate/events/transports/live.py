@@ -105,6 +105,7 @@ class LiveTransport(RelayTarget):
         self._http: HttpAppender | None = None
         self._connections = AsyncExitStack()
         self._remote_lifetime = 0.0
+        self._channel_storage = ""  # from the last status, because the broker may be remote
         self._context: BusContext | None = None
         self._known_namespaces = None if gateway is None else gateway.namespaces
         self._running = False
@@ -282,7 +283,11 @@ class LiveTransport(RelayTarget):
         except (BrokerUnavailable, ClientError, PublishRefused, RuntimeError) as error:
             raise TransportUnavailable(str(error)) from error
         self._remote_lifetime = max(self._remote_lifetime, status.cursor_lifetime)
+        self._channel_storage = status.channel_storage
         return status
+
+    def _describe_channel_storage(self) -> str:
+        return self._channel_storage
 
     async def _append_batch(
         self, source: str, appends: Sequence[Append[Entry]]

@@ -75,6 +75,7 @@ class RelayStatus(msgspec.Struct, frozen=True, rename="camel"):
     checkpoints: list[Checkpoint | None] = []
     identity: str | None = ""
     cursor_lifetime: float = 0.0
+    channel_storage: str = ""  # for the relay's advice after a restore of its database
 
 
 class BrokerAppender:
@@ -133,9 +134,10 @@ class BrokerAppender:
             identity = self._nonce
         elif found:
             identity = None if found[0] is None else found[0].store
-        return RelayStatus(
-            [] if self.store is None else found, identity, cursor_lifetime(self._namespaces)
-        )
+        lifetime = cursor_lifetime(self._namespaces)
+        if (store := self.store) is None:
+            return RelayStatus([], identity, lifetime)
+        return RelayStatus(found, identity, lifetime, store._describe_channel_storage())  # noqa: SLF001
 
     async def append(
         self,

@@ -427,10 +427,18 @@ class CheckpointSender(Sender):
 
     def _report_rewind(self) -> None:
         self._counts["outbox_database_rewinds", self._target] += 1
+        advice = ""
+        if storage := self._transport._describe_channel_storage():  # noqa: SLF001
+            advice = (
+                "Pages still show those changes, and the broker drops new events that reuse their "
+                f"ids. To resync every page, delete {storage}. Stored runs are lost in that step. "
+            )
         _LOG.error(
             "%s has events that the database does not remember sending, so the database was "
-            "restored or failed over. Clients and handlers may have seen changes that it lost.",
+            "restored or failed over. Clients and handlers may have seen changes that it lost. "
+            '%sSee "Restore, copy or move your data" in the manual.',
             self._target,
+            advice,
         )
 
     async def _report_empty(self, journal: Journal, base: int) -> None:
@@ -446,8 +454,9 @@ class CheckpointSender(Sender):
         first = await journal.read(base + 1, 1)
         _LOG.error(
             "The broker behind %s is new or was emptied. Its events are not sent again "
-            "automatically. To resend those that the outbox still has, run this with your "
-            "--config: "
+            "automatically. If this database is a copy, as for staging, do not replay them: that "
+            "would repeat the original's work. Otherwise, to resend those that the outbox still "
+            "has, run this with your --config: "
             "tidegate outbox replay --since %s --transport %s",
             self._target,
             f"{first[0].sent_at:%Y-%m-%dT%H:%M:%SZ}" if first else "1970-01-01",

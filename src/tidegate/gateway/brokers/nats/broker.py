@@ -146,6 +146,9 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         """Read the checkpoint of the only partition."""
         return [(await self._running.store.checkpoints.read(source)).checkpoint]
 
+    def _describe_channel_storage(self) -> str:
+        return f"the NATS stream {self.url.prefix}_channels"
+
     async def append(
         self, source: str, appends: Sequence[Append[PublishRequest]]
     ) -> list[list[PublishResult | PublishError]]:

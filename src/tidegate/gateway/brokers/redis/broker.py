@@ -193,6 +193,10 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
             raise failure
         return checkpoints
 
+    def _describe_channel_storage(self) -> str:
+        # Only partitions have numeric hash tags, so revocations and the bus's keys do not match.
+        return f"the keys that match '{self.url.prefix}{{[0-9]*' on each Redis primary"
+
     async def append(
         self, source: str, appends: Sequence[Append[PublishRequest]]
     ) -> list[list[PublishResult | PublishError]]:
