@@ -105,7 +105,7 @@ test-annotations: ## run the tests about annotations on Python 3.14
 # ARGS may select no test of one of the two runs, for which pytest exits with 5.
 .PHONY: test-matrix
 test-matrix: venv-backends ## repeat behaviours on further servers, drivers and versions, which CI leaves out
-	@scripts/bootstrap.sh orms
+	@scripts/bootstrap.sh orms nats-cli
 	$(SEEDED_PY) $(PYTEST) -m "matrix and not long" $(ARGS) || [ $$? = 5 ]
 	$(ORMS_PYTEST) $(WRITE_TESTS) -k "not ($(ORMS_IN_CI))" $(ARGS) || [ $$? = 5 ]
 
@@ -233,13 +233,13 @@ venv-test:
 	@scripts/bootstrap.sh test compiler browser curl databases
 
 venv-slow:
-	@scripts/bootstrap.sh compiler browser curl databases npm
+	@scripts/bootstrap.sh compiler browser curl databases sqlite npm
 
 venv-brokers:
 	@scripts/bootstrap.sh databases nats
 
 venv-backends:
-	@scripts/bootstrap.sh compiler browser firefox webkit curl databases backends postgres18 nats promtool proxies uwsgi old-flask npm
+	@scripts/bootstrap.sh compiler browser firefox webkit curl databases sqlite backends postgres18 nats promtool proxies uwsgi old-flask npm
 
 venv-bench:
 	@scripts/bootstrap.sh compiler databases nats bench

@@ -24,7 +24,8 @@
 #   firefox     Firefox ESR
 #   webkit      WebKitGTK's WebDriver, and Xvfb for its display
 #   curl        curl
-#   databases   PostgreSQL and Redis
+#   databases   PostgreSQL and Redis, with their clients
+#   sqlite      the sqlite3 command
 #   backends    MariaDB and PgBouncer
 #   mysql       MySQL 8 from conda-forge, installed into .tools with micromamba, mamba or conda
 #   postgres18  PostgreSQL 18, installed like mysql
@@ -33,6 +34,7 @@
 #   python314   the same environment, for the tests that need that Python
 #   old-flask   earlier versions of Flask, each in a folder of .venv/flask
 #   nats        nats-server 2.12 or later from the PATH, otherwise from conda-forge or built with Go
+#   nats-cli    the nats command from the PATH, otherwise built into .tools with Go
 #   promtool    Prometheus's rule checker
 #   nginx       nginx
 #   proxies     nginx and Caddy
@@ -62,6 +64,7 @@ UV_VERSION=0.14.0
 WINE=/usr/lib/wine/wine64
 STAMPS=$VENV/.tidegate-stamps # a file with the fingerprint for each installed group
 NATS_MODULE=github.com/nats-io/nats-server/v2@v2.14.7
+NATS_CLI_MODULE=github.com/nats-io/natscli/nats@v0.5.0
 CENTRIFUGO_MODULE=github.com/centrifugal/centrifugo/v6@v6.9.1
 OLD_FLASKS="2.3.3 3.1.1" # the oldest supported one, and the last before stream_with_context changed
 C_PART=src/tidegate/stream/engine/_writes
@@ -160,6 +163,11 @@ need_curl() {
     apt_install curl || note_missing curl
 }
 
+need_sqlite() {
+    command -v sqlite3 >/dev/null 2>&1 && return 0
+    apt_install sqlite3 || note_missing sqlite3
+}
+
 server_found() { # PROGRAM
     # Debian keeps server programs off an ordinary user's PATH.
     for directory in /usr/sbin /usr/lib/postgresql/*/bin; do
@@ -210,6 +218,15 @@ need_nats() {
     say "building $NATS_MODULE into .tools"
     CGO_ENABLED=0 GOBIN="$(pwd -P)/.tools" go install "$NATS_MODULE" >&2 ||
         die "go could not build nats-server (see above)"
+}
+
+need_nats_cli() {
+    [ -x .tools/nats-cli/nats ] && return 0
+    command -v nats >/dev/null 2>&1 && return 0
+    command -v go >/dev/null 2>&1 || die "missing: the nats command; put it on the PATH, or install Go 1.26"
+    say "building $NATS_CLI_MODULE into .tools/nats-cli" # .tools/nats may be conda's folder
+    CGO_ENABLED=0 GOBIN="$(pwd -P)/.tools/nats-cli" go install "$NATS_CLI_MODULE" >&2 ||
+        die "go could not build the nats command (see above)"
 }
 
 # Debian packages only MariaDB.
@@ -569,12 +586,14 @@ for need in "$@"; do
         webkit) need_webkit ;;
         curl) need_curl ;;
         databases) need_servers initdb:postgresql redis-server:redis-server ;;
+        sqlite) need_sqlite ;;
         backends) need_servers mariadbd:mariadb-server pgbouncer:pgbouncer ;;
         mysql) need_mysql ;;
         postgres18) need_postgres18 ;;
         orms | python314) ORMS=1 ;;
         old-flask) FLASKS=$OLD_FLASKS ;;
         nats) need_nats ;;
+        nats-cli) need_nats_cli ;;
         promtool) need_servers promtool:prometheus ;;
         nginx) need_servers nginx:nginx ;;
         proxies) need_servers nginx:nginx caddy:caddy ;;

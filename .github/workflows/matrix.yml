@@ -33,4 +33,10 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - name: Install Go, which builds the nats command
+        if: matrix.target == 'test-matrix'
+        uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          cache: false
       - run: make ${{ matrix.target }}
