@@ -44,8 +44,8 @@ async def test_a_hand_over_is_refused_until_the_copy_has_ended(url, ids, capfd):
 
 async def test_a_copy_that_no_worker_will_continue_is_no_obstacle(url, ids):
     async with build_release(url, "=shipping", group="shipping") as bus:
-        assert await bus.admin.forget(ids["b.ship"])
         status = await until_status(bus, lambda status: len(status.handlers) == 3)
         assert await bus.admin.forget(ids["a.ship"], successor=status.handlers[-1].id)
+        assert await bus.admin.forget(ids["b.ship"])
         await until_status(bus, backlog=0)
     assert sorted(bus.calls["=shipping"]) == list(range(JOBS))

@@ -283,8 +283,8 @@ class OutboxAdmin:
                 letters once they are requeued. It must be newer and active, and its pattern must
                 overlap. Otherwise nothing changes, and the result is false. If it is unknown
                 whether the successor has had a job's event, that job stays, with a warning.
-                Until a worker has finished copying the jobs to an inferred successor, the result
-                is false too, with a warning.
+                While a worker may still be copying the jobs to this successor, the result is false
+                too, with a warning.
         """
         try:
             return await self._forget(handler_id, successor)

@@ -212,7 +212,7 @@ class Registry:
                     return False
                 if old_id in await self.running(connection):
                     return False
-                _check_not_copying(old, handlers.values())
+                _check_not_copying(old, heir)
                 types = [name for name in stored if _compile(heir.pattern).matches(name)]
                 missed = _match_missed(job, heir, old, types, handlers)
                 if rows := await self._chunk(connection, own, missed):
@@ -557,14 +557,14 @@ def _can_succeed(heir: HandlerRow, old: HandlerRow) -> bool:
     return heir.target == old.target and _compile(heir.pattern).overlaps(_compile(old.pattern))
 
 
-def _check_not_copying(old: HandlerRow, handlers: Collection[HandlerRow]) -> None:
-    # Only the end of an inheritance records who has received the copies. Without a candidate, no
-    # worker will continue it, so a refusal would never end.
-    if old.last_job and any(is_candidate(new, old) for new in handlers):
+def _check_not_copying(old: HandlerRow, heir: HandlerRow) -> None:
+    # Only the end of an inheritance records which candidates have received the copies. The worker
+    # of any other successor would not continue it, so a refusal might never end.
+    if old.last_job and is_candidate(heir, old):
         raise StillCopying(
             f"A worker is still copying the jobs of {old.name} to a handler that seems to replace "
-            "it, so a hand-over would repeat jobs. Keep that handler's worker running, and try "
-            "again when the copy has ended."
+            f"it, so a hand-over would repeat jobs. Keep the worker of {heir.name} running, and "
+            "try again when the copy has ended."
         )
 
 
