@@ -69,6 +69,35 @@ async def test_a_long_lease_that_is_renewed_is_not_reported(url, caplog, monkeyp
     assert not list_warnings(caplog)
 
 
+@sqlite_only
+async def test_a_legacy_relay_is_reported_although_it_has_no_claims(url, caplog, monkeypatch):
+    monkeypatch.setattr(f"{STALE_LEASES}._SILENCE", 0)
+    relay = "'legacy', 'web', 1, 'earlier', '2999-01-01 00:00:00'"
+    await sql(url, f"INSERT INTO tidegate_outbox_relay VALUES ({relay})")
+    async with make_bus(url):
+        await eventually(lambda: list_warnings(caplog))
+
+
+@sqlite_only
+async def test_silence_during_our_own_outage_does_not_count(url, caplog, monkeypatch):
+    now = 0
+    checks = []
+
+    def read_clock():
+        checks.append(now)
+        return now
+
+    monkeypatch.setattr(f"{STALE_LEASES}.monotonic", read_clock)
+    await add_relay(url, "patient", DAY)
+    async with make_bus(url, relay_interval=0.1):
+        for second in 0, 15, 20, 25:  # the relay reads nothing for the first 15 s
+            now = second
+            await eventually(lambda second=second: second in checks)
+        assert not list_warnings(caplog)
+        now = 30
+        await eventually(lambda: list_warnings(caplog))
+
+
 async def test_the_relay_waits_until_the_named_statement_ends_the_lease(
     url, caplog, capfd, monkeypatch
 ):

@@ -189,7 +189,6 @@ class Lease:
         if self.id and not self.usable:
             # If the database was unavailable, the other relays could not renew either.
             self._lenient_until = monotonic() + self.seconds / 2
-            self._stale_leases.observe([])
         view = await self._read()
         if self.id not in view.live:
             if self.id:

@@ -31,6 +31,9 @@ PLAUSIBLE_LOCAL_EXCESS: Final = 3600.0
 _SILENCE: Final = 12.0
 """A working relay renews at least every 5 s, however long its lease is."""
 
+_OUTAGE: Final = 7.0
+"""After this long without an observation, the database may have refused the renewals too."""
+
 
 class LongLease(NamedTuple):
     """A registration that ends implausibly late. Each renewal changes ``ends_at``."""
@@ -47,10 +50,14 @@ class StaleLeases:
     def __init__(self, table: sa.Table) -> None:
         self._table = f"{quote_name(table.schema)}.{table.name}" if table.schema else table.name
         self._warn_at: dict[LongLease, float] = {}  # monotonic; infinite after the warning
+        self._observed_at = 0.0  # monotonic
 
     def observe(self, leases: Iterable[LongLease]) -> None:
         """Note the long leases that this relay waits behind now, and forget all others."""
         now = monotonic()
+        if now - self._observed_at > _OUTAGE:
+            self._warn_at.clear()
+        self._observed_at = now
         self._warn_at = {lease: self._warn_at.get(lease, now + _SILENCE) for lease in leases}
         for lease, warn_at in self._warn_at.items():
             if now >= warn_at:
