@@ -30,6 +30,12 @@ pytestmark = postgres_only
 
 RESTART = "SELECT setval(oid, 1, false) FROM pg_class WHERE relkind = 'S'"
 NEXT_IDS = "SELECT nextval(oid) FROM pg_class WHERE relkind = 'S' ORDER BY relname"
+AUDIT_TRIGGER = """
+CREATE TABLE audit (id int PRIMARY KEY);
+CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
+    AS 'BEGIN INSERT INTO audit VALUES (1), (1); END';
+CREATE TRIGGER audit AFTER INSERT ON tidegate_outbox EXECUTE FUNCTION audit();
+"""
 DJANGO_PUBLISHER = """
 import sys, django, sqlalchemy
 from django.conf import settings
@@ -135,6 +141,15 @@ async def test_another_duplicate_key_gets_no_advice(url):
         with pytest.raises(TidegateError, match="duplicate key") as caught:
             await bus.publish(item(2), id="same")
     assert "sequence" not in str(caught.value)
+
+
+async def test_a_duplicate_id_in_a_table_of_the_application_gets_no_advice(url):
+    await sql(url, AUDIT_TRIGGER)
+    bus = make_bus(url, relay=False)
+    with pytest.raises(sa.exc.IntegrityError) as caught, sync_engine(url).begin() as tx:
+        bus.publish_sync(item(0), tx=tx)
+    assert "audit_pkey" in str(caught.value)
+    assert "tidegate db upgrade" not in str(caught.value)
 
 
 async def test_a_publish_names_the_upgrade_and_keeps_its_error_class(url):
