@@ -54,6 +54,8 @@ def lines(answer):
 BEGUN = [
     request(STREAM),
     request(STREAM, "Accept: text/event-stream", "Cache-Control: no-cache"),
+    request(STREAM, "Connection: close"),
+    request(STREAM, "Connection: TE, Close", "TE: trailers"),
     request(STREAM, "Origin: http://localhost:3000"),
     request(STREAM, "Origin: https://elsewhere.example"),
     request(f"{STREAM}&channel=hall"),
@@ -81,6 +83,8 @@ NOT_BEGUN = {
     "one of two": request(f"{STREAM}&channel=nobody"),
     "no channel": request("/v1/stream?x=1"),
     "a bad name": request("/v1/stream?channel=%00"),
+    "a refused last request": request("/v1/stream?x=1", "Connection: close"),
+    "a request after the last": request(STREAM, "Connection: close") + request(STREAM),
     "another host": request(STREAM).replace(b"localhost", b"evil.example"),
     "another path": request("/v1/streams?channel=room"),
     "the old protocol": request(STREAM, version="1.0"),
@@ -117,13 +121,15 @@ async def test_resume_uses_the_fast_path(served):
     holding.close()
 
 
-async def test_a_resume_that_waits_for_the_broker_bypasses_uvicorn(served):
+@pytest.mark.parametrize("connection", ["keep-alive", "close"])
+async def test_a_resume_that_waits_for_the_broker_bypasses_uvicorn(served, connection):
     first = await served.gateway.publish("room", "m", 0)
     for number in range(1, 11):
         await served.gateway.publish("room", "m", number)
     reader, writer = await served.connect()
     served.server.config.loaded_app = None  # uvicorn could not respond
-    writer.write(request(STREAM, f"Last-Event-ID: {channel_cursor('room', first.epoch, first.id)}"))
+    cursor = channel_cursor("room", first.epoch, first.id)
+    writer.write(request(STREAM, f"Last-Event-ID: {cursor}", f"Connection: {connection}"))
     response = await reader.readuntil(b"replay_complete")
     assert re.findall(rb'"data":(\d+)', response) == [b"%d" % n for n in range(1, 11)]
 

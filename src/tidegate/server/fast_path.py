@@ -332,8 +332,8 @@ class _ParserCallbacks:
 def read_request(data: bytes, method: bytes) -> Scope | None:
     """Parse a request as uvicorn would, into a scope without addresses or lifespan state.
 
-    Returns ``None`` unless `data` is exactly one complete, simple HTTP/1.1 keep-alive request with
-    the given method.
+    Returns ``None`` unless `data` is exactly one complete, simple HTTP/1.1 request with the given
+    method. Only a ``GET`` may have ``Connection: close``: a stream closes its connection anyway.
     """
     reading = _ParserCallbacks()
     parser = reading.parser = httptools.HttpRequestParser(reading)
@@ -349,7 +349,7 @@ def read_request(data: bytes, method: bytes) -> Scope | None:
     first = dict(reversed(headers))
     if (
         not reading.complete
-        or not reading.stays
+        or not (reading.stays or method == b"GET")
         or reading.messages != 1
         or parser.get_method() != method
         or parser.get_http_version() != "1.1"
