@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from statistics import quantiles
 from typing import TYPE_CHECKING, Any
 
+import httptools
 import uvloop
 from redis.asyncio import Redis
 
@@ -39,6 +40,15 @@ MISSED = 3
 WAVE_SECONDS = 1.2  # browsers reconnect after the default retry_ms of 3000, ± 20 %
 OWN_CHANNELS = "one channel each"
 IDLE_STREAM = "node KiB per idle stream, 100 shared channels"
+BROWSER_HEADERS = (
+    "Host: 127.0.0.1\r\n"
+    "Connection: keep-alive\r\n"
+    "Accept: text/event-stream\r\n"
+    "Accept-Encoding: gzip, deflate, br, zstd\r\n"
+    "Accept-Language: en-US,en;q=0.9\r\n"
+    "Cache-Control: no-cache\r\n"
+    "User-Agent: Mozilla/5.0 (X11; Linux x86_64)\r\n"
+)
 
 
 def _info(redis: RedisServer, field: str) -> float:
@@ -151,7 +161,12 @@ class _Client(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.received += data
+        self._parser.feed_data(data)
         self._changed.set()
+
+    def on_message_complete(self) -> None:
+        """Close when the parser finds a response's end, since a refusal keeps its connection."""
+        self.transport.close()
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._ended = True
@@ -166,8 +181,11 @@ class _Client(asyncio.Protocol):
                 await self._changed.wait()
 
     async def connect(self, address: tuple[str, int], cursor: str = "") -> None:
-        query = f"channel={self.channel}" + (f"&lastEventId={cursor}" if cursor else "")
-        headers = "Host: 127.0.0.1\r\nConnection: close\r\n"
+        query = f"channel={self.channel}"
+        headers = BROWSER_HEADERS
+        if cursor:
+            headers += f"Last-Event-ID: {cursor}\r\n"
+        self._parser = httptools.HttpResponseParser(self)
         self.received = b""
         self._ended = False
         loop = asyncio.get_running_loop()
