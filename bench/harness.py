@@ -167,7 +167,7 @@ def compare(
                 kind = "at_least" if name.endswith("/s") else "at_most"
                 goals.append(Goal(f"{name}, ratio", ratio, **{kind: targets[name]}))
                 bound = goals[-1].bound
-            rows.append([name, *summaries, ratio, bound])
+            rows.append([name, *summaries, ratio if second.median else "", bound])
     return Report([Table(" / ".join(sides), ["", *sides, "ratio", "target"], rows)], goals)
 
 

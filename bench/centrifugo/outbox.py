@@ -16,7 +16,7 @@ import tomllib
 import uuid
 from collections import Counter, defaultdict
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 import psycopg
@@ -59,6 +59,14 @@ class Tick(msgspec.Struct):
     text: str
 
 
+class Timing(NamedTuple):
+    """The milliseconds that one write takes."""
+
+    transaction: float  # until the COMMIT has returned
+    notify: float  # Tidegate's later NOTIFY, which holds none of the transaction's locks
+    delivery: float  # from the start of the COMMIT until the client has the event
+
+
 class Application:
     """Writes to the outbox of Tidegate, or of Centrifugo if there is no `bus`."""
 
@@ -96,27 +104,33 @@ class Application:
 
     def commit_events(self) -> None:
         self.tx.commit()
+        self._wake_relay()
+
+    def _wake_relay(self) -> None:
         if self.bus and self.notify:
             self.tx.autocommit = True
             self.tx.execute("NOTIFY tidegate_outbox")
             self.tx.autocommit = False
 
-    def transact(self, number: int | None) -> tuple[float, float]:
-        """Insert a row and publish. Return the transaction's ms, and the ms from its COMMIT."""
+    def transact(self, number: int | None) -> Timing:
+        """Insert a row, and publish to a channel unless `number` is ``None``."""
         time.sleep(random.uniform(0.005, 0.015))
         started = time.monotonic()
         self.tx.execute("INSERT INTO orders (item) VALUES ('rope')")
         if number is not None:
             self.publish(number)
         committing = time.monotonic()
-        if number is None:
-            self.tx.commit()
-        else:
-            self.commit_events()
-        committed = time.monotonic()
+        self.tx.commit()
+        committed = notified = time.monotonic()
         if number is not None:
+            self._wake_relay()
+            notified = time.monotonic()
             self.clients.wait([self.streams[number]], self.has_all)
-        return 1e3 * (committed - started), 1e3 * (time.monotonic() - committing)
+        return Timing(
+            transaction=1e3 * (committed - started),
+            notify=1e3 * (notified - committed),
+            delivery=1e3 * (time.monotonic() - committing),
+        )
 
     def write_backlog(self, numbers: Sequence[int]) -> None:
         for number in numbers:
@@ -182,7 +196,9 @@ def measure_outbox(postgres: DatabaseServer, options: Options, setup: str) -> Fi
     channels, backlog = options.size(1000, 20), options.size(6000, 100)
     with _start(postgres, setup, channels, notify=True) as app:
         pairs = [(app.transact(None), app.transact(n)) for n in range(options.size(200, 10))]
-        bare, loaded = (statistics.median(pair[side][0] for pair in pairs) for side in (0, 1))
+        bare = statistics.median(timing.transaction for timing, _ in pairs)
+        loaded = statistics.median(timing.transaction for _, timing in pairs)
+        notify = statistics.median(timing.notify for _, timing in pairs)
         rate = app.drain([n % channels for n in range(backlog)])
         busy = {name: 100 * seconds * rate / backlog for name, seconds in app.cpu.items()}
         return {
@@ -190,6 +206,7 @@ def measure_outbox(postgres: DatabaseServer, options: Options, setup: str) -> Fi
             **{f"1,000 channels, {name}, % of a core": share for name, share in busy.items()},
             "one channel, events/s": app.drain([0] * backlog),
             "ms added to the transaction": loaded - bare,
+            "ms for a NOTIFY after the commit": notify if app.bus else 0,
         }
 
 
@@ -201,8 +218,7 @@ def _time_events(
     with _start(postgres, setup, len(pauses), notify=notify) as app:
         for number, pause in enumerate(pauses):
             app.clients.settle(pause)
-            _, delay = app.transact(number)
-            delays.append(delay)
+            delays.append(app.transact(number).delivery)
     return delays
 
 
@@ -238,7 +254,7 @@ def measure_other_keys(postgres: DatabaseServer, options: Options, setup: str, h
         app.commit_events()
         delays: list[float] = []
         for number in range(1, channels // 10):
-            delays.append(app.transact(number)[1])
+            delays.append(app.transact(number).delivery)
             if hot and app.has_all(app.streams[0]):
                 break
         app.clients.wait(app.streams, app.has_all)
