@@ -32,6 +32,7 @@ import msgspec
 from tidegate.config.namespace import HistoryPolicy, Namespace
 from tidegate.errors import BrokerUnavailable, RunFailed
 from tidegate.gateway.brokers.base import HISTORY_LIMIT
+from tidegate.gateway.brokers.features import supports
 from tidegate.gateway.namespaces import Namespaces
 from tidegate.gateway.publish.publishing import Publishable, encode_event, published
 
@@ -325,8 +326,8 @@ class RunLog:
 
     async def may_exist(self, channel: str) -> bool:
         """Return false if the broker has no such channel, which reading it would create."""
-        has_channel = getattr(self.gateway.node.broker, "has_channel", None)
-        return has_channel is None or bool(await has_channel(channel))
+        broker: Any = self.gateway.node.broker
+        return not supports(broker, "finds_channels") or bool(await broker.has_channel(channel))
 
     async def read_pointer(self, channel: str) -> tuple[Pointer, str]:
         """Return the pointer and its revision."""

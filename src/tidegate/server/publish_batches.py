@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import build_error
+from tidegate.gateway.brokers.features import read_hint
 from tidegate.gateway.publish.publishing import TURN_EVENTS
 from tidegate.stream.responses import INTERNAL, error_response, interrupted_response
 
@@ -53,7 +54,7 @@ class PublishBatches:
     def __init__(self, gateway: GatewayService, routes: GatewayRoutes) -> None:
         self._gateway = gateway
         self._routes = routes
-        self._is_enabled: bool = getattr(gateway.node.broker, "combines_publishes", False)
+        self._is_enabled = read_hint(gateway.node.broker, "combines_publishes", default=False)
         # The batch that takes further requests, until it is full or its task starts.
         self._open: _Batch | None = None
 

@@ -48,7 +48,11 @@ ENVELOPE_BYTES: Final = 200
 
 
 class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
-    """What a broker can do.
+    """What a broker can do, including its optional features.
+
+    For the fields that default to ``None``, the broker's methods, base classes and attributes then
+    decide. ``False`` turns an inherited feature off. If a class attribute declares a feature that
+    the class does not implement, the node logs a warning when it starts.
 
     Attributes:
         durable: its history survives the end of the process.
@@ -56,12 +60,26 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         paced: it lets streams write while it delivers a burst, so batches need not be kept small.
         subscribes_in_bulk: a subscribe takes a few round trips, however many channels it has.
             Otherwise a node bounds the channels that it subscribes to at once.
+        finds_channels: it has ``has_channel``; see `Broker`.
+        measures_quiet: it has ``measure_quiet``; see `Broker`.
+        has_cluster_stores: it has ``open_cluster_stores``; see `ClusterStores`.
+        keeps_checkpoints: it is a `CheckpointStore`, so a relay can repair its losses.
+        lists_changes: it is a `ChangeLog`, so a node need not poll every idle channel.
+        combines_publishes: the server may pass several requests' events to one `Broker.publish`.
+        min_run_batch: the events that a run may queue even on an overloaded node.
     """
 
     durable: bool
     shared: bool
     paced: bool = False
     subscribes_in_bulk: bool = False
+    finds_channels: bool | None = None
+    measures_quiet: bool | None = None
+    has_cluster_stores: bool | None = None
+    keeps_checkpoints: bool | None = None
+    lists_changes: bool | None = None
+    combines_publishes: bool | None = None
+    min_run_batch: int | None = None
 
 
 class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -247,7 +265,7 @@ class Broker(Protocol):
 
     If the store is unreachable, `publish` returns errors and the other methods raise
     `tidegate.errors.BrokerUnavailable`. A cancelled call may still take effect. Calls must not
-    block each other.
+    block each other. Declare optional features in `BrokerCapabilities`.
 
     A broker may also provide ``async has_channel(channel) -> bool``, which creates nothing. Without
     it, looking up a missing run creates an empty channel.

@@ -482,7 +482,9 @@ class MemoryBroker:
     before it returns.
     """
 
-    capabilities: Final = BrokerCapabilities(durable=False, shared=False)
+    capabilities: Final = BrokerCapabilities(
+        durable=False, shared=False, finds_channels=True, measures_quiet=True
+    )
     combines_publishes: Final = True
     """The server may pass the events of several requests to one call of `publish`."""
 

@@ -11,7 +11,7 @@ import math
 import secrets
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
@@ -19,6 +19,7 @@ from tidegate._internal.activity import Sleeper
 from tidegate._internal.annotations import read_signature
 from tidegate._internal.tasks import Jobs
 from tidegate.errors import BrokerUnavailable, RevocationLimitExceeded
+from tidegate.gateway.brokers.features import supports
 from tidegate.gateway.cluster.base import ClusterStores, NodeInfo, Revocation, RevocationStore
 from tidegate.gateway.cluster.member_lists import MemberLists
 from tidegate.gateway.cluster.memory import MemoryController, MemoryPresence
@@ -71,7 +72,9 @@ _MAX_TASKS: Final = 256
 
 def open_stores(broker: Broker) -> AbstractAsyncContextManager[ClusterStores]:
     """Open a started broker's cluster state, or the in-memory default if it has none."""
-    open_own = getattr(broker, "open_cluster_stores", None)
+    open_own = None
+    if supports(broker, "has_cluster_stores"):
+        open_own = cast("Any", broker).open_cluster_stores
     if callable(open_own) and not inspect.iscoroutinefunction(open_own):
         try:
             read_signature(open_own).bind()

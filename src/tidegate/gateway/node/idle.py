@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
-from tidegate.gateway.brokers.base import ChangeLog
+from tidegate.gateway.brokers.features import supports
 from tidegate.gateway.node.reader import CALL_SECONDS
 from tidegate.gateway.node.ring import Phase
 from tidegate.gateway.publish.appending import overrides
@@ -14,7 +14,7 @@ from tidegate.gateway.publish.appending import overrides
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from tidegate.gateway.brokers.base import Broker
+    from tidegate.gateway.brokers.base import Broker, ChangeLog
     from tidegate.gateway.node.hub import Hub
     from tidegate.gateway.node.local import LocalChannel
 
@@ -106,7 +106,7 @@ class IdleChannels:
 
 def _find_change_log(broker: Broker) -> ChangeLog | None:
     """Ignore an inherited log if the subclass overrides `subscribe`, as it may rename channels."""
-    if not isinstance(broker, ChangeLog):
+    if not supports(broker, "lists_changes"):
         return None
     owner = next(base for base in type(broker).__mro__ if "read_changes" in vars(base))
-    return None if overrides(broker, owner, "subscribe") else broker
+    return None if overrides(broker, owner, "subscribe") else cast("ChangeLog", broker)

@@ -12,6 +12,7 @@ import msgspec
 from tidegate.checkpoints import Append, Checkpoint, CheckpointStore, partition_of
 from tidegate.errors import InvalidChannelName, InvalidEvent, UnknownNamespace
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRequest, PublishResult
+from tidegate.gateway.brokers.features import supports
 from tidegate.gateway.brokers.memory import MemoryBroker, keep_seconds
 from tidegate.gateway.names import is_channel_name
 from tidegate.gateway.publish.publishing import Publishable, encode_request
@@ -117,8 +118,8 @@ class BrokerAppender:
     @property
     def store(self) -> CheckpointStore[PublishRequest, PublishResult | PublishError] | None:
         """The broker, if it keeps checkpoints and appending skips no application code."""
-        broker = self._broker
-        if self._intercepted or not isinstance(broker, CheckpointStore):
+        broker: Any = self._broker
+        if self._intercepted or not supports(broker, "keeps_checkpoints"):
             return None
         # `append` does not call `publish`, so it would bypass a subclass that overrides only
         # `publish`.
@@ -127,8 +128,10 @@ class BrokerAppender:
 
     async def read_status(self, source: str) -> RelayStatus:
         """Read a relay's checkpoints, or raise `BrokerUnavailable`."""
-        broker = self._broker
-        found = await broker.read_checkpoints(source) if isinstance(broker, CheckpointStore) else []
+        broker: Any = self._broker
+        found: list[Checkpoint | None] = []
+        if supports(broker, "keeps_checkpoints"):
+            found = await broker.read_checkpoints(source)
         identity: str | None = ""
         if not broker.capabilities.shared:
             identity = self._nonce

@@ -77,7 +77,14 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         ConfigError: the URL or the timeout is invalid.
     """
 
-    capabilities: Final = BrokerCapabilities(durable=True, shared=True)
+    capabilities: Final = BrokerCapabilities(
+        durable=True,
+        shared=True,
+        finds_channels=True,
+        measures_quiet=True,
+        has_cluster_stores=True,
+        keeps_checkpoints=True,
+    )
 
     min_run_batch: Final = 8
     """The events that a run may queue on an overloaded node. A batch is one message, and each

@@ -133,7 +133,14 @@ class PostgresBroker(
     """
 
     capabilities: Final = BrokerCapabilities(
-        durable=True, shared=True, paced=True, subscribes_in_bulk=True
+        durable=True,
+        shared=True,
+        paced=True,
+        subscribes_in_bulk=True,
+        finds_channels=True,
+        measures_quiet=True,
+        has_cluster_stores=True,
+        keeps_checkpoints=True,
     )
 
     def __init__(self, url: str, *, timeout: float = 10.0, sweep_interval: float = 5.0) -> None:

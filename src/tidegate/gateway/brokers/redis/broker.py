@@ -77,7 +77,16 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         ConfigError: the URL or the timeout is invalid.
     """
 
-    capabilities: Final = BrokerCapabilities(durable=True, shared=True, subscribes_in_bulk=True)
+    capabilities: Final = BrokerCapabilities(
+        durable=True,
+        shared=True,
+        subscribes_in_bulk=True,
+        finds_channels=True,
+        measures_quiet=True,
+        has_cluster_stores=True,
+        keeps_checkpoints=True,
+        lists_changes=True,
+    )
 
     def __init__(self, url: str, *, timeout: float = 5.0) -> None:
         if not timeout > 0:

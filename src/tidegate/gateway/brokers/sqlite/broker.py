@@ -80,7 +80,9 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         ConfigError: ``synchronous`` is invalid.
     """
 
-    capabilities = BrokerCapabilities(durable=True, shared=False)
+    capabilities = BrokerCapabilities(
+        durable=True, shared=False, finds_channels=True, measures_quiet=True, keeps_checkpoints=True
+    )
     _writer_type = Writer
 
     def __init__(

@@ -63,7 +63,15 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
     It cannot start while a `SqliteBroker` has the file, nor the other way round.
     """
 
-    capabilities = BrokerCapabilities(durable=True, shared=True, paced=True)
+    capabilities = BrokerCapabilities(
+        durable=True,
+        shared=True,
+        paced=True,
+        finds_channels=True,
+        measures_quiet=True,
+        has_cluster_stores=True,
+        keeps_checkpoints=True,
+    )
     _writer_type = SharedWriter
     _write_context: SharedWriter
 
