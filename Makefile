@@ -171,6 +171,10 @@ fuzz: venv
 chaos: venv-brokers ## check the guarantee from commit to client under faults (ARGS=--help)
 	$(PY) -m tests.chaos.run $(ARGS)
 
+.PHONY: same-behaviour
+same-behaviour: venv ## check that the gateway and runs behave exactly as in BASE=COMMIT
+	$(PY) -m tests.chaos.same_behaviour $(BASE) $(ARGS)
+
 .PHONY: fmt
 fmt: venv ## format and apply ruff's fixes
 	$(PY) -m ruff format .

@@ -15,6 +15,7 @@ import math
 import random
 from dataclasses import dataclass, field
 
+from tests.chaos.seeds import pin_to_seed
 from tests.stream.driver import Exchange
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.access import Grant
@@ -120,7 +121,8 @@ class CrowdedNode:
         self.early_heads = 0
 
     def run(self):
-        run_simulated(self._main())
+        with pin_to_seed(self._seed):
+            run_simulated(self._main())
         return self
 
     def _random(self, what):

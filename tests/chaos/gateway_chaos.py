@@ -14,6 +14,7 @@ import logging
 import random
 from dataclasses import dataclass, field
 
+from tests.chaos.seeds import pin_to_seed
 from tidegate._internal.tasks import wait_for_event
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import PublishRequest, PublishResult
@@ -206,7 +207,8 @@ class Chaos:
         logger.propagate = False
         logger.addHandler(errors)
         try:
-            return run_simulated(self._main())
+            with pin_to_seed(self.seed):
+                return run_simulated(self._main())
         finally:
             logger.removeHandler(errors)
             logger.setLevel(level)
