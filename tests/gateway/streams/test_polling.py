@@ -6,7 +6,7 @@ import random
 import pytest
 
 from tests.gateway.requests import decode, poll
-from tests.gateway.support import Namespace, hub, simulated, unavailable
+from tests.gateway.support import Namespace, hub, settled, simulated, unavailable
 from tidegate.errors import StreamDenied
 from tidegate.gateway.wire.gaps import encode_gap
 
@@ -160,3 +160,25 @@ async def test_a_slow_snapshot_does_not_hold_back_the_resync():
         assert not polled.complete
         with pytest.raises(StreamDenied):
             await poll(h, "unknown:1")
+
+
+@pytest.mark.parametrize("recovery", ["all", "latest"])
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+async def test_a_poll_ends_although_the_broker_loses_its_head(recovery, is_rolled_back):
+    async with hub(Namespace(recovery=recovery)) as h:
+        position, _ = await h.publish("a", 1, 2)
+        backup = h.broker.back_up()
+        await h.publish("a", 3)
+        h.broker.gates["history"] = asyncio.Event()
+        polling = asyncio.create_task(poll(h, "a", cursor=await h.cursor("a", position)))
+        await settled()
+        if is_rolled_back:
+            h.broker.restore(backup)
+        h.broker.gates["history"].set()
+        await settled(200)
+        assert h.broker.count("history") <= (6 if is_rolled_back else 1)
+        polled = await polling
+        (*_, newest, end), _ = decode(polled.frames)
+        assert newest["data"] == (2 if is_rolled_back else 3)
+        assert end["type"] == "replay_complete"
+        assert polled.complete
