@@ -53,6 +53,7 @@ async def test_the_error_names_the_redis_keys(path, url, redis_url, caplog):
         error = await provoke_error(url, caplog, **target)
     assert "'shop:{[0-9]*'" in error
     assert "runs are lost" in error
+    assert "is a copy" in error  # which looks like a restore if it uses the original's broker
 
 
 @pytest.mark.backends

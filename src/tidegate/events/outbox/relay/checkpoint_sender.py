@@ -432,6 +432,8 @@ class CheckpointSender(Sender):
             advice = (
                 "Pages still show those changes, and the broker drops new events that reuse their "
                 f"ids. To resync every page, delete {storage}. Stored runs are lost in that step. "
+                "If this database is a copy, as for staging, delete nothing: it may be using the "
+                "original's broker, and needs its own. "
             )
         _LOG.error(
             "%s has events that the database does not remember sending, so the database was "
