@@ -148,6 +148,34 @@ def test_restore_of_sqlite(shell, sqlite_url):
         shop.sell("next buyer")
 
 
+def crash_sqlite(shell, statements):
+    """Run the `statements` in a process that exits without closing the database."""
+    program = (
+        "import os, sqlite3; connection = sqlite3.connect('app.db'); "
+        f"connection.executescript({statements!r}); os._exit(0)"
+    )
+    shell('python -c "$PROGRAM"', PROGRAM=program)
+
+
+@pytest.mark.parametrize("journal_mode", ["delete", "wal"])
+def test_restore_of_sqlite_after_a_crash(shell, journal_mode):
+    shell("sqlite3 app.db 'CREATE TABLE notes AS SELECT 1 AS version' '.backup backup.db'")
+    # The last write exceeds the cache, so SQLite needs its journal to undo it.
+    crash_sqlite(
+        shell,
+        f"PRAGMA journal_mode = {journal_mode}; UPDATE notes SET version = 2; "
+        "PRAGMA cache_size = 5; BEGIN; UPDATE notes SET version = zeroblob(500000)",
+    )
+    shell(RESTORE_SQLITE)
+    assert shell("sqlite3 app.db 'SELECT version FROM notes'").strip() == "1"
+
+
+def test_a_missing_backup_leaves_sqlite_intact(shell):
+    crash_sqlite(shell, "PRAGMA journal_mode = wal; CREATE TABLE notes AS SELECT 1 AS version")
+    shell(f"set +e\n{RESTORE_SQLITE}\ntrue")
+    assert shell("sqlite3 app.db 'SELECT version FROM notes'").strip() == "1"
+
+
 def test_restore_of_postgres(shell, postgres_url, second_url):
     with Shop(postgres_url).serve() as shop:
         shop.sell("first buyer")
@@ -257,6 +285,21 @@ async def test_a_copy_runs_no_job_of_production(way, shell, sqlite_url, postgres
         assert parse_counts(shell(CHECK_COPY, STAGING_URL=staging)) == {}
         assert await send_mail(staging) == ["new"]
         assert await send_mail(production) == ["retried", "new"]
+
+
+async def test_an_empty_staging_url_spares_the_default_database(shell, postgres_url):
+    await fill_outbox(postgres_url)
+    production = sa.make_url(postgres_url)
+    shell(
+        f"({EMPTY_POSTGRES_COPY}) || true",
+        STAGING_URL="",
+        PGHOST=production.host,
+        PGPORT=str(production.port),
+        PGUSER=production.username,
+        PGPASSWORD=production.password or "",
+        PGDATABASE=production.database,
+    )
+    assert shell(f"psql {postgres_url} -Atc 'SELECT count(*) FROM tidegate_inbox'").strip() == "1"
 
 
 def test_a_flush_leaves_no_rows_to_move(shell, sqlite_url, tmp_path):
