@@ -16,10 +16,10 @@ from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.nats import broker as nats_broker
 from tidegate.gateway.brokers.nats.broker import NatsBroker
 from tidegate.gateway.brokers.postgres.pool import Pool
-from tidegate.gateway.node import joins
+from tidegate.gateway.node import hub, joins
 from tidegate.gateway.node.node import Node
 from tidegate.gateway.publish.publishing import DeliveryBudget
-from tidegate.runs import Runs, backpressure, producer, reader
+from tidegate.runs import Runs, backpressure, producer, reader, urgent_joins
 from tidegate.runs.claims import StartRules
 
 
@@ -333,7 +333,7 @@ async def test_a_slow_page_is_awaited_while_other_runs_get_theirs(page, monkeypa
 async def test_a_join_that_times_out_is_repeated_only_if_others_succeed(
     is_busy, places, monkeypatch
 ):
-    monkeypatch.setattr(reader, "_MAX_URGENT", places)
+    monkeypatch.setattr(urgent_joins, "_MAX_URGENT", places)
     monkeypatch.setattr(reader, "_BUSY_SECONDS", 600)
     store, finish, attempts = Gated(), asyncio.Event(), []
     subscribe = Node.subscribe
@@ -365,7 +365,7 @@ async def test_a_reader_does_not_probe_a_busy_broker_while_it_joins(sign, monkey
     monkeypatch.setattr(reader, "_BUSY_SECONDS", 600)
     if sign == "no place is free":
         monkeypatch.setattr(reader, "_BUSY_SECONDS", 0)
-        monkeypatch.setattr(reader, "_MAX_URGENT", 0)
+        monkeypatch.setattr(urgent_joins, "_MAX_URGENT", 0)
     monkeypatch.setattr(reader, "_PROBE_SECONDS", 0)
     monkeypatch.setattr(joins, "CALL_SECONDS", 600)
 
@@ -388,7 +388,7 @@ async def test_a_reader_does_not_probe_a_busy_broker_while_it_joins(sign, monkey
 
 @pytest.mark.parametrize("are_running", [True, False])
 async def test_reloads_take_turns_and_new_answers_overtake_them(are_running, monkeypatch):
-    monkeypatch.setattr(reader, "_MAX_URGENT", 2)
+    monkeypatch.setattr(urgent_joins, "_MAX_URGENT", 2)
     monkeypatch.setattr(joins, "MAX_JOINS", 3)
     store = Gated()
     async with node(store, producer_timeout=500) as runs, AsyncExitStack() as streams:
@@ -417,6 +417,17 @@ async def test_reloads_take_turns_and_new_answers_overtake_them(are_running, mon
         assert not any(reload.done() for reload in reloads)
         old_pages.set()
         assert [(await reload).data for reload in reloads] == ["a"] * 10
+
+
+@pytest.mark.parametrize("bound", [(joins, "MAX_JOINS"), (hub, "MAX_SUBSCRIBING")])
+async def test_a_burst_of_new_answers_does_not_wait_for_a_full_queue(bound, monkeypatch):
+    monkeypatch.setattr(urgent_joins, "_MAX_URGENT", 2)
+    monkeypatch.setattr(*bound, 0)
+    async with node(producer_timeout=500) as runs, AsyncExitStack() as stack:
+        new = [await runs.start(str(key), script("a", 600.0), user=1) for key in range(7)]
+        streams = [await stack.enter_async_context(aclosing(run.events())) for run in new]
+        events = await asyncio.gather(*map(anext, streams))
+        assert [event.data for event in events] == ["a"] * 7
 
 
 @pytest.mark.slow

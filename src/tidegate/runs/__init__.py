@@ -10,6 +10,7 @@ Module                Part
 ``sources.py``        Adapts the application's iterable to an async iterator
 ``producer.py``       Drives that iterator, and writes its events
 ``backpressure.py``   Limits the writes and reads that all producers queue together
+``urgent_joins.py``   Limits the readers that skip the queue of joins
 ``log.py``            The format of runs in the broker
 ``reader.py``         Reads one run, and detects missing events or a dead producer
 ``streams.py``        Sends one run to a client as SSE

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.subscription.subscription import Subscription
     from tidegate.runs.log import RunLog
+    from tidegate.runs.urgent_joins import UrgentJoins
 
 
 INTERRUPTED: Final = "interrupted"
@@ -29,9 +30,6 @@ _BLOCKED_SECONDS: Final = 1.0
 
 _BUSY_SECONDS: Final = 10.0
 """If another reader has joined this recently, a slow broker is only busy."""
-
-_MAX_URGENT: Final = 32
-"""The limit of each set of urgent readers. Lookups would time out behind a whole wave's reads."""
 
 
 def interruption() -> RunFailed:
@@ -55,9 +53,6 @@ class Reader:
 
     If the run `saves`, its end is held back until ``on_end`` has returned, or until a probe.
 
-    A first token should not wait in the node's queue of joins. So the reader skips that queue if
-    `urgent` has room for it. That set holds the readers that have done so and may still be joining.
-
     Attributes:
         channel: holds the run's records.
         on_ready: see `ReadFeed.on_ready`.
@@ -77,7 +72,7 @@ class Reader:
         readers: set[Reader],
         *,
         saves: bool,
-        urgent: set[Reader],
+        urgent: UrgentJoins,
     ) -> None:
         self._saves = saves  # Cleared by the mark that follows ``on_end``.
         self._final_taken = False  # The outcome is known, although `end` may wait for that mark.
@@ -99,19 +94,20 @@ class Reader:
         self._may_join_again = False  # A blocked loop may have made the join time out.
         self._has_requeued = False  # Set when a join that a busy broker has failed is repeated.
         self._urgent = urgent
-        # A place is free once the broker has responded, however slowly its client reads.
-        urgent.difference_update([other for other in urgent if not other.subscription.undecided])
-        self._is_urgent = len(urgent) < _MAX_URGENT
+        self._was_queued = False  # The current join began without a place. Set by `_subscribe`.
         self.subscription: Subscription = self._subscribe()
         readers.add(self)
         if cursor and not parts:
             self.end(RunFailed("invalid_cursor", "the cursor is invalid; reconnect without one"))
 
     def _subscribe(self) -> Subscription:
-        subscription = self._log.gateway.node.subscribe(self._request, urgent=self._is_urgent)
+        node = self._log.gateway.node
+        if self._has_requeued:  # In a wave of readers, the queue gives each one its turn.
+            subscription = node.subscribe(self._request, urgent=False)
+        else:
+            subscription = self._urgent.subscribe(node, self._request)
         subscription.on_ready = self
-        if self._is_urgent:
-            self._urgent.add(self)
+        self._was_queued = subscription not in self._urgent
         return subscription
 
     @property
@@ -133,6 +129,7 @@ class Reader:
         while (entry := self.subscription.take_entry()) is not None:
             frame = entry.frame
             if not isinstance(frame, EventFrame):
+                self._urgent.release(self.subscription)  # The opening frame ends the join.
                 if frame is not None and frame.type == STATE_RESYNC_REQUIRED:
                     self.end(history_lost())
                 continue
@@ -161,11 +158,10 @@ class Reader:
             self._may_join_again = False
         elif not self._has_requeued and self.subscription.refused and self._is_broker_busy:
             self._has_requeued = True
-            self._urgent.discard(self)
-            self._is_urgent = False  # In a wave of readers, the queue gives each one its turn.
         else:
             self.end(interruption())
             return
+        self._urgent.release(self.subscription)
         self.subscription.abort()
         self.subscription = self._subscribe()
 
@@ -189,7 +185,7 @@ class Reader:
             if not self._final_taken:
                 self.failure = failure
             self._readers.discard(self)
-            self._urgent.discard(self)
+            self._urgent.release(self.subscription)
             self.subscription.abort()
 
     def discount(self, seconds: float, now: float) -> None:
@@ -206,7 +202,7 @@ class Reader:
         self._checked_version = self._version
         self._progress_at = now
         # A join has its own deadline, and a probe would wait behind the same reads.
-        is_in_wave = self._is_broker_busy or not self._is_urgent
+        is_in_wave = self._is_broker_busy or self._was_queued
         return silent and not (self.subscription.undecided and is_in_wave)
 
     async def probe(self) -> None:
