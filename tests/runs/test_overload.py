@@ -16,6 +16,7 @@ from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.nats import broker as nats_broker
 from tidegate.gateway.brokers.nats.broker import NatsBroker
 from tidegate.gateway.brokers.postgres.pool import Pool
+from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.node import hub, joins
 from tidegate.gateway.node.node import Node
 from tidegate.gateway.publish.publishing import DeliveryBudget
@@ -428,6 +429,27 @@ async def test_a_burst_of_new_answers_does_not_wait_for_a_full_queue(bound, monk
         streams = [await stack.enter_async_context(aclosing(run.events())) for run in new]
         events = await asyncio.gather(*map(anext, streams))
         assert [event.data for event in events] == ["a"] * 7
+
+
+async def test_readers_of_a_silent_shard_do_not_delay_healthy_readers(monkeypatch):
+    monkeypatch.setattr(urgent_joins, "_MAX_URGENT", 1)
+    monkeypatch.setattr(joins, "MAX_JOINS", 1)
+    store = Gated()
+    store.capabilities = RedisBroker.capabilities
+    async with node(store, producer_timeout=500) as runs:
+        healthy, *silent = [await runs.start(str(key), script("a"), user=1) for key in range(5)]
+        for run in healthy, *silent:
+            await run.wait()
+        shard = store.reads
+        shard.clear()
+        reloads = [asyncio.create_task(read(run)) for run in silent]
+        await settle()
+        store.reads = asyncio.Event()
+        store.reads.set()
+        assert await read(healthy) == (["a"], None)
+        assert not any(reload.done() for reload in reloads)
+        shard.set()
+        assert await asyncio.gather(*reloads) == [(["a"], None)] * 4
 
 
 @pytest.mark.slow

@@ -107,7 +107,7 @@ class Reader:
         else:
             subscription = self._urgent.subscribe(node, self._request)
         subscription.on_ready = self
-        self._was_queued = subscription not in self._urgent
+        self._was_queued = self._has_requeued or self._urgent.lacks_place(subscription)
         return subscription
 
     @property

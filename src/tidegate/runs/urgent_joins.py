@@ -26,12 +26,16 @@ class UrgentJoins:
         self._urgent: set[Subscription] = set()
         self._queued: OrderedDict[Subscription, Node] = OrderedDict()
 
-    def __contains__(self, stream: Subscription) -> bool:
-        """Return whether a stream has a place."""
-        return stream in self._urgent
+    def lacks_place(self, stream: Subscription) -> bool:
+        """Return whether a stream has entered the queue because no place was free."""
+        return stream in self._queued
 
     def subscribe(self, node: Node, request: StreamRequest) -> Subscription:
         """Start a join, which is urgent if a place is free."""
+        # Such a broker can have one silent shard or locked channel. In the queue, the readers of
+        # that part would take the slots of healthy streams.
+        if getattr(node.broker.capabilities, "subscribes_in_bulk", False):
+            return node.subscribe(request, urgent=True)
         self._fill_places()
         has_place = len(self._urgent) < _MAX_URGENT
         stream = node.subscribe(request, urgent=has_place)
