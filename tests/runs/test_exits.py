@@ -1,6 +1,7 @@
 """`sys.exit` in the code of a run is an ordinary error, and does not stop the event loop."""
 
 import asyncio
+import subprocess
 import sys
 
 import pytest
@@ -115,3 +116,41 @@ async def test_an_exit_fails_the_run_of_each_adapter(source):
             await openai.start(runs, source(), user=1, model="m", on_end=leave),
         ]
         assert [await run.wait() for run in started] == ["failed"] * 3
+
+
+SIGNALLED = """
+import asyncio, signal, sys
+from tidegate import Gateway
+from tidegate.runs import Runs
+
+def interrupt(place):
+    if place == sys.argv[1]:
+        signal.raise_signal(signal.SIGTERM)
+        signal.raise_signal(signal.SIGTERM)
+
+class Stream:
+    async def __aiter__(self):
+        yield "a"
+        interrupt("source")
+
+    def close(self):
+        interrupt("close")
+
+async def save(status, output):
+    interrupt("on_end")
+
+async def main():
+    async with Gateway() as gateway, Runs(gateway) as runs:
+        run = await runs.start("k", Stream(), user=1, on_end=save)
+        await run.wait()
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["source", "close", "on_end"])
+def test_the_handler_of_a_second_signal_still_ends_the_process(place):
+    process = subprocess.run([sys.executable, "-c", SIGNALLED, place], timeout=60, check=False)
+    assert process.returncode == 7

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 from tidegate.backends.cleanup.django_connections import close_connections
 from tidegate.errors import RunFailed
 from tidegate.gateway.hosting.framework_views import SOURCE_THREAD_NAME
+from tidegate.stream.signals import chain_of_loop
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -72,13 +73,20 @@ def to_async(source: Source) -> ClosableIterator:
     )
 
 
+def reraise_forced_exit(error: BaseException) -> None:
+    """Let the handler of a second signal end the process, even if it has interrupted a run."""
+    if isinstance(error, SystemExit) and chain_of_loop().is_forced:
+        raise error
+
+
 async def close_source(source: ClosableIterator) -> None:
     """Close a source within `CLEANUP_SECONDS`, and only log a failure."""
     deadline = asyncio.timeout(CLEANUP_SECONDS)
     try:
         async with deadline:
             await source.aclose()
-    except APPLICATION_ERRORS:  # They must not replace the outcome of a run or of its start.
+    except APPLICATION_ERRORS as error:  # It must not replace the outcome of a run or of its start.
+        reraise_forced_exit(error)
         if deadline.expired():
             _log.warning(
                 "the source of a run has not closed within %g s, because a read or its cleanup "
