@@ -74,7 +74,9 @@ METRICS: Final[Mapping[str, Metric]] = {
     "streams": Metric("gauge", "Open streams."),
     "channels": Metric("gauge", "Channels with current or recent subscribers on this node."),
     "subscriptions": Metric("gauge", "Channel subscriptions across all open streams."),
-    "queued_streams": Metric("gauge", "New streams that wait for their turn to read history."),
+    "queued_streams": Metric(
+        "gauge", "New streams that wait for their turn to subscribe or to read history."
+    ),
     "publications": Metric("counter", "Events published through this node and stored."),
     "deliveries": Metric("counter", "Events written to streams, once for each stream."),
     "delivery_seconds": Metric(
