@@ -7,11 +7,12 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.gateway.support import Namespace, hub, simulated
+from tests.gateway.support import Namespace, hub, simulated, unavailable
 from tests.stream.driver import Exchange
 from tidegate.gateway.access import Grant
 from tidegate.gateway.access.revocation import Revocations
 from tidegate.gateway.brokers.base import PublishRequest
+from tidegate.gateway.node.hub import MAX_SUBSCRIBING
 from tidegate.gateway.node.metrics import GatewayMetrics
 from tidegate.gateway.streams.limits import StreamLimits
 from tidegate.gateway.streams.registry import OpenStream, StreamRegistry
@@ -439,3 +440,94 @@ async def test_client_that_is_disconnected_while_subscribing_can_resume_from_its
     await h.publish("a", 1)
     async with connect(h, "a", cursor=first.cursor) as second:
         assert second.data == [1]
+
+
+# -- deferred and retried subscribes -------------------------------------------------------
+
+
+@pytest.fixture
+async def clocked():
+    """A hub whose Unix time is simulated too."""
+    async with hub(*NAMESPACES, clock=asyncio.get_running_loop().time) as h:
+        await asyncio.sleep(1)
+        yield h
+
+
+async def publish_with_time(h, channel, *, is_mark):
+    mark = b',"tidegate-reauthorize":true' if is_mark else b""
+    payload = b'{"data":0,"_meta":{"serverTimestamp":%d%b}}' % (h.node.now_ms(), mark)
+    policy = h.node.namespaces.policy_of(channel)
+    await h.broker.publish(
+        [PublishRequest(channel=channel, type="m", payload=payload, policy=policy)]
+    )
+    await asyncio.sleep(0.01)
+
+
+def start_held_wave(h, size=MAX_SUBSCRIBING):
+    hold(h, "subscribe")
+    for number in range(size):
+        h.stream(f"user-{number}")
+
+
+@pytest.mark.parametrize("has_mark", [False, True])
+@pytest.mark.parametrize("start", ["subscribed", "now", "tail", "cursor", "slow cursor"])
+@pytest.mark.parametrize("channel", ["team", "latest:team"])
+async def test_mark_ends_a_deferred_stream(clocked, channel, start, has_mark):
+    h = clocked
+    cursor = await miss_an_event(h, channel)
+    if start == "subscribed":
+        await h.joined(channel)
+    await publish_with_time(h, channel, is_mark=True)  # precedes the request
+    request = {"cursor": cursor} if "cursor" in start else {}
+    if start == "tail":
+        request = {"tail": 1}
+    if start == "slow cursor":
+        hold(h, "history")
+    start_held_wave(h)
+    async with connect(h, channel, "own", **request) as client:
+        await publish_with_time(h, channel, is_mark=has_mark)
+        if channel == "team":
+            await publish_with_time(h, channel, is_mark=False)
+        await release(h, "subscribe")
+        if start == "slow cursor":
+            await release(h, "history")
+        await h.publish(channel, "secret")
+        await asyncio.sleep(1)
+        assert client.complete == has_mark
+        assert bool(client.data) != has_mark
+
+
+async def test_mark_ends_a_stream_whose_subscribe_is_retried(clocked):
+    h = clocked
+    start_held_wave(h, 200)
+    async with connect(h, "team") as client:
+        h.broker.failures["subscribe"] = unavailable()
+        await release(h, "subscribe")
+        h.broker.failures.clear()
+        assert not client.complete
+        await publish_with_time(h, "team", is_mark=True)
+        await asyncio.sleep(1)
+        assert client.complete
+
+
+async def test_missed_mark_ends_streams_only_once(clocked):
+    h = clocked
+    cursor = await miss_an_event(h, "team")
+    start_held_wave(h)
+    h.stream("team", cursor=cursor)
+    await publish_with_time(h, "team", is_mark=True)
+    await release(h, "subscribe")
+    async with connect(h, "team") as client, connect(h, "team", tail=2):
+        assert not client.complete
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+async def test_deferred_clients_share_one_read(clocked, resumes):
+    h = clocked
+    cursor = await miss_an_event(h, "team")
+    request = {"cursor": cursor} if resumes else {}
+    start_held_wave(h)
+    async with connect(h, "team", "empty", **request), connect(h, "team", **request) as client:
+        await release(h, "subscribe")
+        assert not client.complete
+        assert h.broker.count("history") == 1

@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from tidegate.channel.budget import history_budget
+from tidegate.gateway.node.delay import SubscribeDelay
 from tidegate.gateway.node.reader import ChannelReader, ReaderHost
 from tidegate.gateway.node.ring import ChannelRing, Phase
 from tidegate.gateway.wire.audience import AudienceFrame, round_audience
@@ -26,7 +27,7 @@ from tidegate.gateway.wire.audience import AudienceFrame, round_audience
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tidegate.gateway.brokers.base import Head, Publication
+    from tidegate.gateway.brokers.base import Head, HistoryPage, Publication
     from tidegate.gateway.namespaces import Namespace
     from tidegate.gateway.subscription.counts import NodeCounts
     from tidegate.gateway.subscription.follower import ChannelFollower
@@ -42,6 +43,9 @@ class ChannelHost(ReaderHost, Protocol):
     interrupted_at: float
     """The monotonic time at which the broker last disconnected or reconnected."""
 
+    def now_ms(self) -> int:
+        """Return Unix time in milliseconds."""
+
     def vacated(self, channel: LocalChannel) -> None:
         """Note that a channel's last stream has left."""
 
@@ -51,12 +55,13 @@ class LocalChannel(ChannelRing):
 
     Attributes:
         audience: the size that its streams were last sent; see `round_audience`.
+        delay: set by `note_delay`, and cleared when the hub unsubscribes.
         sharing: additional streams that share a follower through a socket group.
         ready_at: the monotonic time since which this node receives the channel's events.
         vacated_at: the monotonic time at which the last stream left.
     """
 
-    __slots__ = ("_host", "_reader", "audience", "ready_at", "sharing", "vacated_at")
+    __slots__ = ("_host", "_reader", "audience", "delay", "ready_at", "sharing", "vacated_at")
 
     def __init__(
         self, name: str, options: Namespace, host: ChannelHost, monotonic: Callable[[], float]
@@ -64,6 +69,7 @@ class LocalChannel(ChannelRing):
         super().__init__(name, options, monotonic, is_hosted=host.is_hosted)
         self.sharing = 0
         self.audience = 0
+        self.delay: SubscribeDelay | None = None
         self.ready_at = 0.0
         self.vacated_at = 0.0
         self._host = host
@@ -145,6 +151,11 @@ class LocalChannel(ChannelRing):
 
     # -- the broker subscription -----------------------------------------------------------
 
+    def note_delay(self) -> None:
+        """Note that its subscribe has to wait. A hosted node checks each request instead."""
+        if self.delay is None and self.phase is not Phase.READY and not self._host.is_hosted:
+            self.delay = SubscribeDelay(self.name, self._host)
+
     def ready(self, head: Head) -> None:
         """Record the head of a confirmed broker subscription and start the waiting followers."""
         self.phase = Phase.READY
@@ -210,6 +221,13 @@ class LocalChannel(ChannelRing):
         self.refresh()
 
     # -- reads -----------------------------------------------------------------------------
+
+    def reauthorize_readers(self, page: HistoryPage) -> None:
+        """Also end the clients' streams for a mark that was missed during `delay`."""
+        super().reauthorize_readers(page)
+        has_reauthorized = self.reauthorizations.last_at >= self.ready_at
+        if self.delay is not None and not has_reauthorized and self.delay.has_mark(page):
+            self._reauthorize()
 
     def refresh(self) -> None:
         """Schedule a history read to check for missed events."""

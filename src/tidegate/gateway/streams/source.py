@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from copy import copy
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.node.joins import MAX_WAIT
+from tidegate.gateway.node.ring import Phase
 from tidegate.gateway.subscription.follower import ReplayForecast
 from tidegate.gateway.subscription.iteration import GatewaySubscription
 from tidegate.gateway.subscription.subscription import Subscription, build_share_key
-from tidegate.gateway.wire.cursor import AFTER_LOSS
+from tidegate.gateway.wire.cursor import AFTER_LOSS, parse_cursor
 from tidegate.stream.engine import engine_of_loop
 from tidegate.stream.opening import Opened, OpeningDenied, OpeningRefused
 
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from tidegate.stream import Drain
 
 
+_OUTDATED: Final = "access may have changed while the stream waited to subscribe; retry later"
 _HEAD_SECONDS: Final = 1.0
 _MAX_HEAD_SECONDS: Final = 25.0
 """Many proxies respond with 504 after 30 s without a head, and `EventSource` then stops for good.
@@ -98,6 +101,7 @@ class StreamSubscription(GatewaySubscription):
         stream = self._node.subscribe(
             request, timeout=self._join_timeout, head_timeout=_MAX_HEAD_SECONDS, drain=self._drain
         )
+        marked_at = [channel.reauthorizations.last_at for channel in stream.channels]
         try:
             with suppress(TimeoutError):
                 await stream.joined(_HEAD_SECONDS)
@@ -105,7 +109,7 @@ class StreamSubscription(GatewaySubscription):
                 if not self._node.available:
                     # Refuse, or the client would receive only heartbeats.
                     raise BrokerUnavailable("the broker is unavailable")  # noqa: TRY301
-                await self._prepare_early_head(stream)
+                await self._prepare_early_head(stream, request, marked_at)
         except BrokerUnavailable as error:
             stream.abort()
             raise OpeningRefused("broker_unavailable", str(error)) from error
@@ -118,10 +122,24 @@ class StreamSubscription(GatewaySubscription):
         headers = {} if stream.undecided else build_start_headers(stream, request)
         return self._finish_opening(stream, headers)
 
-    async def _prepare_early_head(self, stream: Subscription) -> None:
-        """Wait until a stream that is slow to join can keep the promises of an open stream."""
+    async def _prepare_early_head(
+        self, stream: Subscription, request: StreamRequest, marked_at: list[float]
+    ) -> None:
+        """Wait until a stream that is slow to join can keep the promises of an open stream.
+
+        ``marked_at`` has each channel's latest reauthorization before the stream was created.
+        """
+        channels = cast("tuple[LocalChannel, ...]", stream.channels)
+        pending = [channel for channel in channels if channel.phase is not Phase.READY]
         try:
-            await stream.subscribed(_MAX_HEAD_SECONDS - _HEAD_SECONDS)
+            async with asyncio.timeout(_MAX_HEAD_SECONDS - _HEAD_SECONDS):
+                await stream.subscribed(_MAX_HEAD_SECONDS)
+                if any(channel.delay for channel in pending):
+                    is_clear = await _rule_out_marks(pending, request)
+                    latest = [channel.reauthorizations.last_at for channel in channels]
+                    if not is_clear or latest != marked_at:
+                        raise OpeningRefused("broker_unavailable", _OUTDATED)
+                    await stream.subscribed(0)  # raises if the join has failed meanwhile
         except TimeoutError:
             raise BrokerUnavailable("the broker did not confirm the subscription in time") from None
         if stream.undecided:  # its stream_open follows when it has joined, or a stream_error
@@ -174,6 +192,18 @@ class StreamSubscription(GatewaySubscription):
         if max_queued is not None:
             request = msgspec.structs.replace(request, max_queued=max_queued)
         return request
+
+
+async def _rule_out_marks(channels: Sequence[LocalChannel], request: StreamRequest) -> bool:
+    """Search the delayed channels whose events the stream's replay will not read."""
+    cursor = parse_cursor(request.cursor) if request.cursor else None
+    for channel in channels:
+        if channel.delay is None or not channel.chain.head:
+            continue
+        replays = request.from_beginning if cursor is None else cursor.find(channel.name)
+        if not replays and not await channel.delay.rule_out_marks():
+            return False
+    return True
 
 
 def build_start_headers(stream: Subscription, request: StreamRequest) -> Mapping[str, str]:

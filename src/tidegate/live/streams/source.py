@@ -121,7 +121,9 @@ class AuthorizedSource(StreamSubscription):
             raise
         return opened
 
-    async def _prepare_early_head(self, stream: Subscription) -> None:
+    async def _prepare_early_head(
+        self, stream: Subscription, request: StreamRequest, marked_at: list[float]
+    ) -> None:
         """Do nothing, because `open_wire` holds the head until the stream has joined."""
 
     async def _is_outdated(self, channels: Iterable[FollowerSource], cursor: str) -> bool:
