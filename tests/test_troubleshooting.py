@@ -231,6 +231,7 @@ SHARED_FRAGMENTS = {
     "can give the same name": 2,
     "sends unfiltered values": 2,
     "on_end of": 3,
+    "The id sequence of": 2,
     "is unreadable and was marked dead": 2,
     "so its history starts again": 4,
     "; reconnecting": 2,
