@@ -1,6 +1,7 @@
 """`Sessions.start_task`: work that publishes by itself."""
 
 import asyncio
+import subprocess
 import sys
 import threading
 from functools import partial
@@ -180,3 +181,28 @@ async def test_work_that_exits_fails_only_its_session(work):
         assert raised.value.__cause__.code == 2
         failure = "run_failed", {"error": "SystemExit"}
         assert history(sessions.get("job")) == [failure, closed("failed")]
+
+
+SIGNALLED = """
+import asyncio, signal, sys
+from tidegate import Sessions
+
+async def work(session):
+    for _ in range(int(sys.argv[1])):
+        signal.raise_signal(signal.SIGTERM)
+
+async def main():
+    async with Sessions() as sessions:
+        await sessions.start_task("job", work).wait()
+        await asyncio.Event().wait()
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("signals", ["1", "2"])
+def test_a_signal_handler_that_interrupts_the_work_still_ends_the_process(signals):
+    process = subprocess.run([sys.executable, "-c", SIGNALLED, signals], timeout=60, check=False)
+    assert process.returncode == 7

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 from tidegate.backends.cleanup.django_connections import close_connections
 from tidegate.errors import RunFailed
 from tidegate.gateway.hosting.framework_views import SOURCE_THREAD_NAME
-from tidegate.stream.signals import chain_of_loop
+from tidegate.stream.signals import reraise_forced_exit
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -71,12 +71,6 @@ def to_async(source: Source) -> ClosableIterator:
         f"a run needs an async generator or another iterable of items, not "
         f"{type(source).__name__}. Call a generator function, and await a coroutine, first."
     )
-
-
-def reraise_forced_exit(error: BaseException) -> None:
-    """Let the handler of a second signal end the process, even if it has interrupted a run."""
-    if isinstance(error, SystemExit) and chain_of_loop().is_forced:
-        raise error
 
 
 async def close_source(source: ClosableIterator) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from tidegate.channel import lifecycle
 from tidegate.errors import RunCancelled
+from tidegate.stream.signals import reraise_forced_exit
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -93,6 +94,7 @@ class Run:
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001 - user code may raise anything
+            reraise_forced_exit(error)
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
