@@ -11,8 +11,9 @@ if TYPE_CHECKING:
 
 
 _INTERIM: Final = re.compile(rb"HTTP/1\.1 1\d\d ")
-_UNSUITABLE: Final = frozenset({b"content-encoding", b"content-length"})
-_UNENCODED: Final = b"content-encoding: identity"
+# These two search a lowercase head in which every line ends with CRLF.
+_UNSUITABLE: Final = re.compile(rb"\r\ncontent-(?:length:|encoding:(?! identity\r\n))")
+_CODING: Final = re.compile(rb"\r\ntransfer-encoding:([^\r]*)")
 
 
 class HeadWatch:
@@ -42,25 +43,20 @@ class HeadWatch:
         if _INTERIM.match(data):
             return data
         head, blank, rest = data.partition(b"\r\n\r\n")
-        status, *lines = head.split(b"\r\n")
-        names = [line.partition(b":")[0].strip().lower() for line in lines]
-        codings = [
-            line for name, line in zip(names, lines, strict=True) if name == b"transfer-encoding"
-        ]
-        chunked = [line.partition(b":")[2].strip().lower() for line in codings] == [b"chunked"]
+        lowered = head.lower() + b"\r\n"
+        codings = list(_CODING.finditer(lowered))
+        chunked = len(codings) == 1 and codings[0][1].strip() == b"chunked"
         self.suitable = (
             bool(blank)
-            and status.startswith(b"HTTP/1.1 200 ")
+            and head.startswith(b"HTTP/1.1 200 ")
             and (chunked or not codings)
-            and _UNSUITABLE.isdisjoint(
-                name for name, line in zip(names, lines, strict=True) if line.lower() != _UNENCODED
-            )
+            and _UNSUITABLE.search(lowered) is None
         )
         self.chunked = chunked and not self._identity
         if chunked and blank and self._identity:
             self._unchunker = Unchunker()
-            kept = (line for line in lines if line is not codings[0])
-            data = b"\r\n".join([status, *kept]) + blank + self._unchunker.feed(rest)
+            kept = head[: codings[0].start()] + head[codings[0].end() :]
+            data = kept + blank + self._unchunker.feed(rest)
         else:
             self.over = True
         self.wake()
