@@ -70,7 +70,7 @@ def append_id(frame: bytes, event_id: bytes) -> bytes:
     Some clients, such as fetch-event-source, adopt an id as soon as they have read its line. If the
     id came first, a disconnect inside the data would make them resume after an event they lack.
     """
-    return b"%bid: %b\n\n" % (frame[:-1], event_id)
+    return b"".join((frame[:-1], b"id: ", event_id, b"\n\n"))
 
 
 def _text(field: str, value: object) -> str:

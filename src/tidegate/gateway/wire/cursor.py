@@ -53,6 +53,7 @@ _FORM = re.compile(
     re.ASCII,
 )
 _PAIRS: Final = tuple((a + b).encode() for a in ALPHABET for b in ALPHABET)
+_LAST: Final = tuple(f"{digit}.".encode() for digit in ALPHABET)
 
 
 class CursorSlot(msgspec.Struct, eq=False, gc=False):
@@ -167,8 +168,7 @@ def parse_cursor(text: object) -> ParsedCursor | None:
 
 def encode_cursor(check: int, slots: bytes) -> bytes:
     """Return the cursor with a checksum and the text of its slots."""
-    # Five digits of 6 bits: two pairs, and the second half of a third.
+    # Five digits of 6 bits: two pairs, and one with the dot.
     first = _PAIRS[check >> 18]
     second = _PAIRS[check >> 6 & 4095]
-    last = _PAIRS[check & 63][1]
-    return b"%b%b%b%c.%b" % (_VERSION, first, second, last, slots)
+    return b"".join((_VERSION, first, second, _LAST[check & 63], slots))
