@@ -192,17 +192,20 @@ def parse_stream_query(
     query: QueryParams, cursor: str | None, *, max_channels: int
 ) -> StreamRequest:
     """Parse the query of ``GET /v1/stream``, ignoring unknown parameters."""
-    tail = one_of(query, "tail")
-    start = one_of(query, "from")
+    values: dict[str, list[str]] = {}  # each `getlist` would scan the whole query
+    for name, value in query.multi_items():
+        values.setdefault(name, []).append(value)
+    tail = _get_single("tail", values.get("tail", ()))
+    start = _get_single("from", values.get("from", ()))
     if start not in {None, "beginning"}:
         raise BadInput("invalid_from", "from must be 'beginning'")
     return _request(
-        query.getlist("channel"),
+        values.get("channel", ()),
         cursor,
         tail=None if tail is None else _number("tail", tail, 0, HISTORY_LIMIT),
         from_beginning=start is not None,
-        tags=_parse_query_tags(query.getlist("tags")),
-        raw=is_raw_format(query.getlist("format")),
+        tags=_parse_query_tags(values.get("tags", ())),
+        raw=is_raw_format(values.get("format", ())),
         max_channels=max_channels,
     )
 
@@ -290,7 +293,10 @@ def page_limit(query: QueryParams) -> int:
 
 def one_of(query: QueryParams, name: str) -> str | None:
     """Return a query parameter that must not be repeated."""
-    values = query.getlist(name)
+    return _get_single(name, query.getlist(name))
+
+
+def _get_single(name: str, values: Sequence[str]) -> str | None:
     if len(values) > 1:
         raise BadInput(f"invalid_{name}", f"{name} is given more than once")
     return values[0] if values else None
