@@ -55,6 +55,7 @@ _PRIVATE_ATTRIBUTES: Final = ("_flush_queue", "_pending_data_size", "_transport"
 _PRIVATE_METHODS: Final = {
     "_close": ["status", "do_cbs"],
     "_flush_pending": ["force_flush"],
+    "_process_err": ["err_msg"],
     "_process_info": ["info", "initial_connection"],
     "_process_msg": ["sid", "subject", "reply", "data", "headers"],
     "_send_command": ["cmd"],
@@ -194,6 +195,7 @@ class _Client(Client):
         super().__init__()
         self._handlers = handlers
         self.account_payload = 0
+        self.trying = 0  # the id of the optional subscription that the server is processing
         changed = [name for name in _PRIVATE_ATTRIBUTES if not hasattr(self, name)]
         for name, expected in _PRIVATE_METHODS.items():
             method = getattr(super(), name, None)
@@ -236,6 +238,13 @@ class _Client(Client):
         # Flushing to a connection that was reset would raise before the callbacks have run.
         self._pending_data_size = 0
         await super()._close(status, do_cbs)
+
+    async def _process_err(self, err_msg: str) -> None:
+        # At the limit of subscriptions, the server keeps the connection, but nats-py closes it.
+        if self.trying and "subscription" in err_msg:
+            self._handlers.pop(self.trying, None)
+        else:
+            await super()._process_err(err_msg)
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         # The account's limit arrives in a second INFO, which nats-py does not apply.
@@ -280,6 +289,7 @@ class Connection(Jobs):
         self._servers = itertools.cycle(random.sample(url.servers, len(url.servers)))
         self._ids = itertools.count(1)
         self._subjects = {f"{self.inbox}.*": 0}
+        self._optional: dict[str, int] = {}  # from `try_subscribe`; refused ids have no handler
         self._handlers: dict[int, _Handler] = {0: self._on_reply}
         self._client = _Client(self._handlers)
         self._replies: dict[bytes, asyncio.Future[Incoming | None]] = {}
@@ -335,15 +345,35 @@ class Connection(Jobs):
         There is one subscription per subject and queue group.
         """
         if (key := f"{subject} {queue}".rstrip()) not in self._subjects:
+            await self._drop_optional()  # they may occupy the account's last places
             sid = self._subjects[key] = next(self._ids)
             self._handlers[sid] = handler
             if not self._has_wildcard(key):
                 await self._client.send_line(f"SUB {key} {sid}")
 
+    async def try_subscribe(self, subject: str, handler: _Handler, queue: str) -> bool:
+        """Subscribe if the account allows it. Return ``False`` once the server has refused.
+
+        The subscription ends with the next `subscribe` or disconnect, so call this regularly.
+        """
+        key = f"{subject} {queue}"
+        if key not in self._optional:
+            sid = next(self._ids)
+            # An error does not name its command. The server responds in order, so two messages
+            # to our own inbox enclose the error that belongs to this subscription.
+            marker = f"{self.inbox}.trying"
+            await self.send(Outgoing(marker, b"%d" % sid))
+            self._optional[key] = sid
+            self._handlers[sid] = handler
+            await self._client.send_line(f"SUB {key} {sid}")
+            await self.send(Outgoing(marker, b"0"))
+        return self._optional[key] in self._handlers
+
     async def unsubscribe(self, subject: str, queue: str = "") -> None:
         """Remove a subscription if it exists."""
-        if sid := self._subjects.pop(f"{subject} {queue}".rstrip(), None):
-            del self._handlers[sid]
+        key = f"{subject} {queue}".rstrip()
+        if sid := self._subjects.pop(key, None) or self._optional.pop(key, None):
+            self._handlers.pop(sid, None)
             await self._client.send_line(f"UNSUB {sid}")
 
     async def drain(self, subject: str) -> None:
@@ -400,6 +430,10 @@ class Connection(Jobs):
             "accepts. Raise max_payload for the server or the account."
         )
 
+    async def _drop_optional(self) -> None:
+        for key in list(self._optional):
+            await self.unsubscribe(key)
+
     def _has_wildcard(self, subject: str) -> bool:
         return self._use_wildcards and subject.startswith(self._numerous)
 
@@ -413,6 +447,9 @@ class Connection(Jobs):
     async def _on_reply(self, message: Incoming) -> None:
         if message.subject.endswith(b"-") and not message.data:
             return  # part of a batch was accepted
+        if message.subject.endswith(b".trying"):
+            self._client.trying = int(message.data)
+            return
         # A ping is a request to this connection's own inbox, and serves as its own response.
         if future := self._replies.get(bytes(message.reply or message.subject.removesuffix(b"-"))):
             _resolve(future, message)
@@ -520,6 +557,7 @@ class Connection(Jobs):
 
     async def _disconnect(self) -> None:
         await self._client.abort()
+        await self._drop_optional()
         self._fail_requests()
 
     def _fail_requests(self) -> None:

@@ -7,7 +7,8 @@ the second. "retry" holds the consumer's floor back, so that only a survey can f
 import asyncio
 import json
 import zlib
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -20,7 +21,10 @@ from tests.events.transports.durable.support import (
     record,
     until,
 )
+from tests.support.nats_servers import nats_server
 from tidegate.backends.nats.connection import Connection, NatsUrl, Outgoing
+from tidegate.backends.nats.jetstream import digest
+from tidegate.events.transports.jetstream.survey import Survey
 
 pytestmark = pytest.mark.backends
 
@@ -124,7 +128,8 @@ class Peer:
     async def _on_survey(self, message):
         instance, survey_id, held = msgspec.msgpack.decode(message.data)
         if held is None:
-            self.surveys += 1
+            if not survey_id.endswith(".probe"):
+                self.surveys += 1
             held = {read_seq(copy): zlib.crc32(copy.subject) for copy in self.reported}
             response = msgspec.msgpack.encode((instance, survey_id, held))
             await self.connection.send(Outgoing(message.subject.decode(), response))
@@ -133,6 +138,12 @@ class Peer:
 @pytest.fixture
 async def peer(nats, monkeypatch):
     monkeypatch.setattr("tidegate.events.transports.jetstream.subscription._PULL_SECONDS", 0.2)
+    async with run_peer(nats) as peer:
+        yield peer
+
+
+@asynccontextmanager
+async def run_peer(nats):
     creator = make_bus(nats, claim_idle=600)
     record(creator)
     async with creator:
@@ -178,13 +189,14 @@ async def check_second_follows(first, peer, started):
 
 
 @pytest.mark.parametrize("responds", [True, False])
-async def test_an_ordinary_wait_sends_no_probes(peer, responds):
+async def test_an_ordinary_wait_probes_no_other_workers_events(peer, responds):
     await peer.publish("retry", "first", "second")
     retry, first = await peer.pull(2)
     peer.reported = [retry, first] if responds else [retry]
     async with run_worker(peer.server) as started:
         await check_second_waits(peer, started)
-        assert peer.advisories == []
+        probed = {json.loads(advisory.data)["stream_seq"] for advisory in peer.advisories}
+        assert probed.isdisjoint([read_seq(retry), read_seq(first)])
         await peer.respond(first)
         peer.reported = [retry]
         await until(lambda: started)
@@ -267,7 +279,7 @@ async def test_a_new_consumer_does_not_confirm_the_survey_of_the_deleted_one(pee
     peer.reported = [retry, copy]
     await peer.respond(copy)
     async with Link(peer.server.port) as link, run_worker(link) as started:
-        await link.hold(b"-NAK")
+        await link.hold(b".0.0 ")  # the end of a probe's subject
         peer.recreate_consumer()
         await peer.pull(4)  # "copy" is pending again
         link.trigger = None
@@ -284,3 +296,84 @@ async def test_a_new_consumers_delivery_numbers_do_not_continue_the_old_ones(pee
         (first,) = await peer.pull(1)
         link.trigger = None  # the worker had delivery 1, and now gets the new consumer's 2
         await check_second_follows(first, peer, started)
+
+
+async def test_a_late_probe_does_not_renew_the_events_of_a_stopped_worker(peer):
+    await peer.publish("retry", "first", "second")
+    retry, first = await peer.pull(2)
+    async with (
+        Link(peer.server.port) as link,
+        run_worker(link) as started,
+        AsyncExitStack() as other,
+    ):
+        await check_second_waits(peer, started)
+        await link.hold(b"MSG.NEXT")
+        await until(lambda: not peer.read_consumer()["num_waiting"])
+        await peer.bus.publish(item("released"), key="retry")
+        await other.enter_async_context(run_worker(peer.server))
+        await until(lambda: peer.read_consumer()["num_ack_pending"] == 4)
+        link.trigger = None
+        await until(lambda: not link.is_holding)
+        link.trigger = b".0.0 "  # the end of a probe's subject
+        peer.reported = [retry]
+        await peer.respond(first)
+        await until(lambda: link.is_holding)
+        await asyncio.sleep(0.3)  # the held worker's last pull expires
+        await other.aclose()
+        link.trigger = None
+        await peer.respond(retry)
+        await until(lambda: "released" in started)
+
+
+@pytest.mark.parametrize(
+    ("elapsed", "inherited_to", "counts"), [(1, 0, True), (30, 0, False), (1, 6, False)]
+)
+def test_only_an_event_that_cannot_have_a_copy_counts_unconfirmed(elapsed, inherited_to, counts):
+    def start_survey(second, delivered):
+        info = {
+            "delivered": {"stream_seq": delivered, "consumer_seq": delivered},
+            "num_ack_pending": 1,
+            "config": {"ack_wait": 30 * 10**9},
+            "ts": f"2026-01-01T00:00:{second:02}Z",
+        }
+        return Survey(info, can_confirm=True)
+
+    survey = start_survey(elapsed, 6)
+    survey.trust_new_messages(start_survey(0, 5), inherited_to)
+    survey.add_response({5: 0})
+    assert not survey.is_complete
+    survey.add_response({6: 0})
+    assert survey.is_complete == counts
+
+
+NAKS = f"$JS.EVENT.ADVISORY.CONSUMER.MSG_NAKED.tidegate_events.g_item_{digest('g item')[:12]}"
+RESTRICTIONS = {
+    "permissions": ('subscribe: ["tidegate.>", "_INBOX.>", "$JS.EVENT.ADVISORY.STREAM.>"]', -1),
+    "withheld": (f'subscribe: {{deny: "{NAKS}"}}', -1),
+    "subscriptions": ('subscribe: ">"', 11),  # five for the connection, and three for each handler
+}
+ACCOUNT = """
+accounts { APP {
+  jetstream: enabled
+  users: [{user: app, password: app}, {user: worker, password: worker, permissions: {%s}}]
+  limits: {max_subscriptions: %d}
+} }
+no_auth_user: app
+"""
+
+
+@pytest.mark.parametrize("restriction", RESTRICTIONS)
+async def test_a_key_passes_a_retry_in_an_account_without_advisories(restriction, caplog):
+    with nats_server(accounts=ACCOUNT % RESTRICTIONS[restriction]) as server:
+        login = SimpleNamespace(url=server.url.replace("//", "//worker:worker@"))
+        bus = make_bus(NatsBackend(login), claim_idle=600, request_timeout=30)
+        seen = record(bus)
+        record(bus, "other")
+        async with run_peer(NatsBackend(server)) as peer:
+            await peer.publish("retry", "first", "second")
+            retry, first = await peer.pull(2)
+            peer.reported = [retry]
+            async with bus:
+                await check_second_follows(first, peer, seen)
+    (warning,) = [text for text in caplog.messages if "NATS" in text]
+    assert "receives no advisories" in warning

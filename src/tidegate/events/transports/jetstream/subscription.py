@@ -34,12 +34,8 @@ from tidegate.events.transports.jetstream.ack_wait import AckWait
 from tidegate.events.transports.jetstream.dead_letters import store_letter
 from tidegate.events.transports.jetstream.ordering import HeldMessage, KeyOrder
 from tidegate.events.transports.jetstream.store import ONLY_FOR, read_floor, translate_errors
-from tidegate.events.transports.jetstream.survey import Survey
-from tidegate.events.transports.jetstream.survey_messages import (
-    AckWaitNotice,
-    SurveyMessage,
-    decode_message,
-)
+from tidegate.events.transports.jetstream.survey_messages import AckWaitNotice, decode_message
+from tidegate.events.transports.jetstream.surveyor import Surveyor
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -57,7 +53,6 @@ _MAX_WAITING_BYTES: Final = 16 * 1024 * 1024
 _PULL_SECONDS: Final = 1.0
 _REFRESH_SECONDS: Final = 2.0
 _RECHECK_SECONDS: Final = 0.1
-_SURVEY_SECONDS: Final = 0.5
 _ERROR_PAUSE: Final = 0.25
 _ATTEMPTS_TTL: Final = 86_400.0
 
@@ -91,13 +86,13 @@ class JetStreamSubscription(GroupSubscription):
         self._announcements = store.build_announcement_subject(self.name)
         self._surveys = store.build_survey_subject(self.name)
         self._advisories = f"$JS.EVENT.ADVISORY.CONSUMER.*.{store.events.name}.{self.name}"
-        self._survey: Survey | None = None
+        self._surveyor = Surveyor(store.connection, self._surveys, self._list_blocked)
         self._order = KeyOrder(store.events)
         self._held: dict[bytes, HeldMessage] = {}
         self._waiting: dict[bytes, HeldMessage] = {}  # held and not yet submitted
         self._acks: list[bytes] = []
         self._waiting_bytes = self._requested = 0
-        self._pulled_at = self._refreshed_at = self._surveyed_at = 0.0
+        self._pulled_at = self._refreshed_at = 0.0
         self._ack_wait = AckWait(store, self.name, config.claim_idle)
         self._is_group_full = False  # the server delivers no more until some are acknowledged
         self._stream_created = self._instance = self._floor_time = ""
@@ -116,7 +111,6 @@ class JetStreamSubscription(GroupSubscription):
         await connection.subscribe(self._inbox, self._on_message)
         await connection.subscribe(self._announcements, self._on_announcement, self._inbox)
         await connection.subscribe(self._surveys, self._on_survey, self._inbox)
-        await connection.subscribe(self._advisories, self._on_advisory, self._inbox)
         heartbeat = connection.spawn(self._report_progress())
         lowering = connection.spawn(self._ack_wait.lower())
         while not self._leaving and (consumer.busy or not consumer.dispatcher.closed):
@@ -225,7 +219,7 @@ class JetStreamSubscription(GroupSubscription):
         for message in self._waiting.values():
             message.blocker = 0
         self._order = KeyOrder(events, self._order.floor)
-        self._survey = None
+        self._surveyor.reset()
         await self._refresh()
         self._generation = generation
         self._requested = 0
@@ -236,6 +230,10 @@ class JetStreamSubscription(GroupSubscription):
         if self.consumer.dispatcher.closed:
             return
         await self._submit_ready()
+        if not await self._connection.try_subscribe(
+            self._advisories, self._on_advisory, self._inbox
+        ):
+            self._surveyor.has_advisories = False
         interval = _RECHECK_SECONDS if self._waiting else _REFRESH_SECONDS
         if monotonic() > self._refreshed_at + interval:
             await self._refresh_and_survey()
@@ -249,19 +247,13 @@ class JetStreamSubscription(GroupSubscription):
     async def _refresh_and_survey(self) -> None:
         # A re-created consumer would confirm probes too. A survey therefore applies only after a
         # refresh that began once it was complete, and that drops it if the consumer is new.
-        was_complete = self._survey is not None and self._survey.is_complete
+        surveyor = self._surveyor
+        was_complete = surveyor.survey is not None and surveyor.survey.is_complete
         info = await self._refresh()
-        if self._survey and was_complete:
-            self._order.survey = self._survey
-            self._survey = None
-        if self._survey and self._survey.has_failed:
-            self._survey = None
-        is_due = monotonic() > self._surveyed_at + _SURVEY_SECONDS
-        if self._survey is None and is_due and self._list_blocked():
-            self._survey = Survey(info)
-            self._surveyed_at = monotonic()
-            request = msgspec.msgpack.encode(SurveyMessage(self._instance, self._survey.id))
-            await self._connection.send(Outgoing(self._surveys, request))
+        if surveyor.survey and was_complete:
+            self._order.survey = surveyor.survey
+            surveyor.reset()
+        await surveyor.start_if_due(info)
 
     async def _on_survey(self, incoming: Incoming) -> None:
         message = decode_message(incoming.data)
@@ -270,25 +262,18 @@ class JetStreamSubscription(GroupSubscription):
             return
         if (message.instance, self._generation) != (self._instance, self._store.events.generation):
             return
-        if message.held is None:
-            held = Survey.build_response(self._held.values())
-            response = SurveyMessage(message.instance, message.survey_id, held)
-            with suppress(BrokerUnavailable):
-                await self._connection.send(
-                    Outgoing(self._surveys, msgspec.msgpack.encode(response))
-                )
-        elif self._survey and self._survey.id == message.survey_id:
-            self._survey.add_response(message.held)
-            with suppress(BrokerUnavailable):
-                for probe in self._survey.take_probes(self._list_blocked()):
-                    await self._connection.send(probe)
+        with suppress(BrokerUnavailable):
+            if message.held is None:
+                await self._surveyor.respond(message, self._held.values())
+            else:
+                await self._surveyor.add_response(message.survey_id, message.held)
 
     async def _on_advisory(self, message: Incoming) -> None:
         kind = bytes(message.subject).split(b".")[4]
         if kind == b"DELETED":
             self._order.reset_serial()
-        elif kind == b"MSG_NAKED" and self._survey:
-            self._survey.add_advisory(message.data)
+        elif kind == b"MSG_NAKED":
+            self._surveyor.note_advisory(message.data)
 
     async def _pull(self) -> None:
         demand = self.consumer.demand()
@@ -444,11 +429,14 @@ class JetStreamSubscription(GroupSubscription):
         generation = events.generation
         instance = info["config"]["metadata"].get("instance", "")
         if instance != self._instance:
-            self._stream_created = (await events.api("STREAM.INFO"))["created"]
+            stream = await events.api("STREAM.INFO")
+            self._stream_created = stream["created"]
+            self._surveyor.inherited_to = stream["state"]["last_seq"]
             self._instance = instance
             self._order = KeyOrder(events)
-            self._survey = None
+            self._surveyor.reset()
             self._requested = 0
+        self._surveyor.note_config(info["config"])
         self._order.set_floor(read_floor(info))
         self._ack_wait.note_server_value(info["config"]["ack_wait"] / 1e9)
         self._is_group_full = (

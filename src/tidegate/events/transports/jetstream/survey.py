@@ -7,9 +7,7 @@ A response alone proves nothing. After a redelivery, or once the consumer was re
 workers can hold the same message. When one acknowledges it, the other has a stale copy and may
 never learn that. Counting that copy would hide a pending message whose worker has not responded.
 
-So a message counts only once the server has confirmed it. The probe for that is a NAK with a delay
-of ``ack_wait``. It renews a pending message, as its worker does anyway, and causes an advisory.
-For an acknowledged message, it does nothing.
+So a message that could have a copy counts only once the server has confirmed it; see `Surveyor`.
 """
 
 from __future__ import annotations
@@ -22,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from tidegate._internal.clock import monotonic
-from tidegate.backends.nats.connection import Outgoing
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -38,28 +35,34 @@ class Survey:
 
     Args:
         info: the consumer's state, read before asking the workers.
+        can_confirm: the server's advisories reach this worker. Otherwise responses have to suffice.
 
     Attributes:
         delivered: the consumer's last delivered sequence at that moment.
+        serial: its last delivery number.
+        is_probing: the workers were asked to probe their messages.
     """
 
-    def __init__(self, info: dict[str, Any]) -> None:
+    def __init__(self, info: dict[str, Any], *, can_confirm: bool) -> None:
         self.id = secrets.token_hex(8)
         self.delivered: int = info["delivered"]["stream_seq"]
-        self._serial: int = info["delivered"]["consumer_seq"]
+        self.serial: int = info["delivered"]["consumer_seq"]
+        self.is_probing = False
+        self.can_confirm = can_confirm
         self._pending: int = info["num_ack_pending"]
-        self._ack_wait: int = info["config"]["ack_wait"]
+        self._ack_wait: float = info["config"]["ack_wait"] / 1e9
+        self._trusted_after = self.delivered  # later sequences need no confirmation
         self._counted_at = datetime.fromisoformat(info["ts"])  # by the server's clock
         self._progressed_at = monotonic()
         self._held: set[int] = set()
-        self._probed: set[int] = set()
         self._confirmed: set[int] = set()
         self._floors: dict[int, int] = {}  # by the hash of each subject that has held messages
 
     @property
     def is_complete(self) -> bool:
-        """Whether the server has confirmed as many messages as were pending."""
-        return len(self._confirmed) == self._pending
+        """Whether as many messages are accounted for as were pending."""
+        counted = self._held & self._confirmed if self.can_confirm else self._held
+        return len(counted) == self._pending
 
     @property
     def has_failed(self) -> bool:
@@ -71,32 +74,30 @@ class Survey:
         """Map sequences to the hashes of their subjects."""
         return {message.seq: _hash(message.subject) for message in held if message.seq}
 
+    def trust_new_messages(self, previous: Survey, inherited_to: int) -> None:
+        """Count messages without a probe if they are too new to have a second copy.
+
+        A busy group acknowledges some of them before their probes, which would fail every survey.
+        """
+        elapsed = (self._counted_at - previous._counted_at).total_seconds()
+        if 0 < elapsed < min(self._ack_wait, previous._ack_wait):
+            self._trusted_after = max(previous.delivered, inherited_to)
+
     def add_response(self, response: dict[int, int]) -> None:
         """Note what a worker holds."""
+        self._progressed_at = monotonic()
         for seq, code in response.items():
             if seq <= self.delivered:
                 self._held.add(seq)
                 self._floors[code] = min(seq - 1, self._floors.get(code, seq))
+                if seq > self._trusted_after:
+                    self._confirmed.add(seq)
 
-    def take_probes(self, blocked: Iterable[HeldMessage]) -> list[Outgoing]:
-        """Return the probes that are due: none, unless they could free a ``blocked`` message."""
-        if len(self._held) < self._pending:
-            return []
-        freed = [
-            message for message in blocked if message.blocker <= self.get_floor(message.subject)
-        ]
-        if not freed:
-            return []
-        # An acknowledgement that precedes its probe fails the survey. The newest messages are the
-        # likeliest to be acknowledged soon, so they go first.
-        sequences = sorted(self._held - self._probed, reverse=True)
-        self._probed.update(sequences)
-        self._progressed_at = monotonic()
-        tokens = freed[0].reply.split(".")
-        prefix = ".".join(tokens[:4] if len(tokens) == 9 else tokens[:6])
-        nak = b'-NAK {"delay":%d}' % self._ack_wait
-        # After the prefix: delivery count, sequence, delivery number, timestamp and backlog.
-        return [Outgoing(f"{prefix}.1.{seq}.{self._serial}.0.0", nak) for seq in sequences]
+    def needs_probes(self, blocked: Iterable[HeldMessage]) -> bool:
+        """Return whether confirming the responses could free a ``blocked`` message."""
+        if not self.can_confirm or len(self._held) < self._pending:
+            return False
+        return any(message.blocker <= self.get_floor(message.subject) for message in blocked)
 
     def add_advisory(self, data: bytes) -> None:
         """Count the message that the server's advisory about a NAK shows to be pending."""
@@ -104,7 +105,7 @@ class Survey:
         seq = advisory["stream_seq"]
         if datetime.fromisoformat(advisory["timestamp"]) <= self._counted_at:
             return  # the message may have been acknowledged between that NAK and the count
-        if seq in self._probed and seq not in self._confirmed:
+        if seq <= self.delivered and seq not in self._confirmed:
             self._confirmed.add(seq)
             self._progressed_at = monotonic()
 

@@ -1,0 +1,143 @@
+"""Runs one worker's surveys, and responds to those of the group's other workers.
+
+The probe that confirms a message is a NAK with a delay of ``ack_wait``. It renews a pending
+message, as its worker does anyway, and causes an advisory. For an acknowledged message, it does
+nothing. Each worker probes its own messages, so that no probe renews what it has just released.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from tidegate._internal.clock import monotonic
+from tidegate.backends.nats.connection import Outgoing
+from tidegate.events.transports.jetstream.survey import Survey
+from tidegate.events.transports.jetstream.survey_messages import SurveyMessage
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from tidegate.backends.nats.connection import Connection
+    from tidegate.events.transports.jetstream.ordering import HeldMessage
+
+
+_LOG: Final = logging.getLogger("tidegate.events")
+_SURVEY_SECONDS: Final = 0.5
+_MAX_SILENT_CHECKS: Final = 2
+_PROBE_SUFFIX: Final = ".probe"
+"""Marks the id of a request to probe. Workers of 0.10.0 and earlier respond as to a survey."""
+
+
+class Surveyor:
+    """Starts a `Survey` while messages are blocked.
+
+    Attributes:
+        survey: the one in progress.
+        has_advisories: an advisory has arrived, and the subscription was not refused since.
+        inherited_to: a deleted consumer may have delivered the messages up to this sequence.
+    """
+
+    def __init__(
+        self, connection: Connection, subject: str, list_blocked: Callable[[], list[HeldMessage]]
+    ) -> None:
+        self.survey: Survey | None = None
+        self.has_advisories = False
+        self.inherited_to = 0
+        self._connection = connection
+        self._subject = subject
+        self._list_blocked = list_blocked
+        self._instance = ""
+        self._probe = b""
+        self._started_at = 0.0
+        self._previous: Survey | None = None
+        self._silent_checks = 0
+
+    def note_config(self, config: dict[str, Any]) -> None:
+        """Follow the consumer's current configuration."""
+        self._instance = config["metadata"].get("instance", "")
+        self._probe = b'-NAK {"delay":%d}' % config["ack_wait"]
+
+    def note_advisory(self, data: bytes) -> None:
+        """Count the server's advisory about a NAK."""
+        self.has_advisories = True
+        self._silent_checks = 0
+        if self.survey:
+            self.survey.can_confirm = True
+            self.survey.add_advisory(data)
+
+    def reset(self) -> None:
+        """Forget the surveys so far."""
+        self.survey = self._previous = None
+
+    async def start_if_due(self, info: dict[str, Any]) -> None:
+        """Start a survey from the consumer's state ``info``, which was just read."""
+        if self.survey and self.survey.has_failed:
+            self.survey = None
+        if self.survey or monotonic() < self._started_at + _SURVEY_SECONDS:
+            return
+        blocked = self._list_blocked()
+        if not blocked:
+            return
+        survey = Survey(info, can_confirm=self._silent_checks < _MAX_SILENT_CHECKS)
+        if self._previous:
+            survey.trust_new_messages(self._previous, self.inherited_to)
+        self.survey = self._previous = survey
+        self._started_at = monotonic()
+        await self._send(survey.id)
+        if not self.has_advisories:
+            await self._check_advisories(blocked[-1])
+
+    async def respond(self, request: SurveyMessage, held: Iterable[HeldMessage]) -> None:
+        """Report or probe the messages that this worker holds."""
+        if not request.survey_id.endswith(_PROBE_SUFFIX):
+            await self._send(request.survey_id, Survey.build_response(held))
+            return
+        for message in held:
+            if message.seq:
+                await self._connection.send(Outgoing(message.reply, self._probe))
+
+    async def add_response(self, survey_id: str, held: dict[int, int]) -> None:
+        """Count a worker's response, if it belongs to the survey in progress."""
+        survey = self.survey
+        if survey and survey_id == survey.id:
+            survey.add_response(held)
+            if not survey.is_probing and survey.needs_probes(self._list_blocked()):
+                survey.is_probing = True
+                await self._send(survey.id + _PROBE_SUFFIX)
+        elif survey and survey_id == survey.id + _PROBE_SUFFIX:
+            await self._probe_for_old_worker(survey, held)
+
+    async def _probe_for_old_worker(self, survey: Survey, held: Iterable[int]) -> None:
+        blocked = self._list_blocked()
+        if not blocked:
+            return
+        tokens = blocked[0].reply.split(".")
+        prefix = ".".join(tokens[:4] if len(tokens) == 9 else tokens[:6])
+        # The newest messages are the likeliest to be acknowledged soon, so they go first.
+        for seq in sorted(held, reverse=True):
+            # After the prefix: delivery count, sequence, delivery number, timestamp and backlog.
+            subject = f"{prefix}.1.{seq}.{survey.serial}.0.0"
+            await self._connection.send(Outgoing(subject, self._probe))
+
+    async def _check_advisories(self, message: HeldMessage) -> None:
+        # An account import or a leaf node can withhold advisories without an error. The server
+        # sends a probe's advisory before its response, so a response alone reveals that.
+        deadline = asyncio.get_running_loop().time() + self._connection.timeout
+        response = await self._connection.request([Outgoing(message.reply, self._probe)], deadline)
+        if self.has_advisories or response.status:
+            return
+        self._silent_checks += 1
+        if self._silent_checks == _MAX_SILENT_CHECKS:
+            _LOG.warning(
+                "This worker receives no advisories from NATS, so an event may overtake another "
+                "of its key after a worker has paused beyond claim_idle. Allow it one more "
+                "subscription per handler, to $JS.EVENT.ADVISORY.CONSUMER.>"
+            )
+
+    async def _send(self, survey_id: str, held: dict[int, int] | None = None) -> None:
+        data = msgspec.msgpack.encode(SurveyMessage(self._instance, survey_id, held))
+        await self._connection.send(Outgoing(self._subject, data))
