@@ -164,7 +164,8 @@ def test_restore_of_sqlite_after_a_crash(shell, journal_mode):
     crash_sqlite(
         shell,
         f"PRAGMA journal_mode = {journal_mode}; UPDATE notes SET version = 2; "
-        "PRAGMA cache_size = 5; BEGIN; UPDATE notes SET version = zeroblob(500000)",
+        "PRAGMA cache_size = 5; BEGIN; UPDATE notes SET version = 3; "
+        "CREATE TABLE filler AS SELECT randomblob(5000000)",
     )
     shell(RESTORE_SQLITE)
     assert shell("sqlite3 app.db 'SELECT version FROM notes'").strip() == "1"
