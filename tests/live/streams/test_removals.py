@@ -8,6 +8,7 @@ import time
 import uuid
 from contextlib import ExitStack, chdir, closing, contextmanager
 from http.client import HTTPConnection
+from unittest import mock
 from urllib.parse import urlencode, urlsplit
 
 import flask
@@ -234,4 +235,24 @@ def test_flasks_middleware_keeps_its_attributes():
     Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)
     app.wsgi_app.x_for += 1
     assert middleware.x_for == 3
+    assert isinstance(app.wsgi_app, ProxyFix)
     assert app.test_client().get("/live").status_code == 403
+
+
+def test_flask_can_be_instrumented_later():
+    app = flask.Flask(__name__)
+    Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)
+    original = flask.Flask.wsgi_app
+    with mock.patch.object(flask.Flask, "wsgi_app", autospec=True, side_effect=original) as traced:
+        assert app.test_client().get("/live").status_code == 403
+    traced.assert_called_once()
+
+
+def test_an_unhashable_application_can_be_instrumented_later():
+    class Application(FastAPI):
+        __hash__ = None  # as in a dataclass
+
+    app = Application()
+    Live(sa.create_engine("sqlite://")).channels(app)(lambda: None)
+    with mock.patch.object(FastAPI, "build_middleware_stack") as traced:
+        assert app.build_middleware_stack() is traced.return_value

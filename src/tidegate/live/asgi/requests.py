@@ -9,8 +9,8 @@ import json
 import re
 from base64 import b64decode, b64encode
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakSet
 
+from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import HTTPConnection
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _SIGNED: Final = re.compile(r"(.+)\.[\w-]{6}\.[\w-]{27,}")
 """The cookie of Starlette's ``SessionMiddleware``: a payload, a timestamp and a signature."""
 
-_covered: Final[WeakSet[Any]] = WeakSet()  # the applications of `track_first_requests`
+_COVERED: Final = "_tidegate_covered"  # an attribute of the applications of `track_first_requests`
 
 
 class RequestHook:
@@ -105,10 +105,11 @@ def track_first_requests(app: Any, *, renew_sessions: bool) -> None:
 
     Its first request builds the stack, and has passed the middleware when it reaches a route.
     """
-    build = getattr(app, "build_middleware_stack", None)
-    if build is None or app in _covered:  # a bare router has no stack
+    if not isinstance(app, Starlette) or hasattr(app, _COVERED):  # a bare router has no stack
         return
-    _covered.add(app)
+    setattr(app, _COVERED, True)
+    # The class's method is looked up later, because a tracing library may yet replace it.
+    build = vars(app).get("build_middleware_stack", lambda: type(app).build_middleware_stack(app))
     hook = Middleware(RequestHook, filter_cookies=_filter_cookies, renew_sessions=renew_sessions)
 
     def build_with_hook() -> Any:
@@ -119,7 +120,7 @@ def track_first_requests(app: Any, *, renew_sessions: bool) -> None:
         finally:
             app.user_middleware.remove(hook)
 
-    app.build_middleware_stack = build_with_hook
+    app.build_middleware_stack = build_with_hook  # type: ignore[method-assign]
 
 
 def note_stream(scope: Scope) -> None:

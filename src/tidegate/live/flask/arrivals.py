@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import MethodType
 from typing import Any, Final
 
 import flask
@@ -25,13 +26,26 @@ def note_arrivals(app: Any) -> None:
 class _ArrivalHook:
     """WSGI middleware. It passes attributes on, as for ``app.wsgi_app.add_files(...)``."""
 
-    __slots__ = ("__wrapped__", "_created_at", "_displaced_at", "_flask_app")
+    __slots__ = ("_created_at", "_displaced_at", "_flask_app", "_middleware")
 
     def __init__(self, app: Any) -> None:
-        self.__wrapped__ = app.wsgi_app
+        self._middleware = vars(app).get("wsgi_app")
         self._flask_app = app
         self._created_at = monotonic()
         self._displaced_at: float | None = None  # when it found middleware around itself
+
+    @property
+    def __wrapped__(self) -> Any:
+        middleware = object.__getattribute__(self, "_middleware")  # unset in an unfinished copy
+        if middleware is not None:
+            return middleware
+        # A tracing library may replace the class's method at any time.
+        return MethodType(type(self._flask_app).wsgi_app, self._flask_app)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Keep ``isinstance(app.wsgi_app, ProxyFix)`` true, or middleware may be added twice."""
+        return type(self) if self._middleware is None else self._middleware.__class__
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "__wrapped__"), name)
