@@ -16,12 +16,16 @@ import pytest
 import sqlalchemy as sa
 from fastapi import FastAPI
 from werkzeug.middleware.proxy_fix import ProxyFix
+from werkzeug.test import Client
 
 from tests.live import member_site
 from tests.live.helpers import on_sqlite
 from tests.support.servers import serve_app, serve_command, wait_until
 from tidegate import Live
 from tidegate.gateway import Publishable
+from tidegate.gateway.publish.reauthorization import ARRIVAL
+from tidegate.live.asgi.login_queue import wait_for_login_turn
+from tidegate.live.flask import arrivals
 
 TURNS = {"starlette": 40, "fastapi": 16, "litestar": 4, "django_asgi": 8}
 FRAMEWORKS = [*TURNS, "django_wsgi", "flask"]
@@ -256,3 +260,31 @@ def test_an_unhashable_application_can_be_instrumented_later():
     Live(sa.create_engine("sqlite://")).channels(app)(lambda: None)
     with mock.patch.object(FastAPI, "build_middleware_stack") as traced:
         assert app.build_middleware_stack() is traced.return_value
+
+
+def test_flask_stops_backdating_requests_that_bypass_later_middleware(monkeypatch):
+    app = flask.Flask(__name__)
+    Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)
+    app.get("/", endpoint="arrival")(lambda: [flask.request.environ[ARRIVAL].at])
+    client = Client(app.wsgi_app)
+    app.wsgi_app = ProxyFix(app.wsgi_app)
+    earliest = client.get("/").json
+    time.sleep(0.02)  # for a coarse clock
+    assert client.get("/").json == earliest
+    monkeypatch.setattr(arrivals, "_DOUBT_SECONDS", 0)
+    assert client.get("/").json > earliest
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+async def test_a_cancelled_request_passes_its_turn_on(is_granted):
+    with ExitStack() as first, ExitStack() as others:
+        await wait_for_login_turn({}, first, 1)
+        older = asyncio.create_task(wait_for_login_turn({}, others, 1))
+        newer = asyncio.create_task(wait_for_login_turn({}, others, 1))
+        await asyncio.sleep(0)
+        if is_granted:
+            first.close()
+        newer.cancel()
+        first.close()
+        assert await asyncio.wait_for(older, 10) is None
+        assert newer.cancelled()
