@@ -288,3 +288,42 @@ async def test_a_cancelled_request_passes_its_turn_on(is_granted):
         first.close()
         assert await asyncio.wait_for(older, 10) is None
         assert newer.cancelled()
+
+
+@on_sqlite
+def test_a_write_outside_the_requests_context_logs_its_loop(live, caplog):
+    app = FastAPI()
+
+    def publish():
+        live.gateway.sync.publish("user:1", "seen", reauthorize=True)
+        position = live.gateway.sync.channel("user:1").position
+        wait_until(lambda: has_received(position))  # or the stream opens before it ends
+
+    def has_received(position):
+        channel = live.gateway.node._hub.get("user:1")
+        return channel is None or channel.chain.head >= position
+
+    @app.middleware("http")
+    async def write(request, call_next):
+        if "crowd" in request.query_params:
+            await crowd.wait()
+        if "context" in request.query_params:
+            await asyncio.to_thread(publish)
+        if request.query_params:
+            await asyncio.get_running_loop().run_in_executor(None, publish)
+        return await call_next(request)
+
+    crowd = asyncio.Barrier(5)
+    live.channels(app)(lambda: ["user:1"])
+    with serve_app(app) as url, ExitStack() as stack:
+        visitor = Visitor(url, stack)
+        for _ in range(5):
+            streams = [visitor.send(crowd=1) for _ in range(crowd.parties)]
+            assert not any(map(opens, streams))
+            wait_until(lambda: opens(visitor.send()))
+        assert not any(opens(visitor.send(context=1)) for _ in range(5))  # has its own warning
+        assert "ended as it opened" not in caplog.text
+        for _ in range(2):
+            assert not any(opens(visitor.send(alone=1)) for _ in range(5))
+            wait_until(lambda: opens(visitor.send()))
+        assert caplog.text.count("ended as it opened") == 1

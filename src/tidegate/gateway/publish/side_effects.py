@@ -19,10 +19,11 @@ import logging
 import threading
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from tidegate._internal.clock import monotonic
 from tidegate.gateway.publish.reauthorization import REAUTHORIZE, REQUEST_ID, Arrival
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ SECOND_ORDER: Final = 2
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _MAX_LOGGED: Final = 1000
+_MAX_SERIES: Final = 10_000
+_LOOP_ATTEMPTS: Final = 4
 _IGNORE_ADVICE: Final = (
     "If the write is bookkeeping, such as a visit counter or a time of last activity, add its "
     "columns to the model's ignore=[...], or make it inside suppress()."
@@ -112,6 +115,48 @@ def add_mark(event: Publishable) -> Publishable:
     if REAUTHORIZE in meta and (request_id := choose_request_id()):
         added[REQUEST_ID] = request_id
     return replace(event, meta=meta | added) if added else event
+
+
+class _Series(NamedTuple):
+    attempts: int = 0
+    ended_at: float = 0.0
+
+
+class ReconnectLoops:
+    """Warns once about streams that keep ending as they open.
+
+    A write outside its request's context has no `Origin`, so `log_loop` does not see it. It also
+    looks like a removal by another request, and must end the stream.
+    """
+
+    def __init__(self) -> None:
+        self._series: dict[int, _Series] = {}  # by the channels' hash, until such a stream opens
+        self._has_warned = False
+
+    def note_attempt(self, channels: list[str], arrived_at: float, *, is_outdated: bool) -> None:
+        """Record whether a request's authorization was outdated when it had subscribed."""
+        key = hash(frozenset(channels))
+        series = self._series.pop(key, _Series())
+        if not is_outdated or self._has_warned:
+            return
+        if (origin := find_origin()) and origin.reauthorizing_type:
+            return  # `log_loop` has named the event
+        if arrived_at > series.ended_at:  # a crowd that one event has ended counts once
+            series = _Series(series.attempts + 1, monotonic())
+        if len(self._series) >= _MAX_SERIES:
+            self._series.clear()
+        self._series[key] = series
+        if series.attempts == _LOOP_ATTEMPTS:
+            self._has_warned = True
+            _LOG.warning(
+                "A stream of %.200r ended as it opened, %d times in a row. If your middleware "
+                "publishes with reauthorize on every request, every attempt ends that way. %s "
+                "Otherwise write in the request's context, as with asyncio.to_thread() instead of "
+                "run_in_executor(), and upgrade all relays. Logged only once.",
+                channels,
+                series.attempts,
+                _IGNORE_ADVICE,
+            )
 
 
 def read_mark(headers: Mapping[str, str]) -> int:

@@ -16,6 +16,7 @@ from starlette.responses import Response
 from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
 from tidegate.gateway.publish.reauthorization import ARRIVAL, STARTED
+from tidegate.gateway.publish.side_effects import ReconnectLoops
 from tidegate.gateway.streams.polling import Polled, poll_channels
 from tidegate.gateway.streams.source import denial
 from tidegate.gateway.wire.audience import encode_audiences
@@ -87,6 +88,7 @@ class Responder:
         results.max_age = gateway.stream_options.max_age or math.inf
         self._shares = shares
         self._send_buffers = SendBuffers()
+        self._loops = ReconnectLoops()
         self.meter = PollMeter(monotonic())
 
     async def respond(self, request: Request, grant: Grant, options: dict[str, Any]) -> Response:
@@ -125,6 +127,7 @@ class Responder:
             selection.request,
             query=selection.query,
             results=self._results,
+            loops=self._loops,
             authorized_at=request.scope.get(STARTED),
             arrival=request.scope.get(ARRIVAL),
             reports_quiet=client.reports_quiet and selection.query is None,

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from tidegate.gateway import Gateway
+    from tidegate.gateway.publish.side_effects import ReconnectLoops
     from tidegate.gateway.subscription.follower import FollowerSource
     from tidegate.gateway.subscription.subscription import Subscription
     from tidegate.queries.declaration import BoundQuery
@@ -46,6 +47,7 @@ class AuthorizedSource(StreamSubscription):
         request: the channels whose events the client receives.
         query: the query to follow in ``results``.
         results: the process's query results.
+        loops: receives the outcome of each opening.
         authorized_at: see `reauthorization.STARTED`. ``None`` if no event can change the
             authorization's outcome.
         arrival: the request's, if a hook has seen it before ``authorized_at``.
@@ -63,6 +65,7 @@ class AuthorizedSource(StreamSubscription):
         *,
         query: BoundQuery | None,
         results: Results,
+        loops: ReconnectLoops,
         authorized_at: float | None,
         arrival: Arrival | None = None,
         reports_quiet: bool = False,
@@ -72,6 +75,7 @@ class AuthorizedSource(StreamSubscription):
         super().__init__(gateway.node, request, drain=gateway.drain)
         self._query = query
         self._results = results
+        self._loops = loops
         self._authorized_at = authorized_at
         self._arrival = arrival
         self._reports_quiet = reports_quiet
@@ -99,6 +103,9 @@ class AuthorizedSource(StreamSubscription):
                     opened.feed = feed
                     channels += await feed.join(has_result=bool(held and held.digest))
                 is_outdated = await self._is_outdated(channels, cursor or "")
+                if self._arrival is not None:
+                    names = [channel.name for channel in channels]
+                    self._loops.note_attempt(names, self._arrival.at, is_outdated=is_outdated)
                 # Again, because more may be known after these waits.
                 opened.headers = build_start_headers(stream, self._build_request(cursor, None))
                 if given is not None and opened.headers.get("last-event-id") == cursor:
