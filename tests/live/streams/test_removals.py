@@ -26,6 +26,7 @@ from tidegate.gateway import Publishable
 from tidegate.gateway.publish.reauthorization import ARRIVAL
 from tidegate.live.asgi.login_queue import wait_for_login_turn
 from tidegate.live.flask import arrivals
+from tidegate.live.streams import source
 
 TURNS = {"starlette": 40, "fastapi": 16, "litestar": 4, "django_asgi": 8}
 FRAMEWORKS = [*TURNS, "django_wsgi", "flask"]
@@ -327,3 +328,18 @@ def test_a_write_outside_the_requests_context_logs_its_loop(live, caplog):
             assert not any(opens(visitor.send(alone=1)) for _ in range(5))
             wait_until(lambda: opens(visitor.send()))
         assert caplog.text.count("ended as it opened") == 1
+
+
+@on_sqlite
+def test_a_node_leaves_a_busy_channel_if_no_client_reconnects(live, monkeypatch):
+    monkeypatch.setattr(source, "_KEEP_SECONDS", 0.1)
+    app = FastAPI()
+
+    @live.channels(app)
+    async def channels():
+        await live.gateway.publish_many([Publishable(channel="room", type="said")] * 300)
+        return ["room"]
+
+    with serve_app(app) as url, ExitStack() as stack:
+        assert not opens(Visitor(url, stack).send())
+        wait_until(lambda: live.gateway.node._hub.get("room") is None)
