@@ -3,7 +3,8 @@
 A `stream_request` names the channels and the cursor. Events then take this way:
 
 1. One `follower` per channel resumes, catches up and goes live, or sends a resync. `start` finds
-   where it begins, and `reads` where a page of history lets it continue.
+   where it begins, and `reads` where a page of history lets it continue. The stream's `join`
+   waits until all followers know their start.
 2. `delivery` merges the followers, and queues live events in the `backlog`. If that overflows,
    `BaseSubscription._evict` in `delivery` evicts the slow client.
 3. `subscription` encodes the frames for a writer, and streams that are behind share `batches` of

@@ -9,6 +9,7 @@ from tidegate.channel.names import REPLAY_COMPLETE
 from tidegate.gateway.subscription.backlog import BatchEntry, Entry
 from tidegate.gateway.subscription.batches import MAX_EVENTS
 from tidegate.gateway.subscription.delivery import (
+    OPEN,
     BaseSubscription,
     BaseSubscriptionHost,
     SubscriptionStatistics,
@@ -195,7 +196,7 @@ class Subscription(BaseSubscription[SubscriptionHost]):
         """Whether all channels are live and no frames or cursor updates are pending."""
         backlog = self.backlog
         return (
-            self._opened
+            self._state is OPEN
             and not self._pulling
             and not self._moved
             and not ((backlog.queue and len(backlog)) or backlog.closed or backlog.warned)
@@ -267,8 +268,8 @@ class Subscription(BaseSubscription[SubscriptionHost]):
         self, other: Subscription, cursor: CursorWriter, waiting: list[Entry[ChannelFollower]]
     ) -> None:
         """Copy the state of ``other``, rewound to before ``waiting``, and queue those entries."""
-        self._opened = True
-        self._decide()
+        self._state = OPEN  # without joining, because the cloned followers have started
+        self._join = None
         if other._cursor is not None:
             self._cursor = cursor
         followers = dict.fromkeys(other._followers)
@@ -327,7 +328,7 @@ class ReplaySubscription(PollSubscription):
     ) -> list[tuple[bytes, Entry[ChannelFollower]]]:
         """See `Subscription.take_frames`."""
         taken = super().take_frames(max_frames, max_bytes, in_batches=in_batches)
-        if self._opened and not self._pulling and not self.backlog.closed:
+        if self._state is OPEN and not self._pulling and not self.backlog.closed:
             self.flush_cursor()
             self.end()
         return taken
