@@ -9,6 +9,7 @@ Module                Part
 ``claims.py``         Decides whether a start creates a run, and which run it stops
 ``sources.py``        Adapts the application's iterable to an async iterator
 ``producer.py``       Drives that iterator, and writes its events
+``verification.py``   Reads a finished run back, before it reports success
 ``backpressure.py``   Limits the writes and reads that all producers queue together
 ``urgent_joins.py``   Limits the readers that skip the queue of joins
 ``log.py``            The format of runs in the broker
