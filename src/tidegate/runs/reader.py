@@ -203,7 +203,7 @@ class Reader:
         self._progress_at = now
         # A join has its own deadline, and a probe would wait behind the same reads.
         is_in_wave = self._is_broker_busy or self._was_queued
-        return silent and not (self.subscription.undecided and is_in_wave)
+        return silent and not (self.subscription.is_joining and is_in_wave)
 
     async def probe(self) -> None:
         """Fail the run if the broker confirms that the producer is silent."""

@@ -54,10 +54,10 @@ class UrgentJoins:
 
     def _fill_places(self) -> None:
         # A place is free once the broker has responded, however slowly its client reads.
-        self._urgent = {stream for stream in self._urgent if stream.undecided}
+        self._urgent = {stream for stream in self._urgent if stream.is_joining}
         while self._queued and len(self._urgent) < _MAX_URGENT:
             stream, node = self._queued.popitem(last=False)
-            if stream.is_queued and stream.undecided and not (stream.refused or stream.ended):
+            if stream.is_queued and stream.is_joining and not (stream.refused or stream.ended):
                 self._urgent.add(stream)
                 node.joins.subscribe(stream)
                 node.joins.start(stream)

@@ -445,7 +445,7 @@ async def test_change_log_detects_a_lost_last_notification(redis):
             node.subscribe(StreamRequest(channels=tuple(names[at : at + 100])))
             for at in range(0, len(names), 100)
         ]
-        await eventually(lambda: not any(stream.undecided for stream in streams))
+        await eventually(lambda: not any(stream.is_joining for stream in streams))
         start = time.monotonic()
         # The subscription reads each head, and so does the first check.
         await eventually(lambda: len(polled) >= 2 * len(names), 60)

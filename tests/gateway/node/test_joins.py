@@ -69,7 +69,7 @@ async def wave(count, *namespaces):
 
 
 def list_joined(streams):
-    return [stream for stream in streams if not stream.undecided and not stream.refused]
+    return [stream for stream in streams if not stream.is_joining and not stream.refused]
 
 
 async def test_wave_joins_in_order_at_the_brokers_rate():
@@ -92,7 +92,7 @@ async def test_events_published_during_the_wait_follow_the_missed_ones():
 async def test_join_fails_within_40_seconds():
     async with wave(50 * RATE) as (_, streams):
         await asyncio.sleep(40)
-        assert not any(stream.undecided for stream in streams)
+        assert not any(stream.is_joining for stream in streams)
         assert len(list_joined(streams)) >= 37 * RATE
         with pytest.raises(BrokerUnavailable, match="too many clients"):
             await streams[-1].joined()
@@ -118,7 +118,7 @@ async def test_silent_broker_fails_all_joins_after_10_seconds(operation):
     async with wave(100) as (h, streams):
         h.broker.gates[operation] = asyncio.Event()
         await asyncio.sleep(9.9)
-        assert all(stream.undecided for stream in streams)
+        assert all(stream.is_joining for stream in streams)
         await asyncio.sleep(1.2)
         assert all(stream.refused for stream in streams)
         h.broker.gates.clear()
@@ -205,7 +205,7 @@ async def test_urgent_joins_and_polls_bypass_the_queue():
         await asyncio.sleep(1.5)
         assert Reader(urgent).take().data == Reader(forked).take().data == [1, 2]
         assert Reader(poll).take().data == ["seen", 1, 2]
-        assert streams[50].undecided
+        assert streams[50].is_joining
 
 
 async def test_join_that_needs_no_broker_starts_at_once():

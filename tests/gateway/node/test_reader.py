@@ -270,7 +270,7 @@ async def test_a_read_for_many_streams_lets_other_tasks_run(cursor_is):
         cursor = await h.cursor("a", position)
         streams = [h.stream("a", cursor=cursor) for _ in range(200)]
         await streams[0].joined()
-        assert streams[-1].undecided
+        assert streams[-1].is_joining
         await Reader(streams[-1]).events(2)
         assert h.broker.count("history") == 1
 
@@ -281,7 +281,7 @@ async def test_a_catch_up_ends_the_pause_in_which_a_new_stream_waits():
         reader = Reader(await h.joined("a", from_beginning=True))
         new = h.stream("a", tail=1)
         await settled()
-        assert new.undecided
+        assert new.is_joining
         reader.take()
         await settled()
         assert reader.take().data == list(range(1100))

@@ -59,7 +59,7 @@ def send_request(h, *channels, **options):
 
 
 def count_joined(streams):
-    return sum(not stream.undecided and not stream.refused for stream in streams)
+    return sum(not stream.is_joining and not stream.refused for stream in streams)
 
 
 async def test_wave_that_takes_longer_than_a_call_may_has_no_refusal(h):
@@ -111,7 +111,7 @@ async def test_silent_channels_block_nobody_on_a_bulk_broker(h, capabilities, is
     await asyncio.sleep(0.1)
     healthy = h.stream("healthy")
     await asyncio.sleep(0.1)
-    assert healthy.undecided == is_bounded
+    assert healthy.is_joining == is_bounded
     await asyncio.sleep(11)
     assert all(stream.refused for stream in silent)
     await asyncio.sleep(11)

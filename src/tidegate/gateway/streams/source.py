@@ -105,7 +105,7 @@ class StreamSubscription(GatewaySubscription):
         try:
             with suppress(TimeoutError):
                 await stream.joined(_HEAD_SECONDS)
-            if stream.undecided:
+            if stream.is_joining:
                 if not self._node.available:
                     # Refuse, or the client would receive only heartbeats.
                     raise BrokerUnavailable("the broker is unavailable")  # noqa: TRY301
@@ -119,7 +119,7 @@ class StreamSubscription(GatewaySubscription):
         except BaseException:
             stream.abort()
             raise
-        headers = {} if stream.undecided else build_start_headers(stream, request)
+        headers = {} if stream.is_joining else build_start_headers(stream, request)
         return self._finish_opening(stream, headers)
 
     async def _prepare_early_head(
@@ -142,7 +142,7 @@ class StreamSubscription(GatewaySubscription):
                     await stream.subscribed(0)  # raises if the join has failed meanwhile
         except TimeoutError:
             raise BrokerUnavailable("the broker did not confirm the subscription in time") from None
-        if stream.undecided:  # its stream_open follows when it has joined, or a stream_error
+        if stream.is_joining:  # its stream_open follows when it has joined, or a stream_error
             stream.promise_events()
 
     def open_wire_now(self, cursor: str | None, *, max_queued: int | None) -> Opened | None:
@@ -157,7 +157,7 @@ class StreamSubscription(GatewaySubscription):
         if may_share and (opened := self._join_group(channels, request)) is not None:
             return opened
         stream = self._node.subscribe(request)
-        if stream.undecided or stream.refused:
+        if stream.is_joining or stream.refused:
             # The caller falls back to `open_wire`.
             stream.abort()
             return None

@@ -17,16 +17,22 @@ class Join:
     The stream drops it when it opens, and so keeps the outcome itself; see `StreamState`.
 
     Attributes:
-        unsubscribed: how many followers' channels have no broker subscription yet.
-        undecided: how many followers do not know their start yet.
+        pending_subscribes: how many followers' channels have no broker subscription yet.
+        pending_starts: how many followers do not know their start yet.
         resumes: for the metrics, each resumed follower's resync reason, or ``""`` without a gap.
     """
 
-    __slots__ = ("_outcome_waiters", "_subscribe_waiter", "resumes", "undecided", "unsubscribed")
+    __slots__ = (
+        "_outcome_waiters",
+        "_subscribe_waiter",
+        "pending_starts",
+        "pending_subscribes",
+        "resumes",
+    )
 
     def __init__(self) -> None:
-        self.unsubscribed = 0
-        self.undecided = 0
+        self.pending_subscribes = 0
+        self.pending_starts = 0
         self.resumes: tuple[str, ...] = ()
         # Each waiting call adds its future, and also removes it.
         self._subscribe_waiter: asyncio.Future[None] | None = None
