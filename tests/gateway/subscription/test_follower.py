@@ -67,6 +67,18 @@ async def test_latest_recovery_reports_a_reset_during_its_read():
         assert reader.resyncs == ["epoch_reset"]
 
 
+async def test_latest_recovery_keeps_the_cursor_before_frames_that_are_unsent():
+    async with hub(Namespace(recovery="latest")) as h:
+        old, _ = await h.publish("a", "old", "unsent")
+        stream = await h.joined("a", cursor=await h.cursor("a", old))
+        (opening,) = stream.take(1)
+        await h.publish("a", *range(1000))  # more than the ring holds
+        stream.put_back([entry for _, entry in stream.take_frames()])  # the socket is full
+        await asyncio.sleep(1)  # the follower reads the newest event
+        assert stream.cursor == opening.cursor
+        await Reader(stream).events("unsent", 999)
+
+
 async def test_a_complete_replay_is_not_promised_while_the_ring_has_a_gap():
     async with hub(Namespace(history_size=1)) as h:
         first = await h.reader("a")
