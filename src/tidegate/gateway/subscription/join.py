@@ -14,7 +14,7 @@ import asyncio
 class Join:
     """One stream's progress in joining, and the tasks that wait for it.
 
-    The stream drops it when it opens, and so keeps the outcome itself; see `StreamState`.
+    The stream drops it when it opens. Whether joining has succeeded is in its `StreamState`.
 
     Attributes:
         pending_subscribes: how many followers' channels have no broker subscription yet.
@@ -39,7 +39,7 @@ class Join:
         self._outcome_waiters: tuple[asyncio.Future[None], ...] = ()
 
     async def wait_for_subscribes(self, seconds: float) -> None:
-        """Return at either notification, or after ``seconds``. Only one task may wait."""
+        """Return at either ``notify_*`` call, or after ``seconds``. Only one task may wait."""
         loop = asyncio.get_running_loop()
         waiter = self._subscribe_waiter = loop.create_future()
         timer = loop.call_later(seconds, _release, waiter)
