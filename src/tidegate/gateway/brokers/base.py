@@ -1,6 +1,8 @@
 """The broker interface and its data types.
 
 Any ordered store can implement it. `tidegate.testing.check_broker` tests the contract.
+Positions have a fixed format: create them with `make_position` and `next_number` from
+`tidegate.gateway.wire.position`.
 """
 
 from __future__ import annotations
