@@ -231,6 +231,7 @@ def test_a_crowd_recovers_if_each_wait_has_too_many_events_to_check(engine, live
         visitor = Visitor(url, stack)
         assert not any(connect_crowd())
         wait_until(lambda: live.gateway.node._hub.get("quiet") is None)  # it has unsubscribed
+        assert live.gateway.sync.channel(rooms[0]).subscribers == 0
         assert all(connect_crowd())
 
 

@@ -227,6 +227,8 @@ class Hub:
         for channel in list(self._vacated):
             if channel.vacated_at > limit:
                 break
+            if channel.kept_until > self._clock():
+                continue
             del self._vacated[channel]
             busy = channel.phase is Phase.SUBSCRIBING or channel in self._unsubscribing
             if not channel.followers and not busy:

@@ -59,9 +59,19 @@ class LocalChannel(ChannelRing):
         sharing: additional streams that share a follower through a socket group.
         ready_at: the monotonic time since which this node receives the channel's events.
         vacated_at: the monotonic time at which the last stream left.
+        kept_until: the monotonic time until which it stays subscribed without streams.
     """
 
-    __slots__ = ("_host", "_reader", "audience", "delay", "ready_at", "sharing", "vacated_at")
+    __slots__ = (
+        "_host",
+        "_reader",
+        "audience",
+        "delay",
+        "kept_until",
+        "ready_at",
+        "sharing",
+        "vacated_at",
+    )
 
     def __init__(
         self, name: str, options: Namespace, host: ChannelHost, monotonic: Callable[[], float]
@@ -72,6 +82,7 @@ class LocalChannel(ChannelRing):
         self.delay: SubscribeDelay | None = None
         self.ready_at = 0.0
         self.vacated_at = 0.0
+        self.kept_until = 0.0
         self._host = host
         # Created by the first read, which most channels never need.
         self._reader: ChannelReader | None = None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING, Final, cast
-from weakref import WeakSet
 
 from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied
@@ -12,7 +11,6 @@ from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.publish.publishing import read_publish_time
 from tidegate.gateway.publish.reauthorization import Arrival, read_request_id, reauthorizes
 from tidegate.gateway.streams.source import StreamSubscription, build_start_headers, denial
-from tidegate.gateway.subscription.stream_request import StreamRequest
 from tidegate.gateway.wire.gaps import GAP
 from tidegate.live.streams.quiet import build_quiet_header
 from tidegate.queries.delivery.feed import QueryFeed
@@ -25,6 +23,7 @@ if TYPE_CHECKING:
     from tidegate.gateway import Gateway
     from tidegate.gateway.publish.side_effects import ReconnectLoops
     from tidegate.gateway.subscription.follower import FollowerSource
+    from tidegate.gateway.subscription.stream_request import StreamRequest
     from tidegate.gateway.subscription.subscription import Subscription
     from tidegate.queries.declaration import BoundQuery
     from tidegate.queries.evaluation.results import Results
@@ -36,7 +35,6 @@ _MAX_CLOCK_SKEW_MS: Final = 1000
 """An event further in the future is ignored, because it would end every attempt until then."""
 
 _KEEP_SECONDS: Final = 30.0
-_kept: Final[WeakSet[FollowerSource]] = WeakSet()  # the channels of `_keep_subscribed`
 
 
 class AuthorizedSource(StreamSubscription):
@@ -146,7 +144,7 @@ class AuthorizedSource(StreamSubscription):
             # A client that knows the head has sent its request after that event.
             knows_head = channel.head_location().text.decode() in cursor
             if not knows_head and await self._has_mark(channel, arrival, authorized_at):
-                is_outdated = True  # the other channels may need `_keep_subscribed` too
+                is_outdated = True  # the other channels may need to be kept too
         return is_outdated
 
     def _to_unix_ms(self, monotonic_time: float) -> int:
@@ -178,22 +176,6 @@ class AuthorizedSource(StreamSubscription):
             if page.complete:
                 return False
         if has_recent_event:  # too many to check, and doubt costs only a reconnect
-            self._keep_subscribed(channel)
+            # If the channel were new to the node again, a slow login would never succeed.
+            channel.kept_until = monotonic() + _KEEP_SECONDS
         return has_recent_event
-
-    def _keep_subscribed(self, channel: FollowerSource) -> None:
-        """Let the node see a busy channel's events until the client has reconnected.
-
-        Otherwise the channel would be new to the node again, and a slow login would never succeed.
-        """
-        if channel in _kept or not channel.followers:  # a stopped node has no followers
-            return
-        # Nothing reads this subscription, so it buffers no events.
-        subscription = self._node.subscribe(StreamRequest(channels=(channel.name,)), urgent=True)
-        _kept.add(channel)
-
-        def release() -> None:
-            _kept.discard(channel)
-            subscription.abort()
-
-        asyncio.get_running_loop().call_later(_KEEP_SECONDS, release)
