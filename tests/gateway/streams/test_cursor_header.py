@@ -5,12 +5,14 @@ import random
 from contextlib import nullcontext
 
 import httpx
+import msgspec
 import pytest
 
 from tests.gateway.requests import decode, poll
-from tests.gateway.support import Namespace, hub, simulated
+from tests.gateway.support import Namespace, hub, settled, simulated
 from tests.multinode.support import ONE_PER_BROKER
 from tests.support.servers import serve_process
+from tidegate.gateway.node.ring import RING_EVENTS
 from tidegate.gateway.streams.source import StreamSubscription
 from tidegate.gateway.subscription.stream_request import StreamRequest
 from tidegate.gateway.wire.gaps import encode_gap
@@ -66,6 +68,69 @@ async def test_streams_and_polls_show_every_loss(seed, is_cached):
             outcomes.add(header == cursor)
             cursor = following
         assert outcomes == {True, False}
+
+
+async def find_confirmed(h, positions):
+    """Resume from all positions at once, and return those whose cursor the header repeats."""
+    cursors = [await h.cursor("a", position) for position in positions]
+    results = await asyncio.gather(*(resume(h, "a", cursor=cursor) for cursor in cursors))
+    confirmed = []
+    for position, cursor, (header, envelopes, _) in zip(positions, cursors, results, strict=True):
+        assert header == ("earliest" if has_resync(envelopes) else cursor)
+        if header == cursor:
+            confirmed.append(position)
+    return confirmed
+
+
+async def list_positions(h):
+    return [event.position for event in (await h.broker.history("a")).publications]
+
+
+@simulated
+@pytest.mark.parametrize("events", [".....", "x....", ".x...", ".x.x.", "....x"])
+@pytest.mark.parametrize("ring_starts_at", [0, 2, 4])
+@pytest.mark.parametrize("later", [0, RING_EVENTS - 1])
+async def test_only_cursors_before_the_last_gap_mark_show_a_loss(events, ring_starts_at, later):
+    async with hub(Namespace(history_size=2000)) as h:
+        for index, event in enumerate(events):
+            if index == ring_starts_at:
+                await h.joined("a")
+            await (mark_gap(h, "a") if event == "x" else h.publish("a", index))
+        positions = await list_positions(h)
+        await h.publish("a", *range(later))
+        await settled()
+        last_mark = max(0, events.rfind("x"))
+        for _ in "read", "cached":
+            assert await find_confirmed(h, positions) == positions[last_mark:]
+
+
+@simulated
+async def test_only_cursors_before_a_hole_in_history_show_a_loss(monkeypatch):
+    async with hub() as h:
+        positions = await h.publish("a", *range(6))
+        read = h.broker.history
+
+        async def read_with_hole(*args, **options):
+            page = await read(*args, **options)
+            kept = [event for event in page.publications if event.position != positions[3]]
+            return msgspec.structs.replace(page, publications=kept)
+
+        monkeypatch.setattr(h.broker, "history", read_with_hole)
+        assert await find_confirmed(h, positions) == positions[3:]
+
+
+@simulated
+async def test_a_gap_mark_of_deleted_history_is_no_loss():
+    async with hub() as h:
+        await h.joined("a")
+        await h.publish("a", 1, 2)
+        await mark_gap(h, "a")
+        await settled()
+        await h.broker.remove_history("a")
+        await asyncio.sleep(5)
+        positions = await h.publish("a", *range(4))
+        await settled()
+        assert await find_confirmed(h, positions) == positions
 
 
 @simulated

@@ -8,9 +8,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from tidegate.gateway.wire.frames import EventFrame
+    from tidegate.gateway.wire.page import Page
 
 
 _MAX_BYTES: Final = 8 * 1024 * 1024
@@ -26,19 +24,18 @@ class PageCache:
 
     def __init__(self) -> None:
         self.bytes = 0
-        self._pages: deque[tuple[Sequence[EventFrame], int]] = deque()
+        self._pages: deque[Page] = deque()
 
-    def add(self, frames: Sequence[EventFrame]) -> None:
+    def add(self, frames: Page) -> None:
         """Cache a page, evicting the least recently added ones."""
-        size = sum(frame.size for frame in frames)
-        self._pages.append((frames, size))
-        self.bytes += size
+        self._pages.append(frames)
+        self.bytes += frames.size
         while self.bytes > _MAX_BYTES or len(self._pages) > _MAX_PAGES:
-            self.bytes -= self._pages.popleft()[1]
+            self.bytes -= self._pages.popleft().size
 
-    def find(self, position: str) -> tuple[Sequence[EventFrame], int] | None:
+    def find(self, position: str) -> tuple[Page, int] | None:
         """Return a page and the index of the event that directly follows `position`."""
-        for frames, _ in reversed(self._pages):
+        for frames in reversed(self._pages):
             index = bisect_right(frames, position, key=_position)
             if index < len(frames) and frames[index].prev == position:
                 return frames, index

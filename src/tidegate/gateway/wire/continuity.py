@@ -76,6 +76,7 @@ class Chain(Generic[E]):
     """
 
     __slots__ = (
+        "_gap_mark",
         "_index",
         "_items",
         "_max_bytes",
@@ -99,6 +100,7 @@ class Chain(Generic[E]):
         self._start = 0  # the list index of the oldest event
         self._offset = 0  # the serial number of the list's first item
         self._index = _NO_INDEX
+        self._gap_mark = -1  # the serial number of the last gap mark since the reset
         self.bytes = 0
 
     def __len__(self) -> int:
@@ -111,6 +113,7 @@ class Chain(Generic[E]):
         self.base = self.head = head.position
         self._items = _NO_ITEMS
         self._index = _NO_INDEX
+        self._gap_mark = -1
         self._start = self.bytes = 0
 
     def offer(self, item: E) -> Link:
@@ -140,6 +143,14 @@ class Chain(Generic[E]):
             return False
         # Events leave at the old end. If ``since`` has left, every position in the chain is newer.
         return not self.holds(since) or self._next_serial(position) >= self._next_serial(since)
+
+    def note_gap_mark(self) -> None:
+        """Remember that the event just appended stands for lost events."""
+        self._gap_mark = self._index[self.head]
+
+    def has_gap_mark_after(self, position: str) -> bool:
+        """Return whether a gap mark follows a position in the chain."""
+        return self._gap_mark >= self._next_serial(position)
 
     def count_after(self, position: str) -> int:
         """Count the events after a position in the chain."""
