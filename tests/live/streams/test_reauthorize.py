@@ -205,3 +205,25 @@ def test_only_a_backend_may_reauthorize_over_http(pattern, status):
     event = {"channel": "room", "type": "said", "meta": {"tidegate-reauthorize": True}}
     with serve_app(Gateway(authorize=lambda *_: Grant(publish=[pattern]))) as url:
         assert httpx.post(f"{url}/v1/publish", json=event, timeout=60).status_code == status
+
+
+@on_sqlite
+def test_the_cursor_header_shows_a_gap_mark_in_the_replay(live):
+    def read_header(cursor=None):
+        headers = {"last-event-id": cursor} if cursor else {}
+        with httpx.stream("GET", f"{url}/live", headers=headers, timeout=60) as response:
+            return response.headers.get("last-event-id")
+
+    async def choose(loses: bool = False):
+        if loses:
+            node = live.gateway.node
+            await node.broker.publish([encode_gap("user:1", "", node.namespaces, 1)])
+        return Grant(user=1, subscribe=["user:1"])
+
+    with serve(live, choose) as url:
+        cursor = read_header()
+        assert cursor
+        live.gateway.sync.publish("user:1", "said")
+        wait_until(lambda: read_header(cursor) == cursor, 60)
+        httpx.get(f"{url}/live?tidegate_poll=1&loses=1", timeout=60).raise_for_status()
+        wait_until(lambda: read_header(cursor) == "earliest", 60)

@@ -98,6 +98,12 @@ class StreamSubscription(GatewaySubscription):
                 channels are full.
         """
         request = self._build_request(cursor, max_queued)
+        stream = await self._join(request)
+        headers = {} if stream.is_joining else build_start_headers(stream, request)
+        return self._finish_opening(stream, headers)
+
+    async def _join(self, request: StreamRequest) -> Subscription:
+        """Subscribe, and wait or raise as `open_wire` describes."""
         stream = self._node.subscribe(
             request, timeout=self._join_timeout, head_timeout=_MAX_HEAD_SECONDS, drain=self._drain
         )
@@ -119,8 +125,7 @@ class StreamSubscription(GatewaySubscription):
         except BaseException:
             stream.abort()
             raise
-        headers = {} if stream.is_joining else build_start_headers(stream, request)
-        return self._finish_opening(stream, headers)
+        return stream
 
     async def _prepare_early_head(
         self, stream: Subscription, request: StreamRequest, marked_at: list[float]

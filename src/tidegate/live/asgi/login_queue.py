@@ -147,7 +147,7 @@ async def wait_for_login_turn(scope: Scope, turn: ExitStack, limit: int) -> Resp
 
 async def _acquire(logins: _Turns, messages: ReadAhead | None) -> bool:
     """Return false if the wait takes too long, or if the client leaves during it."""
-    deadline = asyncio.timeout(_WAIT_SECONDS)
+    deadline = asyncio.timeout(_WAIT_SECONDS if logins.locked() else None)  # a timer is costly
 
     def give_up() -> None:
         if not deadline.expired():

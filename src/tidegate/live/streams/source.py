@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied
@@ -84,8 +84,9 @@ class AuthorizedSource(StreamSubscription):
         """Subscribe, and end the stream at once if its authorization is already outdated."""
         given = cursor
         cursor, held = split_cursor(given)
-        opened = await super().open_wire(cursor, max_queued=max_queued)
-        stream = cast("Subscription", opened.feed)
+        request = self._build_request(cursor, max_queued)
+        stream = await self._join(request)
+        opened = self._finish_opening(stream, {})
         try:
             async with asyncio.timeout(_OPEN_SECONDS):
                 await stream.joined()
@@ -104,8 +105,8 @@ class AuthorizedSource(StreamSubscription):
                 if self._arrival is not None:
                     names = [channel.name for channel in channels]
                     self._loops.note_attempt(names, self._arrival.at, is_outdated=is_outdated)
-                # Again, because more may be known after these waits.
-                opened.headers = build_start_headers(stream, self._build_request(cursor, None))
+                # Only now, because more may be known after these waits.
+                opened.headers = build_start_headers(stream, request)
                 if given is not None and opened.headers.get("last-event-id") == cursor:
                     opened.headers = {"last-event-id": given}  # Another would report a loss.
                 if is_outdated:
