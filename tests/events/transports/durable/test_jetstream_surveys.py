@@ -234,6 +234,40 @@ async def test_a_copy_whose_announcement_was_missed(peer):
         await check_second_follows(first, peer, started)
 
 
+@pytest.mark.parametrize("oldest", ["reported", "unreported", "acknowledged"])
+async def test_a_blocked_copy_does_not_look_like_missing_advisories(
+    peer, oldest, caplog, monkeypatch
+):
+    monkeypatch.setattr("tidegate.events.transports.jetstream.surveyor._MAX_SILENT_CHECKS", 1)
+    await peer.publish("retry", "first", "copy", "copy")
+    retry, first, earlier = await peer.pull(3)
+    peer.reported = [earlier if oldest == "unreported" else retry]
+    async with Link(peer.server.port) as link:
+        link.trigger = b"-NAK"  # the worker's first probe, of the later "copy"
+        async with run_worker(link) as started:
+            await until(lambda: link.is_holding)
+            await peer.respond(earlier)
+            tokens = earlier.reply.split(b".")
+            tokens[-4] = b"%d" % (read_seq(earlier) + 1)
+            await peer.respond(earlier._replace(reply=b".".join(tokens)))
+            link.trigger = None
+            if oldest == "acknowledged":
+                await until(lambda: not link.is_holding)
+                await link.hold(b".0.0 _INBOX")  # the request that probes "retry"
+                await peer.respond(retry)
+                link.trigger = None
+            await check_second_waits(peer, started)
+            surveys = peer.surveys
+            await until(lambda: peer.surveys > surveys or started)  # the last check has ended
+            assert bool(peer.advisories) == (oldest == "reported")
+            await peer.publish("second")
+            await check_second_waits(peer, started)
+            peer.reported = [retry]
+            await peer.respond(first)
+            await until(lambda: "second" in started)
+    assert "receives no advisories" not in caplog.text
+
+
 async def test_a_copy_that_a_worker_of_the_deleted_consumer_acknowledges(peer):
     await peer.publish("retry", "first", "copy")
     *_, copy = await peer.pull(3)

@@ -86,7 +86,9 @@ class JetStreamSubscription(GroupSubscription):
         self._announcements = store.build_announcement_subject(self.name)
         self._surveys = store.build_survey_subject(self.name)
         self._advisories = f"$JS.EVENT.ADVISORY.CONSUMER.*.{store.events.name}.{self.name}"
-        self._surveyor = Surveyor(store.connection, self._surveys, self._list_blocked)
+        self._surveyor = Surveyor(
+            store.connection, self._surveys, self._list_blocked, self._find_oldest_pending
+        )
         self._order = KeyOrder(store.events)
         self._held: dict[bytes, HeldMessage] = {}
         self._waiting: dict[bytes, HeldMessage] = {}  # held and not yet submitted
@@ -243,6 +245,13 @@ class JetStreamSubscription(GroupSubscription):
     def _list_blocked(self) -> list[HeldMessage]:
         waiting = self._waiting.values()
         return [message for message in waiting if self._order.check(message) is False]
+
+    async def _find_oldest_pending(self) -> int:
+        """Return the sequence of the message that holds the floor back, or 0."""
+        await self._refresh()
+        subjects = self._store.build_filter(self._pattern.text)
+        found = await self._store.events.get(next_by_subj=subjects, seq=self._order.floor + 1)
+        return found.seq if found else 0
 
     async def _refresh_and_survey(self) -> None:
         # A re-created consumer would confirm probes too. A survey therefore applies only after a

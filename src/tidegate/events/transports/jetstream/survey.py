@@ -93,6 +93,10 @@ class Survey:
                 if seq > self._trusted_after:
                     self._confirmed.add(seq)
 
+    def is_held(self, seq: int) -> bool:
+        """Return whether a worker has reported the message."""
+        return seq in self._held
+
     def needs_probes(self, blocked: Iterable[HeldMessage]) -> bool:
         """Return whether confirming the responses could free a ``blocked`` message."""
         if not self.can_confirm or len(self._held) < self._pending:

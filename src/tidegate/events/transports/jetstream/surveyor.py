@@ -19,7 +19,7 @@ from tidegate.events.transports.jetstream.survey import Survey
 from tidegate.events.transports.jetstream.survey_messages import SurveyMessage
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from tidegate.backends.nats.connection import Connection
     from tidegate.events.transports.jetstream.ordering import HeldMessage
@@ -42,7 +42,11 @@ class Surveyor:
     """
 
     def __init__(
-        self, connection: Connection, subject: str, list_blocked: Callable[[], list[HeldMessage]]
+        self,
+        connection: Connection,
+        subject: str,
+        list_blocked: Callable[[], list[HeldMessage]],
+        find_oldest_pending: Callable[[], Awaitable[int]],
     ) -> None:
         self.survey: Survey | None = None
         self.has_advisories = False
@@ -50,6 +54,7 @@ class Surveyor:
         self._connection = connection
         self._subject = subject
         self._list_blocked = list_blocked
+        self._find_oldest_pending = find_oldest_pending
         self._instance = ""
         self._probe = b""
         self._started_at = 0.0
@@ -83,13 +88,15 @@ class Surveyor:
         if not blocked:
             return
         survey = Survey(info, can_confirm=self._silent_checks < _MAX_SILENT_CHECKS)
-        if self._previous:
-            survey.trust_new_messages(self._previous, self.inherited_to)
+        if previous := self._previous:
+            survey.trust_new_messages(previous, self.inherited_to)
         self.survey = self._previous = survey
         self._started_at = monotonic()
         await self._send(survey.id)
-        if not self.has_advisories:
-            await self._check_advisories(blocked[-1])
+        reply = blocked[-1].reply
+        is_in_doubt = not self.has_advisories and await self._is_probe_silent(reply)
+        if is_in_doubt and previous and survey.can_confirm:
+            await self._check_advisories(reply, previous)
 
     async def respond(self, request: SurveyMessage, held: Iterable[HeldMessage]) -> None:
         """Report or probe the messages that this worker holds."""
@@ -115,20 +122,25 @@ class Surveyor:
         blocked = self._list_blocked()
         if not blocked:
             return
-        tokens = blocked[0].reply.split(".")
-        prefix = ".".join(tokens[:4] if len(tokens) == 9 else tokens[:6])
         # The newest messages are the likeliest to be acknowledged soon, so they go first.
         for seq in sorted(held, reverse=True):
-            # After the prefix: delivery count, sequence, delivery number, timestamp and backlog.
-            subject = f"{prefix}.1.{seq}.{survey.serial}.0.0"
+            subject = _build_reply(blocked[0].reply, seq, survey.serial)
             await self._connection.send(Outgoing(subject, self._probe))
 
-    async def _check_advisories(self, message: HeldMessage) -> None:
-        # An account import or a leaf node can withhold advisories without an error. The server
-        # sends a probe's advisory before its response, so a response alone reveals that.
+    async def _is_probe_silent(self, reply: str) -> bool:
+        # The server sends a probe's advisory before its response.
         deadline = asyncio.get_running_loop().time() + self._connection.timeout
-        response = await self._connection.request([Outgoing(message.reply, self._probe)], deadline)
-        if self.has_advisories or response.status:
+        response = await self._connection.request([Outgoing(reply, self._probe)], deadline)
+        return not self.has_advisories and not response.status
+
+    async def _check_advisories(self, own_reply: str, previous: Survey) -> None:
+        # An account import or a leaf node can withhold advisories without an error. A stale copy
+        # causes none either, so only a message that is known to be pending can reveal that.
+        seq = await self._find_oldest_pending()
+        if not previous.is_held(seq):
+            return  # its worker may be gone, and a probe would delay its redelivery
+        is_silent = await self._is_probe_silent(_build_reply(own_reply, seq, previous.serial))
+        if not is_silent or await self._find_oldest_pending() != seq:
             return
         self._silent_checks += 1
         if self._silent_checks == _MAX_SILENT_CHECKS:
@@ -141,3 +153,11 @@ class Surveyor:
     async def _send(self, survey_id: str, held: dict[int, int] | None = None) -> None:
         data = msgspec.msgpack.encode(SurveyMessage(self._instance, survey_id, held))
         await self._connection.send(Outgoing(self._subject, data))
+
+
+def _build_reply(own_reply: str, seq: int, serial: int) -> str:
+    """Return the reply subject of another message of the same consumer."""
+    tokens = own_reply.split(".")
+    prefix = ".".join(tokens[:4] if len(tokens) == 9 else tokens[:6])
+    # After the prefix: delivery count, sequence, delivery number, timestamp and backlog.
+    return f"{prefix}.1.{seq}.{serial}.0.0"
