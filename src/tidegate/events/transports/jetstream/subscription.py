@@ -32,7 +32,8 @@ from tidegate.events.model.patterns import Pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.jetstream.ack_wait import AckWait
 from tidegate.events.transports.jetstream.dead_letters import store_letter
-from tidegate.events.transports.jetstream.ordering import HeldMessage, KeyOrder
+from tidegate.events.transports.jetstream.held_message import HeldMessage
+from tidegate.events.transports.jetstream.ordering import KeyOrder
 from tidegate.events.transports.jetstream.store import ONLY_FOR, read_floor, translate_errors
 from tidegate.events.transports.jetstream.survey_messages import AckWaitNotice, decode_message
 from tidegate.events.transports.jetstream.surveyor import Surveyor

@@ -24,7 +24,7 @@ from tidegate._internal.clock import monotonic
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from tidegate.events.transports.jetstream.ordering import HeldMessage
+    from tidegate.events.transports.jetstream.held_message import HeldMessage
 
 
 _IDLE_SECONDS: Final = 0.5

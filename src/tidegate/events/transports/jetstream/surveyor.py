@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
     from tidegate.backends.nats.connection import Connection
-    from tidegate.events.transports.jetstream.ordering import HeldMessage
+    from tidegate.events.transports.jetstream.held_message import HeldMessage
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
