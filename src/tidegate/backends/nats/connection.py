@@ -367,7 +367,7 @@ class Connection(Jobs):
             self._handlers[sid] = handler
             await self._client.send_line(f"SUB {key} {sid}")
             await self.send(Outgoing(marker, b"0"))
-        return self._optional[key] in self._handlers
+        return self._optional.get(key) in self._handlers
 
     async def unsubscribe(self, subject: str, queue: str = "") -> None:
         """Remove a subscription if it exists."""

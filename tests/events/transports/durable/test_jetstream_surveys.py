@@ -290,6 +290,18 @@ async def test_a_copy_in_the_response_of_an_old_worker(peer):
         await check_second_follows(first, peer, started)
 
 
+async def test_advisories_resume_after_a_reconnect(peer, caplog):
+    await peer.publish("retry", "first", "second")
+    retry, first = await peer.pull(2)
+    peer.reported = [retry]
+    async with run_worker(peer.server) as started:
+        await check_second_waits(peer, started)
+        peer.server.drop_connections()
+        await check_second_waits(peer, started)
+        await check_second_follows(first, peer, started)
+    assert "receives no advisories" not in caplog.text
+
+
 async def test_a_late_advisory_does_not_confirm_a_copy(peer):
     await peer.publish("retry", "first", "copy", "second")
     retry, first, copy = await peer.pull(3)
