@@ -531,3 +531,23 @@ async def test_deferred_clients_share_one_read(clocked, resumes):
         await release(h, "subscribe")
         assert not client.complete
         assert h.broker.count("history") == 1
+
+
+@pytest.mark.parametrize("replays", [False, True])
+async def test_client_that_a_mark_turned_away_does_not_wait_again(clocked, replays):
+    h = clocked
+    cursor = await miss_an_event(h, "team") if replays else None
+    start_held_wave(h)
+    hold(h, "history")
+    async with connect(h, "team", cursor=cursor) as client:
+        await publish_with_time(h, "team", is_mark=True)
+        await release(h, "subscribe")
+        await release(h, "history")
+        assert client.complete
+    await asyncio.sleep(10)
+    hold(h, "subscribe")
+    async with connect(h, "team", cursor=cursor) as client:
+        assert "stream_open" in client.types
+        assert not client.complete
+    await asyncio.sleep(30)
+    assert ("unsubscribe", ["team"]) in h.broker.calls

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 MAX_UNLINKED: Final = 1024
 
+_KEEP_SECONDS: Final = 30.0
+
 
 class ChannelHost(ReaderHost, Protocol):
     """The node operations that a channel uses."""
@@ -167,6 +169,13 @@ class LocalChannel(ChannelRing):
         if self.delay is None and self.phase is not Phase.READY and not self._host.is_hosted:
             self.delay = SubscribeDelay(self.name, self._host)
 
+    def keep(self) -> None:
+        """Stay subscribed for a client that has waited, and must now be authorized again.
+
+        Otherwise it would wait again, and under frequent reauthorizations it would never get in.
+        """
+        self.kept_until = self.monotonic() + _KEEP_SECONDS
+
     def ready(self, head: Head) -> None:
         """Record the head of a confirmed broker subscription and start the waiting followers."""
         self.phase = Phase.READY
@@ -238,6 +247,7 @@ class LocalChannel(ChannelRing):
         super().reauthorize_readers(page)
         has_reauthorized = self.reauthorizations.last_at >= self.ready_at
         if self.delay is not None and not has_reauthorized and self.delay.has_mark(page):
+            self.keep()
             self._reauthorize()
 
     def refresh(self) -> None:

@@ -143,6 +143,8 @@ class StreamSubscription(GatewaySubscription):
                     is_clear = await _rule_out_marks(pending, request)
                     latest = [channel.reauthorizations.last_at for channel in channels]
                     if not is_clear or latest != marked_at:
+                        for channel in channels:
+                            channel.keep()
                         raise OpeningRefused("broker_unavailable", _OUTDATED)
                     await stream.subscribed(0)  # raises if the join has failed meanwhile
         except TimeoutError:
