@@ -470,13 +470,17 @@ def start_held_wave(h, size=MAX_SUBSCRIBING):
 
 
 @pytest.mark.parametrize("has_mark", [False, True])
-@pytest.mark.parametrize("start", ["subscribed", "now", "tail", "cursor", "slow cursor"])
+@pytest.mark.parametrize(
+    "start", ["subscribed", "now", "tail", "cursor", "slow cursor", "old cursor"]
+)
 @pytest.mark.parametrize("channel", ["team", "latest:team"])
 async def test_mark_ends_a_deferred_stream(clocked, channel, start, has_mark):
     h = clocked
     cursor = await miss_an_event(h, channel)
     if start == "subscribed":
         await h.joined(channel)
+    if start == "old cursor":
+        await h.broker.remove_history(channel)
     await publish_with_time(h, channel, is_mark=True)  # precedes the request
     request = {"cursor": cursor} if "cursor" in start else {}
     if start == "tail":
@@ -485,8 +489,9 @@ async def test_mark_ends_a_deferred_stream(clocked, channel, start, has_mark):
         hold(h, "history")
     start_held_wave(h)
     async with connect(h, channel, "own", **request) as client:
-        await publish_with_time(h, channel, is_mark=has_mark)
-        if channel == "team":
+        if has_mark:
+            await publish_with_time(h, channel, is_mark=True)
+        if has_mark or channel == "team" or start == "subscribed":  # "latest" drops its mark
             await publish_with_time(h, channel, is_mark=False)
         await release(h, "subscribe")
         if start == "slow cursor":
@@ -551,3 +556,44 @@ async def test_client_that_a_mark_turned_away_does_not_wait_again(clocked, repla
         assert not client.complete
     await asyncio.sleep(30)
     assert ("unsubscribe", ["team"]) in h.broker.calls
+
+
+@pytest.mark.parametrize("has_mark", [False, True])
+@pytest.mark.parametrize("start", ["subscribed", "now", "cursor", "old epoch"])
+async def test_mark_ends_a_briefly_deferred_stream_of_a_short_history(clocked, start, has_mark):
+    h = clocked
+    cursor = await miss_an_event(h, "small:a")
+    if start == "subscribed":
+        await h.joined("small:a")
+    if start == "old epoch":
+        await h.broker.remove_history("small:a")
+    request = {"cursor": cursor} if start in ("cursor", "old epoch") else {}
+
+    async def publish_and_release():
+        await asyncio.sleep(0.1)
+        for is_mark in [True, False, False, False] if has_mark else [False, False]:
+            await publish_with_time(h, "small:a", is_mark=is_mark)
+        await release(h, "subscribe")
+
+    start_held_wave(h)
+    publishing = asyncio.create_task(publish_and_release())
+    async with connect(h, "small:a", "own", **request) as client:
+        await publishing
+        assert client.complete == has_mark
+
+
+@pytest.mark.parametrize("when", ["first event", "subscribe in flight", "after the wait"])
+async def test_full_history_that_hides_no_delayed_event_ends_no_stream(clocked, when):
+    h = clocked
+    if when != "first event":
+        await h.publish("latest:a", "old")
+    if when == "subscribe in flight":
+        h.stream("latest:a")
+    start_held_wave(h)
+    async with connect(h, "latest:a", "own") as client:
+        if when != "after the wait":
+            await publish_with_time(h, "latest:a", is_mark=False)
+        await release(h, "subscribe")
+        await publish_with_time(h, "latest:a", is_mark=False)
+        async with connect(h, "latest:a", from_beginning=True):
+            assert not client.complete

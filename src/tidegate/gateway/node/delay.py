@@ -13,27 +13,48 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.node.reader import CALL_SECONDS, READ_LIMIT
 from tidegate.gateway.publish.publishing import read_publish_time
 from tidegate.gateway.publish.reauthorization import reauthorizes
+from tidegate.gateway.subscription.follower import LIVE
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import HistoryPage, Publication
     from tidegate.gateway.node.local import ChannelHost
+    from tidegate.gateway.subscription.follower import ChannelFollower
 
 
 class SubscribeDelay:
     """Starts when a channel's subscribe is deferred, or has to be retried."""
 
-    __slots__ = ("_channel", "_host", "_is_clear", "_search_task", "_since_ms")
+    __slots__ = (
+        "_channel",
+        "_history_size",
+        "_host",
+        "_is_clear",
+        "_search_task",
+        "_since_ms",
+        "followers",
+    )
 
-    def __init__(self, channel: str, host: ChannelHost) -> None:
+    def __init__(self, channel: str, history_size: int, host: ChannelHost) -> None:
+        self.followers: set[ChannelFollower] = set()  # those that have waited; set by the channel
+        self._history_size = history_size
         self._channel = channel
         self._host = host
         self._since_ms = host.now_ms()
         self._search_task: asyncio.Task[None] | None = None
         self._is_clear = False  # set by a search that has completed, and found no mark
 
-    def has_mark(self, page: HistoryPage) -> bool:
-        """Return whether a page has a mark that was published since the delay started."""
-        return any(reauthorizes(event) and self._is_recent(event) for event in page.publications)
+    def is_replaying(self) -> bool:
+        """Return whether any follower that has waited is behind. Forget the others."""
+        self.followers = {follower for follower in self.followers if follower.state is not LIVE}
+        return bool(self.followers)
+
+    def may_have_mark(self, page: HistoryPage) -> bool:
+        """Return whether a page has a mark from after the delay's start, or may have lost one."""
+        events = page.publications
+        is_full = len(events) >= self._history_size
+        if is_full and all(event.prev and self._is_recent(event) for event in events):
+            return True
+        return any(reauthorizes(event) and self._is_recent(event) for event in events)
 
     async def rule_out_marks(self) -> bool:
         """Return whether the history certainly has no such mark. Subscribe first."""
@@ -51,9 +72,8 @@ class SubscribeDelay:
                     )
             except (BrokerUnavailable, TimeoutError):
                 return
-            if self.has_mark(page):
+            if self.may_have_mark(page):
                 return
-            # Doubting expired events would refuse every client of a busy, short history.
             if page.complete or not all(map(self._is_recent, page.publications)):
                 self._is_clear = True
                 return

@@ -159,6 +159,8 @@ class LocalChannel(ChannelRing):
     def leave(self, follower: ChannelFollower) -> None:
         """Remove a follower."""
         self.stop_waiting(follower)
+        if self.delay is not None:
+            self.delay.followers.discard(follower)
         if self._remove(follower) and not self._followers:
             self._host.vacated(self)
 
@@ -166,8 +168,8 @@ class LocalChannel(ChannelRing):
 
     def note_delay(self) -> None:
         """Note that its subscribe has to wait. A hosted node checks each request instead."""
-        if self.delay is None and self.phase is not Phase.READY and not self._host.is_hosted:
-            self.delay = SubscribeDelay(self.name, self._host)
+        if self.delay is None and not self._host.is_hosted:
+            self.delay = SubscribeDelay(self.name, self.options.policy.size, self._host)
 
     def keep(self) -> None:
         """Stay subscribed for a client that has waited, and must now be authorized again.
@@ -180,6 +182,8 @@ class LocalChannel(ChannelRing):
         """Record the head of a confirmed broker subscription and start the waiting followers."""
         self.phase = Phase.READY
         self.verified = self.ready_at = self.monotonic()
+        if self.delay is not None:
+            self.delay.followers = set(self._followers)
         self.restart(head)
         self.retry_unlinked()
         if self.needs_refresh:
@@ -246,7 +250,9 @@ class LocalChannel(ChannelRing):
         """Also end the clients' streams for a mark that was missed during `delay`."""
         super().reauthorize_readers(page)
         has_reauthorized = self.reauthorizations.last_at >= self.ready_at
-        if self.delay is not None and not has_reauthorized and self.delay.has_mark(page):
+        if self.delay is None or has_reauthorized:
+            return
+        if self.delay.is_replaying() and self.delay.may_have_mark(page):
             self.keep()
             self._reauthorize()
 

@@ -107,7 +107,10 @@ class StreamSubscription(GatewaySubscription):
         stream = self._node.subscribe(
             request, timeout=self._join_timeout, head_timeout=_MAX_HEAD_SECONDS, drain=self._drain
         )
-        marked_at = [channel.reauthorizations.last_at for channel in stream.channels]
+        channels = cast("tuple[LocalChannel, ...]", stream.channels)
+        marked_at = {channel: channel.reauthorizations.last_at for channel in channels}
+        pending = [channel for channel in channels if channel.phase is not Phase.READY]
+        deadline = asyncio.get_running_loop().time() + _MAX_HEAD_SECONDS
         try:
             with suppress(TimeoutError):
                 await stream.joined(_HEAD_SECONDS)
@@ -115,7 +118,10 @@ class StreamSubscription(GatewaySubscription):
                 if not self._node.available:
                     # Refuse, or the client would receive only heartbeats.
                     raise BrokerUnavailable("the broker is unavailable")  # noqa: TRY301
-                await self._prepare_early_head(stream, request, marked_at)
+                await self._prepare_early_head(stream)
+            if any(channel.delay for channel in pending):
+                await _refuse_if_outdated(request, pending, marked_at, deadline)
+                await stream.subscribed(0)  # raises if the join has failed meanwhile
         except BrokerUnavailable as error:
             stream.abort()
             raise OpeningRefused("broker_unavailable", str(error)) from error
@@ -127,26 +133,10 @@ class StreamSubscription(GatewaySubscription):
             raise
         return stream
 
-    async def _prepare_early_head(
-        self, stream: Subscription, request: StreamRequest, marked_at: list[float]
-    ) -> None:
-        """Wait until a stream that is slow to join can keep the promises of an open stream.
-
-        ``marked_at`` has each channel's latest reauthorization before the stream was created.
-        """
-        channels = cast("tuple[LocalChannel, ...]", stream.channels)
-        pending = [channel for channel in channels if channel.phase is not Phase.READY]
+    async def _prepare_early_head(self, stream: Subscription) -> None:
+        """Wait until a stream that is slow to join can keep the promises of an open stream."""
         try:
-            async with asyncio.timeout(_MAX_HEAD_SECONDS - _HEAD_SECONDS):
-                await stream.subscribed(_MAX_HEAD_SECONDS)
-                if any(channel.delay for channel in pending):
-                    is_clear = await _rule_out_marks(pending, request)
-                    latest = [channel.reauthorizations.last_at for channel in channels]
-                    if not is_clear or latest != marked_at:
-                        for channel in channels:
-                            channel.keep()
-                        raise OpeningRefused("broker_unavailable", _OUTDATED)
-                    await stream.subscribed(0)  # raises if the join has failed meanwhile
+            await stream.subscribed(_MAX_HEAD_SECONDS - _HEAD_SECONDS)
         except TimeoutError:
             raise BrokerUnavailable("the broker did not confirm the subscription in time") from None
         if stream.is_joining:  # its stream_open follows when it has joined, or a stream_error
@@ -199,6 +189,27 @@ class StreamSubscription(GatewaySubscription):
         if max_queued is not None:
             request = msgspec.structs.replace(request, max_queued=max_queued)
         return request
+
+
+async def _refuse_if_outdated(
+    request: StreamRequest,
+    pending: Sequence[LocalChannel],
+    marked_at: Mapping[LocalChannel, float],
+    deadline: float,
+) -> None:
+    """Refuse a client whose access may have changed while the ``pending`` channels subscribed.
+
+    ``marked_at`` has each channel's latest reauthorization before the stream was created.
+    """
+    is_clear = False
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(deadline):
+            is_clear = await _rule_out_marks(pending, request)
+    has_mark = any(channel.reauthorizations.last_at != at for channel, at in marked_at.items())
+    if has_mark or not is_clear:
+        for channel in marked_at:
+            channel.keep()
+        raise OpeningRefused("broker_unavailable", _OUTDATED)
 
 
 async def _rule_out_marks(channels: Sequence[LocalChannel], request: StreamRequest) -> bool:

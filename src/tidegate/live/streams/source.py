@@ -127,9 +127,7 @@ class AuthorizedSource(StreamSubscription):
             raise
         return opened
 
-    async def _prepare_early_head(
-        self, stream: Subscription, request: StreamRequest, marked_at: list[float]
-    ) -> None:
+    async def _prepare_early_head(self, stream: Subscription) -> None:
         """Do nothing, because `open_wire` holds the head until the stream has joined."""
 
     async def _is_outdated(self, channels: Iterable[FollowerSource], cursor: str) -> bool:
