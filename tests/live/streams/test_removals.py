@@ -26,7 +26,6 @@ from tidegate.gateway import Publishable
 from tidegate.gateway.publish.reauthorization import ARRIVAL
 from tidegate.live.asgi.login_queue import wait_for_login_turn
 from tidegate.live.flask import arrivals
-from tidegate.live.streams import source
 
 TURNS = {"starlette": 40, "fastapi": 16, "litestar": 4, "django_asgi": 8}
 FRAMEWORKS = [*TURNS, "django_wsgi", "flask"]
@@ -333,7 +332,7 @@ def test_a_write_outside_the_requests_context_logs_its_loop(live, caplog):
 
 @on_sqlite
 def test_a_node_leaves_a_busy_channel_if_no_client_reconnects(live, monkeypatch):
-    monkeypatch.setattr(source, "_KEEP_SECONDS", 0.1)
+    monkeypatch.setattr("tidegate.gateway.node.local._KEEP_SECONDS", 0.1)
     app = FastAPI()
 
     @live.channels(app)

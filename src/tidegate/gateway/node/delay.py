@@ -17,7 +17,7 @@ from tidegate.gateway.subscription.follower import LIVE
 
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import HistoryPage, Publication
-    from tidegate.gateway.node.local import ChannelHost
+    from tidegate.gateway.node.reader import ReaderHost
     from tidegate.gateway.subscription.follower import ChannelFollower
 
 
@@ -34,12 +34,12 @@ class SubscribeDelay:
         "followers",
     )
 
-    def __init__(self, channel: str, history_size: int, host: ChannelHost) -> None:
+    def __init__(self, channel: str, history_size: int, host: ReaderHost, since_ms: int) -> None:
         self.followers: set[ChannelFollower] = set()  # those that have waited; set by the channel
         self._history_size = history_size
         self._channel = channel
         self._host = host
-        self._since_ms = host.now_ms()
+        self._since_ms = since_ms
         self._search_task: asyncio.Task[None] | None = None
         self._is_clear = False  # set by a search that has completed, and found no mark
 

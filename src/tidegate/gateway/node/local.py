@@ -169,7 +169,9 @@ class LocalChannel(ChannelRing):
     def note_delay(self) -> None:
         """Note that its subscribe has to wait. A hosted node checks each request instead."""
         if self.delay is None and not self._host.is_hosted:
-            self.delay = SubscribeDelay(self.name, self.options.policy.size, self._host)
+            self.delay = SubscribeDelay(
+                self.name, self.options.policy.size, self._host, self._host.now_ms()
+            )
 
     def keep(self) -> None:
         """Stay subscribed for a client that has waited, and must now be authorized again.

@@ -34,8 +34,6 @@ _MAX_CHECKED_EVENTS: Final = 256
 _MAX_CLOCK_SKEW_MS: Final = 1000
 """An event further in the future is ignored, because it would end every attempt until then."""
 
-_KEEP_SECONDS: Final = 30.0
-
 
 class AuthorizedSource(StreamSubscription):
     """A stream of channels, and optionally of a query's results.
@@ -176,5 +174,5 @@ class AuthorizedSource(StreamSubscription):
                 return False
         if has_recent_event:  # too many to check, and doubt costs only a reconnect
             # If the channel were new to the node again, a slow login would never succeed.
-            channel.kept_until = monotonic() + _KEEP_SECONDS
+            channel.keep()
         return has_recent_event
