@@ -141,7 +141,7 @@ async def test_urgent_streams_and_shared_channels_need_no_turn(h):
     deferred = h.stream("run")
     assert len(h.node.joins) == queued + 1
     urgent = h.node.subscribe(StreamRequest(channels=("run",)), urgent=True)
-    await asyncio.sleep(5)
+    await asyncio.sleep(MAX_SUBSCRIBING / RATE + 1)  # only the subscribes in flight precede them
     assert count_joined([*sharing, deferred, urgent]) == 4
 
 

@@ -25,7 +25,7 @@ _log = logging.getLogger("tidegate.gateway")
 BATCH: Final = 512
 """The maximum number of channels per broker call."""
 
-MAX_SUBSCRIBING: Final = 384
+MAX_SUBSCRIBING: Final = 512
 """With this many channels in flight, new streams wait. Otherwise a wave would time out together.
 
 A broker that subscribes in bulk needs no bound. There, the calls that wait for a silent shard or a
