@@ -597,3 +597,35 @@ async def test_full_history_that_hides_no_delayed_event_ends_no_stream(clocked, 
         await publish_with_time(h, "latest:a", is_mark=False)
         async with connect(h, "latest:a", from_beginning=True):
             assert not client.complete
+
+
+async def test_stream_that_joins_during_an_unsubscribe_ignores_an_earlier_delay(clocked):
+    h = clocked
+    start_held_wave(h)
+    hold(h, "unsubscribe")
+    async with connect(h, "team"):
+        await release(h, "subscribe")
+    await publish_with_time(h, "team", is_mark=True)
+    await asyncio.sleep(3)
+    assert ("unsubscribe", ["team"]) in h.broker.calls
+    async with connect(h, "team") as client:
+        await release(h, "unsubscribe")
+        assert client.types == ["stream_open"]
+        assert not client.complete
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_join_that_fails_during_the_search_for_marks_is_refused(clocked, fails, monkeypatch):
+    monkeypatch.setattr("tidegate.gateway.node.joins.MAX_JOINS", 0)  # the join stays queued
+    monkeypatch.setattr(StreamSubscription, "_join_timeout", 3 if fails else 30)
+    h = clocked
+    await h.publish("team", "old")
+    start_held_wave(h)
+    hold(h, "history")
+    async with connect(h, "team", tail=1) as client:
+        await release(h, "subscribe")
+        assert client.sent == []
+        await asyncio.sleep(3)
+        await release(h, "history")
+        assert client.complete == fails
+        assert ("tidegate-stream-id" in client.headers) != fails
