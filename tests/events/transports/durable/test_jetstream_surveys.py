@@ -9,6 +9,7 @@ import json
 import zlib
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -25,6 +26,7 @@ from tests.support.nats_servers import nats_server
 from tidegate.backends.nats.connection import Connection, NatsUrl, Outgoing
 from tidegate.backends.nats.jetstream import digest
 from tidegate.events.transports.jetstream.survey import Survey
+from tidegate.events.transports.jetstream.surveyor import Surveyor
 
 pytestmark = pytest.mark.backends
 
@@ -281,6 +283,27 @@ async def test_a_copy_that_a_worker_of_the_deleted_consumer_acknowledges(peer):
         await check_second_follows(first, peer, started)
 
 
+async def test_a_copy_that_the_new_consumer_delivers_between_two_surveys(peer):
+    await peer.publish("retry", "first", "second", "copy")
+    *_, old_copy = await peer.pull(4)
+    peer.recreate_consumer()
+    config = peer.read_consumer()["config"]
+    peer.configure(config | {"max_ack_pending": 3})  # withholds "copy"
+    retry, first = await peer.pull(2)
+    peer.reported = [retry]
+    async with Link(peer.server.port) as link, run_worker(link) as started:
+        await check_second_waits(peer, started)
+        await link.hold(b"MSG.NEXT")
+        await until(lambda: not peer.read_consumer()["num_waiting"])
+        peer.configure(config)
+        (copy,) = await peer.pull(1)
+        await peer.respond(old_copy)
+        peer.reported = [retry, copy]
+        link.trigger = None
+        await check_second_waits(peer, started)  # the link may have held an earlier survey
+        await check_second_follows(first, peer, started)
+
+
 async def test_a_copy_in_the_response_of_an_old_worker(peer):
     await peer.publish("retry", "first", "copy", "second")
     retry, first, copy = await peer.pull(3)
@@ -300,6 +323,21 @@ async def test_advisories_resume_after_a_reconnect(peer, caplog):
         await check_second_waits(peer, started)
         await check_second_follows(first, peer, started)
     assert "receives no advisories" not in caplog.text
+
+
+async def test_a_key_passes_a_retry_once_advisories_are_refused(peer, caplog, monkeypatch):
+    async def refuse(connection, subject, _handler, queue):
+        await connection.unsubscribe(subject, queue)
+        return False
+
+    await peer.publish("retry", "first", "second")
+    retry, first = await peer.pull(2)
+    peer.reported = [retry]
+    async with run_worker(peer.server) as started:
+        await check_second_waits(peer, started)  # the worker has received an advisory
+        monkeypatch.setattr(Connection, "try_subscribe", refuse)
+        await check_second_follows(first, peer, started)
+    assert "receives no advisories" in caplog.text
 
 
 async def test_a_late_advisory_does_not_confirm_a_copy(peer):
@@ -390,6 +428,40 @@ def test_only_an_event_that_cannot_have_a_copy_counts_unconfirmed(elapsed, inher
     assert not survey.is_complete
     survey.add_response({6: 0})
     assert survey.is_complete == counts
+
+
+async def survey_without_advisories(monkeypatch, probe_status):
+    """Return a surveyor whose only pending message is reported, but never confirmed."""
+    monkeypatch.setattr("tidegate.events.transports.jetstream.surveyor._SURVEY_SECONDS", 0)
+    connection = AsyncMock(timeout=30)
+    connection.request.return_value = SimpleNamespace(status=probe_status)
+    blocked = SimpleNamespace(reply="$JS.ACK.stream.consumer.1.2.2.0.0", subject="k", blocker=1)
+    surveyor = Surveyor(connection, "surveys", lambda: [blocked], AsyncMock(return_value=2))
+    info = {
+        "delivered": {"stream_seq": 2, "consumer_seq": 2},
+        "num_ack_pending": 1,
+        "config": {"ack_wait": 30 * 10**9},
+        "ts": "2026-01-01T00:00:01Z",
+    }
+    for _ in range(4):  # the second and third check for advisories
+        surveyor.survey = None
+        await surveyor.start_if_due(info)
+        await surveyor.add_response(surveyor.survey.id, {2: 0})
+    return surveyor
+
+
+async def test_a_probe_without_responders_does_not_look_like_missing_advisories(monkeypatch):
+    surveyor = await survey_without_advisories(monkeypatch, probe_status=503)
+    assert not surveyor.survey.is_complete
+
+
+async def test_an_advisory_makes_the_current_survey_need_confirmations_again(monkeypatch):
+    surveyor = await survey_without_advisories(monkeypatch, probe_status=0)
+    assert surveyor.survey.is_complete
+    surveyor.note_advisory(b'{"stream_seq": 1, "timestamp": "2026-01-01T00:00:00Z"}')
+    assert not surveyor.survey.is_complete
+    surveyor.note_advisory(b'{"stream_seq": 2, "timestamp": "2026-01-01T00:00:02Z"}')
+    assert surveyor.survey.is_complete
 
 
 NAKS = f"$JS.EVENT.ADVISORY.CONSUMER.MSG_NAKED.tidegate_events.g_item_{digest('g item')[:12]}"
