@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _OUTDATED: Final = "access may have changed while the stream waited to subscribe; retry later"
 _HEAD_SECONDS: Final = 1.0
 _MAX_HEAD_SECONDS: Final = 25.0
-"""Many proxies respond with 504 after 30 s without a head, and `EventSource` then stops for good.
+"""Many proxies respond with 504 after 30 s without a head, and `EventSource` then never retries.
 
 Only a stream behind other subscribes waits this long. `JoinQueue` fails the others after 10 s.
 """
