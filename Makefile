@@ -115,6 +115,10 @@ test-long: venv-backends ## run the full-size randomized, load and soak tests
 	@scripts/bootstrap.sh mysql
 	$(SEEDED_PY) $(PYTEST) --dist worksteal -m "long or hypothesis" --hypothesis-profile=long --timeout=600 $(ARGS)
 
+.PHONY: test-released
+test-released: venv-backends ## run the last release's quick, slow and backend tests against the working tree
+	$(SEEDED_PY) -m scripts.released --seed=$(SEED_NUMBER) $(ARGS)
+
 .PHONY: test-windows
 test-windows: ## run the README's programs, the tutorials and the commands on Windows CPython under Wine
 	@scripts/bootstrap.sh test browser databases windows
