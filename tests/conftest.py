@@ -79,13 +79,17 @@ def small_trust_store(tmp_path_factory):
         yield
 
 
-@pytest.fixture
-def long_poll_timeout(monkeypatch):
-    """For a test that polls only once, and expects the status 200.
+@pytest.fixture(autouse=True)
+def long_poll_timeout(request):
+    """Give WSGI polls in this process 60 s, unless the test is marked `poll_deadline`.
 
     The first poll starts the service. On a busy machine that exceeds the 2 s that a poll may take.
     """
-    monkeypatch.setattr("tidegate.live.wsgi.polling.POLL_TIMEOUT", 60.0)
+    # The `monkeypatch` fixture would make every test's patches outlast its other fixtures.
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.get_closest_marker("poll_deadline"):
+            patch.setattr("tidegate.live.wsgi.polling.POLL_TIMEOUT", 60.0)
+        yield
 
 
 @pytest.fixture(scope="session")

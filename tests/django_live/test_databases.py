@@ -4,7 +4,7 @@ import pytest
 
 from tests.live.news_site import run_django
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_poll_timeout")]
+pytestmark = pytest.mark.slow
 
 
 def test_a_database_that_is_renamed_at_startup_is_not_taken_for_a_tests(tmp_path):

@@ -8,7 +8,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 from tests.live.helpers import on_postgres
 from tidegate import bind
 
-pytestmark = [pytest.mark.slow, on_postgres, pytest.mark.usefixtures("long_poll_timeout")]
+pytestmark = [pytest.mark.slow, on_postgres]
 
 
 @pytest.mark.parametrize(

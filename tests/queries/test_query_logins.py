@@ -7,7 +7,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 
 from tidegate.testing import capture_published
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_poll_timeout")]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(

@@ -203,6 +203,7 @@ def start_behind(build_site, database_url):
 
 @on_sqlite
 @pytest.mark.slow
+@pytest.mark.poll_deadline
 @pytest.mark.parametrize(
     ("method", "seconds"), [("heads", TIMEOUT), ("history", TIMEOUT), ("heads", 0.5)]
 )
@@ -236,6 +237,7 @@ def test_a_slow_failure_is_not_called_a_timeout(build_site, database_url, caplog
 
 @on_sqlite
 @pytest.mark.slow
+@pytest.mark.poll_deadline
 def test_one_stuck_history_does_not_refuse_others_for_ever(build_site, database_url, monkeypatch):
     monkeypatch.setattr("tidegate.live.wsgi.polling._EXACT_CHECKS", 1)
     broker, client, behind = start_behind(build_site, database_url)

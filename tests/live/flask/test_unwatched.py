@@ -89,7 +89,6 @@ def test_suggestion_warns_of_a_nullable_key(engine, models, watched, suggested, 
 @pytest.mark.parametrize(
     ("channel", "is_logged"), [("user:7", False), ("user:Zoë", False), ("news", True)]
 )
-@pytest.mark.usefixtures("long_poll_timeout")
 def test_refresh_logs_a_watched_table_that_its_page_does_not_follow(
     tmp_path, models, caplog, channel, is_logged
 ):

@@ -8,7 +8,7 @@ from fastapi.testclient import TestClient
 from tests.live import news_site
 from tests.live.news_site import REFRESH
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_poll_timeout")]
+pytestmark = pytest.mark.slow
 
 app = news_site.app
 live = news_site.live

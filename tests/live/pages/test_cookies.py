@@ -14,7 +14,7 @@ from starlette.middleware.sessions import SessionMiddleware
 
 from tests.live import news_site
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_poll_timeout")]
+pytestmark = pytest.mark.slow
 
 app = news_site.app
 live = news_site.live

@@ -6,7 +6,7 @@ import pytest
 from tests.live import news_site
 from tests.live.news_site import REFRESH, run_django
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_poll_timeout")]
+pytestmark = pytest.mark.slow
 
 app = news_site.app
 live = news_site.live

@@ -8,7 +8,7 @@ from tests.live import news_site
 from tests.live.helpers import next_event, read_stream
 from tests.support.servers import serve_app
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("long_poll_timeout")]
+pytestmark = pytest.mark.slow
 
 app = news_site.app
 live = news_site.live
