@@ -2,6 +2,7 @@
 
 import os
 import re
+import runpy
 import shlex
 import shutil
 import signal
@@ -9,15 +10,19 @@ import subprocess
 import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
+from fastapi.testclient import TestClient
 
 from tests.support.manual import ROOT, TIMEOUT, fences, lay_out, run
 from tests.support.redis_servers import free_port
 from tests.support.servers import serve_command, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+SESSIONS = ROOT / "docs/guides/sessions.md"
 
 # Node has no page to resolve relative URLs against.
 PAGE = """
@@ -128,7 +133,7 @@ def test_the_sessions_guide():
         chat = guide.serve_next()
         answer = guide.start_next().read_until("event: done")
         assert re.findall(r'"data":"([^"]+)"', answer) == ["You", "asked:", "why"]
-        assert guide.commands == []
+        assert guide.commands == ["pytest test_export.py"]  # which test_readme.py runs
 
         for method, url, status in [
             ("POST", f"{export}/exports/my chat", 400),
@@ -137,6 +142,87 @@ def test_the_sessions_guide():
             ("GET", f"{chat}/chats/my chat", 404),
         ]:
             assert httpx.request(method, url, timeout=TIMEOUT).status_code == status
+
+
+def write_export(*replacements):
+    """Write the guide's export.py with each (old, new) text replaced."""
+    lay_out(SESSIONS, Path.cwd())
+    program = Path("export.py")
+    source = program.read_text("utf-8")
+    for old, new in replacements:
+        assert old in source
+        source = source.replace(old, new)
+    program.write_text(source, "utf-8")
+
+
+def test_a_raw_session_sends_only_the_data():
+    [raw_return] = [fence.text for fence in fences(SESSIONS) if 'format="raw"' in fence.text]
+    write_export(
+        ("return sessions.stream(name, request)\n", raw_return),
+        ("time.sleep(0.5)", 'session.publish("message", "<b>busy</b>")'),
+        ('"progress", percent', '"progress", {"percent": percent}'),
+    )
+    with TestClient(runpy.run_path("export.py")["app"]) as client:
+        client.post("/exports/orders")
+        stream = client.get("/exports/orders").text
+    frames = re.sub(r"^id: .*\n", "", stream, flags=re.MULTILINE).split("\n\n")
+    assert "data: <b>busy</b>" in frames  # without an event name, so `onmessage` receives it
+    assert 'event: progress\ndata: {"percent":100}' in frames
+
+
+@pytest.mark.parametrize(("options", "status"), [("", 404), ("idle_seconds=86400", 200)])
+def test_idle_seconds_keeps_the_result_of_an_export(options, status):
+    assert "`Sessions(idle_seconds=86400)`" in SESSIONS.read_text("utf-8")
+    write_export(
+        ("Sessions()", f"Sessions(clock=lambda: clock.now, {options})"),
+        ("time.sleep(0.5)", "pass"),
+    )
+    clock = SimpleNamespace(now=0)
+    export = runpy.run_path("export.py", {"clock": clock})
+    with TestClient(export["app"]) as client:
+        client.post("/exports/orders")
+        assert '"reason":"completed"' in client.get("/exports/orders").text
+        client.portal.call(export["sessions"].sweep)  # notices the export's events
+        clock.now = 29 * 60
+        assert client.portal.call(export["sessions"].sweep) == 0
+        clock.now = 30 * 60
+        client.portal.call(export["sessions"].sweep)
+        assert client.get("/exports/orders").status_code == status
+
+
+def test_an_export_does_not_start_without_the_lifespan():
+    write_export()
+    client = TestClient(runpy.run_path("export.py")["app"])
+    with pytest.raises(RuntimeError, match="async with sessions"):
+        client.post("/exports/orders")
+
+
+LONG_JOB = """
+async def long_job(session):
+    try:
+        session.publish("progress", 0)
+        await asyncio.sleep(3600)
+    finally:
+        print("cleaned up")
+"""
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(("options", "waits"), [("", True), ("shutdown_timeout=0", False)])
+def test_a_shutdown_cancels_a_long_job_with_or_without_waiting(options, waits):
+    write_export(
+        ("Sessions()\n", f"Sessions({options})\n{LONG_JOB}"),
+        ("lambda session: asyncio.to_thread(export, session)", "long_job"),
+    )
+    command = sys.executable, "-m", "uvicorn", "export:app", "--port", "0"
+    with serve_command(*command, alive="/openapi.json") as server:
+        httpx.post(f"{server}/exports/orders", timeout=TIMEOUT).raise_for_status()
+        with httpx.stream("GET", f"{server}/exports/orders", timeout=TIMEOUT) as response:
+            lines = response.iter_lines()
+            assert "event: progress" in lines
+            server.terminate(TIMEOUT)
+    assert "cleaned up" in server.output
+    assert ("the shutdown cut off 'orders'" in server.output) == waits
 
 
 def test_the_sessions_reference():
