@@ -4,6 +4,7 @@ Each runs in a process of its own, because an event's declaration lasts as long 
 """
 
 import re
+import shlex
 import sys
 from pathlib import Path
 
@@ -48,3 +49,116 @@ def test_the_celery_handler_retries_on_the_tables_that_the_command_creates(tmp_p
 
     output = run([sys.executable, "-c", setup + CELERY_TASK + handler + main], tmp_path)
     assert output == "queued invoice 2\n"
+
+
+MODELS = """
+from sqlalchemy.orm import DeclarativeBase
+
+class Base(DeclarativeBase):
+    pass
+"""
+
+
+def set_up_alembic(folder):
+    """Create a project with the guide's models, and return the guide's Alembic commands."""
+    [models] = [fence.text for fence in fences(GUIDE) if "outbox_metadata" in fence.text]
+    (folder / "models.py").write_text(MODELS + models, "utf-8")
+    run([sys.executable, "-m", "alembic", "init", "migrations"], folder)
+    settings = folder / "alembic.ini"
+    url = "driver://user:pass@localhost/dbname"
+    settings.write_text(settings.read_text("utf-8").replace(url, "sqlite:///shop.db"), "utf-8")
+    env = folder / "migrations/env.py"
+    metadata = "from models import Base\ntarget_metadata = Base.metadata"
+    env.write_text(env.read_text("utf-8").replace("target_metadata = None", metadata), "utf-8")
+    [commands] = [fence.text for fence in fences(GUIDE) if fence.text.startswith("alembic")]
+    return [[sys.executable, "-m", *shlex.split(line)] for line in commands.splitlines()]
+
+
+def test_the_first_example_runs_on_the_tables_that_alembic_creates(tmp_path):
+    lay_out(GUIDE, tmp_path)
+    for command in set_up_alembic(tmp_path):
+        run(command, tmp_path)
+    program = (tmp_path / "receipts.py").read_text("utf-8")
+    program = program.replace("await bus.create_tables()", "")
+    assert run([sys.executable, "-c", program], tmp_path) == "receipt for order 2\n"
+
+
+def test_alembic_finds_no_tables_to_add_after_create_tables(tmp_path):
+    lay_out(GUIDE, tmp_path)
+    run([sys.executable, "receipts.py"], tmp_path)
+    autogenerate, _ = set_up_alembic(tmp_path)
+    run(autogenerate, tmp_path)
+    [migration] = (tmp_path / "migrations/versions").glob("*.py")
+    assert "tidegate" not in migration.read_text("utf-8")
+
+
+ROUTES = """
+import threading
+
+from fastapi.testclient import TestClient
+from sqlalchemy import create_engine
+from sqlalchemy.event import listen
+from sqlalchemy.orm import Session
+
+from shop import OrderPaid, app, bus, shipped
+from tests.support.servers import wait_until
+
+engine = create_engine("sqlite:///shop.db")
+statement_threads = set()
+listen(engine, "before_cursor_execute", lambda *_: statement_threads.add(threading.get_ident()))
+
+@app.post("/pay/{{order_id}}")
+{kind} pay(order_id: int, commits: bool):
+    event = OrderPaid(order_id=order_id)
+    statement_threads.clear()
+    with Session(engine) as session:
+        {call}
+        assert statement_threads == {{threading.get_ident()}}
+        if commits:
+            session.commit()
+
+with TestClient(app) as client:
+    client.post("/pay/1?commits=false").raise_for_status()
+    client.post("/pay/2?commits=true").raise_for_status()
+    wait_until(lambda: 2 in shipped, 60)
+engine.dispose()
+print(list(shipped))
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "call"),
+    [
+        ("async def", "await bus.publish(event, tx=session)"),
+        ("async def", "bus.publish_sync(event, tx=session)"),  # as its docstring allows
+        ("def", "bus.publish_sync(event, tx=session)"),
+    ],
+)
+def test_a_route_publishes_in_a_synchronous_session(tmp_path, kind, call):
+    assert f"`{call}`" in GUIDE.read_text("utf-8")
+    lay_out(GUIDE, tmp_path)
+    program = ROUTES.format(kind=kind, call=call)
+    assert run([sys.executable, "-c", program], tmp_path, PYTHONPATH=str(ROOT)) == "[2]\n"
+
+
+MAIL_OUTAGE = """
+from tidegate.events import Retry
+
+calls = []
+bus = EventBus.durable(
+    "sqlite:///shop.db", retry=Retry(attempts=2), error_sink=lambda *_: handled.set()
+)
+
+@bus.on(OrderPaid, name="send_receipt")
+def send_receipt(paid: OrderPaid) -> None:
+    calls.append(paid.order_id)
+    raise ConnectionRefusedError("the mail server is unavailable")
+"""
+
+
+def test_a_mail_servers_outage_uses_up_the_handlers_attempts(tmp_path):
+    [program] = [fence.text for fence in fences(GUIDE) if fence.name == "receipts.py"]
+    setup = program[: program.index("@bus.on")]
+    main = program[program.index("async def main") :]
+    source = setup + MAIL_OUTAGE + main + "print(calls)"
+    assert run([sys.executable, "-c", source], tmp_path) == "[2, 2]\n"

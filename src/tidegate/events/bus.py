@@ -461,7 +461,8 @@ class EventBus:
 
         Args:
             event: an instance of a class declared with `event`, or a `RawEvent`.
-            tx: the transaction to publish in. Only transactional transports receive the event.
+            tx: the transaction to publish in. Only transactional transports receive the event. With
+                a synchronous session or connection, the insert blocks the event loop.
             source: overrides the configured source.
             occurred_at: a timezone-aware time; now by default.
             correlation_id: overrides the `correlation_id` context variable.
@@ -584,16 +585,19 @@ class EventBus:
     def publish_sync(
         self, event: Any, *_extra: Never, tx: Any = NO_TX, **options: Any
     ) -> list[SendResult]:
-        """Blocking `publish`, for threads other than that of the bus's event loop.
+        """Blocking `publish`, for code that cannot await.
 
-        With ``tx`` it publishes in the calling thread and needs no started bus, which suits
-        scripts, Flask and Celery. ``tx`` must be synchronous, not an ``AsyncSession``. Without
-        ``tx`` the bus must be running. With a SQLAlchemy ``tx`` it works in any thread, and also
-        after `stop`, so flush hooks may call it.
+        With ``tx``, it inserts the event in the calling thread and needs no started bus, which
+        suits scripts, Flask and Celery. ``tx`` must be synchronous, not an ``AsyncSession``.
+        Without ``tx``, it waits for the bus's event loop, so the bus must be running.
+
+        In the bus's own event loop, as in an ``async def`` route, await `publish` instead, which
+        accepts a synchronous ``tx`` too. SQLAlchemy's flush hooks cannot await. So if ``tx`` is a
+        SQLAlchemy session or connection, this method also works in that loop, and after `stop`.
 
         Raises:
-            RuntimeError: called in the event loop's thread, or with ``tx`` while a transport or
-                middleware needs an event loop.
+            RuntimeError: called in the bus's event loop without a SQLAlchemy ``tx``, or called with
+                ``tx`` while a transport or middleware needs an event loop.
             TimeoutError: the event loop did not respond. The event may have been published, unless
                 the message says that nothing was done.
             Exception: see `publish`.
