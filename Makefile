@@ -130,14 +130,14 @@ test-minimum: venv-databases
 
 .PHONY: docs
 docs: venv-docs ## build the manual into build/site and check its links
-	@rm -rf build/site docs/api
+	@rm -rf build/site
 	.venv/docs/bin/python -m sphinx --quiet --fail-on-warning --conf-dir docs . build/site
 	@cp -R docs/images build/site/docs/  # Sphinx does not copy the images of a <picture>
 	@echo '<meta http-equiv="refresh" content="0; url=docs/index.html">' >build/site/index.html
 	@echo "Open build/site/index.html"
 
 .PHONY: reference
-reference: venv ## write the manual's tables of settings, commands, errors, metrics and routes from the source
+reference: venv ## write the API reference and the manual's generated tables from the source
 	$(PY) -m scripts.reference
 
 .PHONY: check
@@ -216,7 +216,7 @@ lock: venv ## pin the newest tools that pyproject.toml allows
 
 .PHONY: clean
 clean: ## remove .venv, caches and build output
-	rm -rf .venv js/node_modules js/dist tests/interop/node_modules .bootstrap.lock .coverage .coverage.* htmlcov mutants dist build docs/api
+	rm -rf .venv js/node_modules js/dist tests/interop/node_modules .bootstrap.lock .coverage .coverage.* htmlcov mutants dist build
 	rm -f src/tidegate/stream/engine/*.so
 	rm -rf .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache bench/results bench/streams/build
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

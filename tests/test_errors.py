@@ -335,7 +335,7 @@ def test_every_error_has_its_case():
 
 def test_every_error_is_documented():
     page = PAGE.read_text("utf-8")
-    table = "\n".join(re.findall(r"^\| `[A-Z].*", page, re.MULTILINE))
+    table = "\n".join(re.findall(r"^\| \[`[A-Z].*", page, re.MULTILINE))
     assert set(re.findall(r"`(\w+)`", table)) == set(errors.__all__)
     assert [name for name in errors.__all__ if not getattr(errors, name).__doc__] == []
 

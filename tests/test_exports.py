@@ -64,7 +64,7 @@ def test_every_exported_class_and_function_has_a_signature():
 
 def test_the_top_level_names_are_the_documented_ones():
     text = (ROOT / "docs/reference/api.md").read_text(encoding="utf-8")
-    row = text.partition("\n| `tidegate` |")[2].partition("\n")[0]
+    row = text.partition("\n| [`tidegate`]")[2].partition("\n")[0]
     documented = re.findall(r"`(\w+)`", row)
     assert documented == list(tidegate.__all__)
 

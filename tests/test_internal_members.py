@@ -1,10 +1,9 @@
 """A new internal member of a public class takes an underscore, instead of being hidden."""
 
-import ast
 import hashlib
 from pathlib import Path
 
-CONF = Path(__file__).parent.parent / "docs/conf.py"
+from scripts.reference.internal import INTERNAL_MEMBERS
 
 # INTERNAL_MEMBERS as release 0.9.0 shipped it. A later release may only shorten that list, so the
 # file needs no update. The digest fails a change that adds a name to both lists.
@@ -22,10 +21,5 @@ def test_the_list_of_the_release_is_unchanged():
 
 
 def test_the_api_reference_hides_only_released_members():
-    # Importing the file would need Sphinx, which has its own environment.
-    (hidden,) = [
-        ast.literal_eval(node.value)
-        for node in ast.parse(CONF.read_text(encoding="utf-8")).body
-        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "INTERNAL_MEMBERS"
-    ]
-    assert qualify(hidden) - set(RELEASED) == set(), "start these names with an underscore"
+    hidden = qualify(INTERNAL_MEMBERS)
+    assert hidden - set(RELEASED) == set(), "start these names with an underscore"

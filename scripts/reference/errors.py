@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from http import HTTPStatus
 from pathlib import Path
 
-from scripts.reference.markdown import format_names, format_table, unwrap
+from scripts.reference.markdown import format_table, unwrap
 from tidegate import errors
 from tidegate.runs.claims import ALREADY_ANSWERED
 from tidegate.stream.responses import _MESSAGES, _STATUS
@@ -26,6 +26,10 @@ BAD_REQUESTS = {"BadInput", "InvalidEvent"}
 PARAMETER_PARSERS = {"one_of": 1, "_number": 0}
 
 
+def link_exception(name: str) -> str:
+    return f"[`{name}`](../api/tidegate.errors.md#class-{name.lower()})"
+
+
 def describe_exceptions() -> str:
     """Show the hierarchy. The meaning of each exception stays in the API reference."""
     exceptions = [value for name, value in vars(errors).items() if name in errors.__all__]
@@ -33,7 +37,7 @@ def describe_exceptions() -> str:
     for base in exceptions:
         names = [child.__name__ for child in exceptions if base in child.__bases__]
         if names:
-            rows.append((f"`{base.__name__}`", format_names(names)))
+            rows.append((link_exception(base.__name__), ", ".join(map(link_exception, names))))
     return format_table(("Base class", "Subclasses"), rows)
 
 
