@@ -13,9 +13,9 @@
 #   job-queues  the peers of the benchmark job_queues, which dev does not include
 #   bus-peers   likewise, those of bus_peers
 #
-# The manual's tools have an environment of their own, so that a missing dependency shows.
+# The manual's tools have an environment of their own, because nothing else needs them.
 #
-#   docs        .venv/docs, with Tidegate and Sphinx; if it is the only group, .venv gets nothing
+#   docs        .venv/docs, with Sphinx; if it is the only group, .venv gets nothing
 #
 # Other programs:
 #
@@ -538,7 +538,7 @@ install_docs() {
     "$PY" -I -m venv --clear "$DOCS_VENV" || die "$PY could not make $DOCS_VENV"
     pip="$DOCS_VENV/bin/python -m pip --disable-pip-version-check --no-input install -q --no-compile -c $LOCK"
     $pip pip || die "pip could not update itself (see above)" # for --group
-    $pip --group docs -e '.[all]' || die "pip could not install the group docs (see above)"
+    $pip --group docs || die "pip could not install the group docs (see above)"
     docs_fingerprint >"$DOCS_VENV/.tidegate-stamp"
 }
 
