@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.gateway.support import Namespace, hub, simulated, unavailable
+from tests.gateway.support import HeldBroker, HistoryPolicy, Namespace, hub, simulated, unavailable
 from tests.stream.driver import Exchange
 from tidegate.gateway.access import Grant
 from tidegate.gateway.access.revocation import Revocations
@@ -629,3 +629,92 @@ async def test_join_that_fails_during_the_search_for_marks_is_refused(clocked, f
         await release(h, "history")
         assert client.complete == fails
         assert ("tidegate-stream-id" in client.headers) != fails
+
+
+UNIX_START = 1_800_000_000
+
+
+@asynccontextmanager
+async def start_timed_hub(*, counts_positions=False, **options):
+    """Start a hub whose broker also follows the simulated Unix time."""
+    loop = asyncio.get_running_loop()
+
+    def clock():
+        return UNIX_START + loop.time()
+
+    broker = HeldBroker(clock=loop.time if counts_positions else clock)
+    async with hub(Namespace(name="default", **options), broker=broker, clock=clock) as h:
+        await asyncio.sleep(1)
+        yield h
+
+
+async def build_start(h, start):
+    cursor = await miss_an_event(h, "team")
+    await asyncio.sleep(0.01)
+    return {"now": {}, "tail": {"tail": 1}, "cursor": {"cursor": cursor}}[start]
+
+
+@pytest.mark.parametrize("start", ["now", "tail", "cursor"])
+@pytest.mark.parametrize("recovery", ["all", "latest"])
+@pytest.mark.parametrize("has_later_event", [False, True])
+async def test_mark_that_has_expired_ends_a_deferred_stream(start, recovery, has_later_event):
+    async with start_timed_hub(history_ttl=2, recovery=recovery) as h:
+        request = await build_start(h, start)
+        start_held_wave(h)
+        async with connect(h, "team", **request) as client:
+            await publish_with_time(h, "team", is_mark=True)
+            await asyncio.sleep(3)
+            if has_later_event:
+                await publish_with_time(h, "team", is_mark=False)
+            await release(h, "subscribe")
+            await h.publish("team", "secret")
+            await asyncio.sleep(1)
+            assert client.complete
+            assert client.data == []
+
+
+@pytest.mark.parametrize("start", ["now", "tail", "cursor"])
+@pytest.mark.parametrize("retained", [0, 2])
+async def test_mark_that_the_store_has_evicted_ends_a_deferred_stream(start, retained):
+    async with start_timed_hub() as h:
+        request = await build_start(h, start)
+        start_held_wave(h)
+        async with connect(h, "team", **request) as client:
+            await publish_with_time(h, "team", is_mark=True)
+            await evict_history(h, retained)
+            await release(h, "subscribe")
+            assert client.complete
+            assert client.data == []
+
+
+async def test_evicted_mark_ends_a_deferred_stream_if_positions_are_not_times():
+    async with start_timed_hub(counts_positions=True) as h:
+        start_held_wave(h)
+        async with connect(h, "team") as client:
+            await publish_with_time(h, "team", is_mark=True)
+            await evict_history(h, 2)
+            await release(h, "subscribe")
+            assert client.complete
+
+
+async def evict_history(h, retained):
+    """Drop the events as a full store does, although the namespace would keep them."""
+    policy = HistoryPolicy(size=retained)
+    payload = b'{"data":0,"_meta":{"serverTimestamp":%d}}' % h.node.now_ms()
+    request = PublishRequest(channel="team", type="m", payload=payload, policy=policy)
+    await h.broker.publish([request] * max(retained, 1))
+
+
+@pytest.mark.parametrize("start", ["now", "tail", "cursor"])
+@pytest.mark.parametrize("has_later_event", [False, True])
+async def test_history_that_expired_before_the_wait_ends_no_stream(start, has_later_event):
+    async with start_timed_hub(history_ttl=60) as h:
+        request = await build_start(h, start)
+        await asyncio.sleep(100)
+        start_held_wave(h)
+        async with connect(h, "team", **request) as client:
+            if has_later_event:
+                await publish_with_time(h, "team", is_mark=False)
+            await release(h, "subscribe")
+            assert "stream_open" in client.types
+            assert not client.complete

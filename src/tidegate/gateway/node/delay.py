@@ -14,10 +14,11 @@ from tidegate.gateway.node.reader import CALL_SECONDS, READ_LIMIT
 from tidegate.gateway.publish.publishing import read_publish_time
 from tidegate.gateway.publish.reauthorization import reauthorizes
 from tidegate.gateway.subscription.follower import LIVE
+from tidegate.gateway.wire.position import number_of
 
 if TYPE_CHECKING:
-    from tidegate.gateway.brokers.base import HistoryPage, Publication
-    from tidegate.gateway.node.reader import ReaderHost
+    from tidegate.gateway.brokers.base import HistoryPage, HistoryPolicy, Publication
+    from tidegate.gateway.node.local import ChannelHost
     from tidegate.gateway.subscription.follower import ChannelFollower
 
 
@@ -26,17 +27,19 @@ class SubscribeDelay:
 
     __slots__ = (
         "_channel",
-        "_history_size",
         "_host",
         "_is_clear",
+        "_policy",
         "_search_task",
         "_since_ms",
         "followers",
     )
 
-    def __init__(self, channel: str, history_size: int, host: ReaderHost, since_ms: int) -> None:
+    def __init__(
+        self, channel: str, policy: HistoryPolicy, host: ChannelHost, since_ms: int
+    ) -> None:
         self.followers: set[ChannelFollower] = set()  # those that have waited; set by the channel
-        self._history_size = history_size
+        self._policy = policy
         self._channel = channel
         self._host = host
         self._since_ms = since_ms
@@ -48,13 +51,34 @@ class SubscribeDelay:
         self.followers = {follower for follower in self.followers if follower.state is not LIVE}
         return bool(self.followers)
 
-    def may_have_mark(self, page: HistoryPage) -> bool:
-        """Return whether a page has a mark from after the delay's start, or may have lost one."""
+    def may_have_mark(self, page: HistoryPage, *, has_oldest: bool) -> bool:
+        """Return whether a page has a mark from after the delay's start, or may have lost one.
+
+        ``has_oldest`` says that the history retains no event before the page's.
+        """
         events = page.publications
-        is_full = len(events) >= self._history_size
-        if is_full and all(event.prev and self._is_recent(event) for event in events):
-            return True
+        if all(event.prev and self._is_recent(event) for event in events):
+            if len(events) >= self._policy.size:
+                return True
+            if has_oldest and self._may_have_dropped_recent_event(page):
+                return True
         return any(reauthorizes(event) and self._is_recent(event) for event in events)
+
+    def _may_have_dropped_recent_event(self, page: HistoryPage) -> bool:
+        """Judge a history that retains only recent events, or none.
+
+        An idle channel's history has usually expired long before the delay. A dropped event leaves
+        only its position, whose number most brokers take from a clock.
+        """
+        if not page.head.position:
+            return False
+        if self._host.now_ms() - self._since_ms >= 1000 * self._policy.ttl:
+            return True
+        if not page.publications:
+            return number_of(page.head.position) >= self._since_ms
+        oldest = min(page.publications, key=lambda event: event.position)
+        # If the numbers are not times, they do not enclose the delay's start.
+        return not number_of(oldest.prev) < self._since_ms <= number_of(oldest.position)
 
     async def rule_out_marks(self) -> bool:
         """Return whether the history certainly has no such mark. Subscribe first."""
@@ -72,7 +96,7 @@ class SubscribeDelay:
                     )
             except (BrokerUnavailable, TimeoutError):
                 return
-            if self.may_have_mark(page):
+            if self.may_have_mark(page, has_oldest=page.complete):
                 return
             if page.complete or not all(map(self._is_recent, page.publications)):
                 self._is_clear = True

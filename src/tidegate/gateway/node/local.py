@@ -170,7 +170,7 @@ class LocalChannel(ChannelRing):
         """Note that its subscribe has to wait. A hosted node checks each request instead."""
         if self.delay is None and not self._host.is_hosted:
             self.delay = SubscribeDelay(
-                self.name, self.options.policy.size, self._host, self._host.now_ms()
+                self.name, self.options.policy, self._host, self._host.now_ms()
             )
 
     def keep(self) -> None:
@@ -248,13 +248,13 @@ class LocalChannel(ChannelRing):
 
     # -- reads -----------------------------------------------------------------------------
 
-    def reauthorize_readers(self, page: HistoryPage) -> None:
+    def reauthorize_readers(self, page: HistoryPage, *, has_oldest: bool = False) -> None:
         """Also end the clients' streams for a mark that was missed during `delay`."""
         super().reauthorize_readers(page)
         has_reauthorized = self.reauthorizations.last_at >= self.ready_at
         if self.delay is None or has_reauthorized:
             return
-        if self.delay.is_replaying() and self.delay.may_have_mark(page):
+        if self.delay.is_replaying() and self.delay.may_have_mark(page, has_oldest=has_oldest):
             self.keep()
             self._reauthorize()
 
