@@ -14,6 +14,7 @@ from tidegate.gateway.access.revocation import Revocations
 from tidegate.gateway.brokers.base import PublishRequest
 from tidegate.gateway.node.hub import MAX_SUBSCRIBING
 from tidegate.gateway.node.metrics import GatewayMetrics
+from tidegate.gateway.node.reader import READ_LIMIT
 from tidegate.gateway.streams.limits import StreamLimits
 from tidegate.gateway.streams.registry import OpenStream, StreamRegistry
 from tidegate.gateway.streams.source import StreamSubscription
@@ -718,3 +719,21 @@ async def test_history_that_expired_before_the_wait_ends_no_stream(start, has_la
             await release(h, "subscribe")
             assert "stream_open" in client.types
             assert not client.complete
+
+
+@pytest.mark.parametrize("has_mark", [False, True])
+async def test_snapshot_does_not_hide_a_mark_from_a_deferred_stream(has_mark):
+    async def load(channel):
+        heads = await h.broker.heads([channel])
+        return "secret", heads[channel].position
+
+    async with start_timed_hub(snapshot=load, history_size=2 * READ_LIMIT) as h:
+        request = await build_start(h, "cursor")
+        await h.broker.remove_history("team")
+        await h.publish("team", *range(READ_LIMIT))  # the mark is not in the first page
+        start_held_wave(h)
+        async with connect(h, "team", **request) as client:
+            await publish_with_time(h, "team", is_mark=has_mark)
+            await release(h, "subscribe")
+            assert client.complete == has_mark
+            assert ("channel_snapshot" in client.types) != has_mark

@@ -219,6 +219,8 @@ async def _rule_out_marks(channels: Sequence[LocalChannel], request: StreamReque
         if channel.delay is None or not channel.chain.head:
             continue
         replays = request.from_beginning if cursor is None else cursor.find(channel.name)
+        if channel.options.snapshot is not None:
+            replays = False  # after a gap, the replay skips the events before the snapshot
         if not replays and not await channel.delay.rule_out_marks():
             return False
     return True
