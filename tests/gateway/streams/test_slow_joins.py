@@ -737,3 +737,18 @@ async def test_snapshot_does_not_hide_a_mark_from_a_deferred_stream(has_mark):
             await release(h, "subscribe")
             assert client.complete == has_mark
             assert ("channel_snapshot" in client.types) != has_mark
+
+
+async def test_stream_that_falls_behind_long_after_its_deferral_stays_open():
+    async with start_timed_hub(history_size=3) as h:
+        start_held_wave(h)
+        async with connect(h, "team") as client:
+            await release(h, "subscribe")
+            h.node.on_burst("team", 600)
+            payload = b'{"data":0,"_meta":{"serverTimestamp":%d}}' % h.node.now_ms()
+            policy = h.node.namespaces.policy_of("team")
+            request = PublishRequest(channel="team", type="m", payload=payload, policy=policy)
+            await h.broker.publish([request] * 2000)
+            await asyncio.sleep(2)
+            assert "state_resync_required" in client.types
+            assert not client.complete

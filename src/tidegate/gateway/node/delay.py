@@ -13,7 +13,6 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.node.reader import CALL_SECONDS, READ_LIMIT
 from tidegate.gateway.publish.publishing import read_publish_time
 from tidegate.gateway.publish.reauthorization import reauthorizes
-from tidegate.gateway.subscription.follower import LIVE
 from tidegate.gateway.wire.position import number_of
 
 if TYPE_CHECKING:
@@ -47,8 +46,8 @@ class SubscribeDelay:
         self._is_clear = False  # set by a search that has completed, and found no mark
 
     def is_replaying(self) -> bool:
-        """Return whether any follower that has waited is behind. Forget the others."""
-        self.followers = {follower for follower in self.followers if follower.state is not LIVE}
+        """Return whether any follower that has waited is in its first replay. Forget the others."""
+        self.followers = {follower for follower in self.followers if follower.is_replaying}
         return bool(self.followers)
 
     def may_have_mark(self, page: HistoryPage, *, has_oldest: bool) -> bool:
