@@ -27,6 +27,8 @@ from tidegate.runs.claims import StartRules
 class Gated(MemoryBroker):
     """Holds writes, and reads from a run's start, while their gates are closed."""
 
+    _reads_take_turns = NatsBroker._reads_take_turns
+
     def __init__(self):
         super().__init__()
         self.writes, self.reads = asyncio.Event(), asyncio.Event()
@@ -424,18 +426,20 @@ async def test_reloads_take_turns_and_new_answers_overtake_them(are_running, mon
 async def test_a_burst_of_new_answers_does_not_wait_for_a_full_queue(bound, monkeypatch):
     monkeypatch.setattr(urgent_joins, "_MAX_URGENT", 2)
     monkeypatch.setattr(*bound, 0)
-    async with node(producer_timeout=500) as runs, AsyncExitStack() as stack:
+    async with node(Gated(), producer_timeout=500) as runs, AsyncExitStack() as stack:
         new = [await runs.start(str(key), script("a", 600.0), user=1) for key in range(7)]
         streams = [await stack.enter_async_context(aclosing(run.events())) for run in new]
         events = await asyncio.gather(*map(anext, streams))
         assert [event.data for event in events] == ["a"] * 7
 
 
-async def test_readers_of_a_silent_shard_do_not_delay_healthy_readers(monkeypatch):
+@pytest.mark.parametrize("kind", [RedisBroker, MemoryBroker])
+async def test_readers_of_a_silent_shard_do_not_delay_healthy_readers(kind, monkeypatch):
     monkeypatch.setattr(urgent_joins, "_MAX_URGENT", 1)
     monkeypatch.setattr(joins, "MAX_JOINS", 1)
     store = Gated()
-    store.capabilities = RedisBroker.capabilities
+    store.capabilities = kind.capabilities
+    store._reads_take_turns = hasattr(kind, "_reads_take_turns")
     async with node(store, producer_timeout=500) as runs:
         healthy, *silent = [await runs.start(str(key), script("a"), user=1) for key in range(5)]
         for run in healthy, *silent:

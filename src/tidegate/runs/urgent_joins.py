@@ -32,9 +32,9 @@ class UrgentJoins:
 
     def subscribe(self, node: Node, request: StreamRequest) -> Subscription:
         """Start a join, which is urgent if a place is free."""
-        # Such a broker can have one silent shard or locked channel. In the queue, the readers of
-        # that part would take the slots of healthy streams.
-        if getattr(node.broker.capabilities, "subscribes_in_bulk", False):
+        # Only NATS makes all reads wait for the same turns. Any other broker may have one silent
+        # shard or locked channel, whose readers would take the queue's slots from healthy streams.
+        if not getattr(node.broker, "_reads_take_turns", False):
             return node.subscribe(request, urgent=True)
         self._fill_places()
         has_place = len(self._urgent) < _MAX_URGENT

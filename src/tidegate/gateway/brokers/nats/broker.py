@@ -86,6 +86,9 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         keeps_checkpoints=True,
     )
 
+    _reads_take_turns: Final = True
+    """A wave of readers would make other reads time out, so `UrgentJoins` limits them."""
+
     min_run_batch: Final = 8
     """The events that a run may queue on an overloaded node. A batch is one message, and each
     message costs a request to write and another to read, so smaller batches would add load."""
