@@ -12,6 +12,7 @@ from tidegate.gateway.brokers import BrokerCapabilities
 from tidegate.gateway.brokers.features import Feature, read_hint, supports
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.nats import NatsBroker
+from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.brokers.urls import broker_from_url
 from tidegate.testing import LossyBroker, MessageFaults
@@ -65,6 +66,26 @@ def test_base_classes_and_attributes_work_without_a_declaration(declared):
     assert find_features(broker) == FEATURES
     assert read_hint(broker, "combines_publishes", default=False)
     assert read_hint(broker, "min_run_batch", default=1) == 3
+
+
+@pytest.mark.parametrize("base", [RedisBroker, PostgresBroker])
+def test_a_subclass_that_replaces_the_capabilities_still_subscribes_in_bulk(base):
+    class Custom(base):
+        capabilities = UNDECLARED
+
+    assert read_hint(Custom, "subscribes_in_bulk", default=False)
+
+
+@pytest.mark.parametrize("broker", [MemoryBroker, NatsBroker, RedisBroker, PostgresBroker])
+def test_optional_features_do_not_affect_equality(broker):
+    declared = broker.capabilities
+    bare = BrokerCapabilities(
+        durable=declared.durable, shared=declared.shared, paced=declared.paced
+    )
+    assert declared == bare
+    assert (declared != bare) is False
+    assert hash(declared) == hash(bare)
+    assert declared != replace(bare, paced=not bare.paced)
 
 
 @pytest.mark.parametrize("feature", sorted(FEATURES))

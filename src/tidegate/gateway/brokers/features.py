@@ -48,7 +48,9 @@ def supports(broker: Broker, feature: Feature) -> bool:
 
 
 def read_hint(
-    broker: Broker, name: Literal["combines_publishes", "min_run_batch"], default: _Value
+    broker: Broker,
+    name: Literal["combines_publishes", "min_run_batch", "subscribes_in_bulk"],
+    default: _Value,
 ) -> _Value:
     """Return a declared value, or else the broker's attribute of that name.
 

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import BrokerUnavailable
+from tidegate.gateway.brokers.features import read_hint
 from tidegate.gateway.node.local import LocalChannel
 from tidegate.gateway.node.reader import CALL_SECONDS
 from tidegate.gateway.node.ring import Phase
@@ -121,8 +122,7 @@ class Hub:
 
     @property
     def _is_bulk(self) -> bool:
-        # A custom broker's capabilities may be of its own class, which lacks newer fields.
-        return getattr(self._host.broker.capabilities, "subscribes_in_bulk", False)
+        return read_hint(self._host.broker, "subscribes_in_bulk", default=False)
 
     def subscribe(self, channel: LocalChannel) -> None:
         """Subscribe if necessary, together with all channels requested in this loop iteration."""

@@ -142,6 +142,8 @@ class PostgresBroker(
         has_cluster_stores=True,
         keeps_checkpoints=True,
     )
+    subscribes_in_bulk: Final = True
+    """Repeats that capability for subclasses that replace `capabilities`."""
 
     def __init__(self, url: str, *, timeout: float = 10.0, sweep_interval: float = 5.0) -> None:
         for name, value in ("timeout", timeout), ("sweep_interval", sweep_interval):

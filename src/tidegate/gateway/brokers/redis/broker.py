@@ -87,6 +87,8 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         keeps_checkpoints=True,
         lists_changes=True,
     )
+    subscribes_in_bulk: Final = True
+    """Repeats that capability for subclasses that replace `capabilities`."""
 
     def __init__(self, url: str, *, timeout: float = 5.0) -> None:
         if not timeout > 0:
