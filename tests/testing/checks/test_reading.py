@@ -98,3 +98,8 @@ async def test_a_page_without_a_byte_limit_is_caught(monkeypatch):
 @pytest.mark.parametrize("check", [check.__name__ for check in reading.CHECKS])
 async def test_correct_broker_passes(check):
     assert await failures(MemoryBroker, check, patience=10.0) == set()
+
+
+async def test_positions_may_start_at_one():
+    check = "a_page_starts_after_a_position"
+    assert await failures(lambda: MemoryBroker(clock=lambda: 0.0), check, patience=10.0) == set()

@@ -28,7 +28,8 @@ def _positions(page: HistoryPage) -> list[str]:
 
 def _unused_position(position: str, step: int) -> str:
     """Return an unused position next to an existing one."""
-    return make_position(number_of(position) + step, b"\xff\xff\xff\xff" if step < 0 else b"\0" * 4)
+    number = max(1, number_of(position) + step)  # no position has the number 0
+    return make_position(number, b"\xff\xff\xff\xff" if step < 0 else b"\0" * 4)
 
 
 async def a_page_starts_after_a_position(harness: BrokerHarness) -> None:
