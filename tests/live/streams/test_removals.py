@@ -244,6 +244,18 @@ def test_flasks_middleware_keeps_its_attributes():
     assert app.test_client().get("/live").status_code == 403
 
 
+@pytest.mark.parametrize("has_middleware", [False, True])
+def test_flasks_current_app_can_stand_for_the_application(has_middleware):
+    app = flask.Flask(__name__)
+    if has_middleware:
+        app.wsgi_app = ProxyFix(app.wsgi_app)
+    with app.app_context():
+        Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(flask.current_app)(
+            lambda: None
+        )
+    assert app.test_client().get("/live").status_code == 403
+
+
 def test_flask_can_be_instrumented_later():
     app = flask.Flask(__name__)
     Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)

@@ -6,6 +6,7 @@ from types import MethodType
 from typing import Any, Final
 
 import flask
+from werkzeug.local import LocalProxy
 
 from tidegate._internal.clock import monotonic
 from tidegate.gateway.publish.reauthorization import ARRIVAL, Arrival, note_arrival
@@ -17,6 +18,8 @@ _DOUBT_SECONDS: Final = 60.0
 
 def note_arrivals(app: Any) -> None:
     """Wrap the ``wsgi_app`` of an application, or of those that register a blueprint."""
+    if isinstance(app, LocalProxy):  # the hook runs before `flask.current_app` is bound
+        app = app._get_current_object()  # noqa: SLF001 - documented by Werkzeug
     if isinstance(app, flask.Blueprint):
         app.record(lambda state: note_arrivals(state.app))
     elif not isinstance(app.wsgi_app, _ArrivalHook):
