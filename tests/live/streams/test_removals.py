@@ -303,6 +303,27 @@ async def test_a_cancelled_request_passes_its_turn_on(is_granted):
         assert newer.cancelled()
 
 
+@pytest.mark.parametrize(
+    ("overdue_seconds", "expected"), [(600, [4, 3, 2, 1, 0]), (0, [4, 0, 3, 1, 2])]
+)
+async def test_overdue_requests_get_every_second_turn(overdue_seconds, expected, monkeypatch):
+    monkeypatch.setattr("tidegate.live.asgi.login_queue._OVERDUE_SECONDS", overdue_seconds)
+    served = []
+
+    async def log_in(number):
+        with ExitStack() as turn:
+            assert await wait_for_login_turn({}, turn, 1) is None
+            served.append(number)
+
+    for _ in range(2):  # each queue begins with its newest request
+        with ExitStack() as first:
+            await wait_for_login_turn({}, first, 1)
+            requests = [asyncio.create_task(log_in(number)) for number in range(5)]
+            await asyncio.sleep(0)
+        await asyncio.gather(*requests)
+    assert served == expected * 2
+
+
 @on_sqlite
 def test_a_write_outside_the_requests_context_logs_its_loop(live, caplog):
     app = FastAPI()

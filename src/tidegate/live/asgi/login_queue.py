@@ -7,7 +7,7 @@ logins, it would grow faster than it drains.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict, deque
 from typing import TYPE_CHECKING, Final, Self
 
 from anyio.lowlevel import RunVar
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 
 _WAIT_SECONDS: Final = 30.0
+_OVERDUE_SECONDS: Final = 2.0
 _MAX_MESSAGES: Final = 4
 """A GET has one message before its disconnect, but middleware may repeat that message forever."""
 
@@ -95,11 +96,16 @@ class _Turns:
 
     A reauthorization during a request's wait ends its stream. In a fair queue that is longer than
     the time between two reauthorizations, that would happen to every request.
+
+    While requests keep coming, as polls do, the oldest would never be served. So if the oldest has
+    waited for `_OVERDUE_SECONDS`, it gets every second turn.
     """
 
     def __init__(self, limit: int) -> None:
         self._free = limit  # 0 while any request waits
-        self._waiting: dict[asyncio.Future[None], None] = {}  # oldest first
+        # Each with the loop's time at which it is overdue, oldest first.
+        self._waiting: OrderedDict[asyncio.Future[None], float] = OrderedDict()
+        self._has_served_newest = False  # by the last `release`, and others still wait
 
     def locked(self) -> bool:
         return self._free == 0
@@ -108,8 +114,9 @@ class _Turns:
         if self._free:
             self._free -= 1
             return
-        turn = asyncio.get_running_loop().create_future()
-        self._waiting[turn] = None
+        loop = asyncio.get_running_loop()
+        turn = loop.create_future()
+        self._waiting[turn] = loop.time() + _OVERDUE_SECONDS
         try:
             await turn
         except asyncio.CancelledError:
@@ -120,10 +127,14 @@ class _Turns:
 
     def release(self) -> None:
         while self._waiting:
-            turn, _ = self._waiting.popitem()
+            oldest, overdue_at = next(iter(self._waiting.items()))
+            serves_oldest = self._has_served_newest and oldest.get_loop().time() >= overdue_at
+            turn, _ = self._waiting.popitem(last=not serves_oldest)
             if not turn.cancelled():
+                self._has_served_newest = not serves_oldest and bool(self._waiting)
                 turn.set_result(None)
                 return
+        self._has_served_newest = False
         self._free += 1
 
 
