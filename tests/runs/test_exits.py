@@ -154,3 +154,70 @@ asyncio.run(main())
 def test_the_handler_of_a_second_signal_still_ends_the_process(place):
     process = subprocess.run([sys.executable, "-c", SIGNALLED, place], timeout=60, check=False)
     assert process.returncode == 7
+
+
+UNCHAINED = """
+import asyncio, signal, sys
+from tidegate import Gateway, Sessions
+from tidegate.runs import Runs
+
+place, name, kind = sys.argv[1:]
+number = getattr(signal, name)
+
+def interrupt(here):
+    if here != place:
+        return
+    if kind == "late":
+        signal.raise_signal(number)
+    else:
+        sys.exit(2)
+
+class Stream:
+    async def __aiter__(self):
+        yield "a"
+        interrupt("source")
+
+    def close(self):
+        interrupt("close")
+
+async def save(status, output):
+    interrupt("on_end")
+
+async def work(session):
+    interrupt("session")
+
+async def main():
+    async with Sessions() as sessions, Gateway() as gateway, Runs(gateway) as runs:
+        if kind == "late":
+            signal.signal(number, lambda *_: sys.exit(7))
+        elif kind == "loop":
+            asyncio.get_running_loop().add_signal_handler(number, sys.exit, 7)
+        await asyncio.wait([sessions.start_task("job", work).task])
+        run = await runs.start("k", Stream(), user=1, on_end=save)
+        await run.wait()
+
+if kind == "early":
+    signal.signal(number, lambda *_: sys.exit(7))
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("place", "name", "kind", "status"),
+    [
+        # The work itself exits, beside a handler that is deferred or is not for a stop signal.
+        ("source", "SIGTERM", "early", 0),
+        ("source", "SIGTERM", "loop", 0),
+        ("session", "SIGQUIT", "loop", 0),
+        ("source", "SIGHUP", "early", 0),
+        # These handlers run at once, inside the work.
+        ("source", "SIGTERM", "late", 7),
+        ("close", "SIGINT", "late", 7),
+        ("on_end", "SIGQUIT", "late", 7),
+        ("session", "SIGABRT", "late", 7),
+    ],
+)
+def test_a_stop_handler_outside_the_chain_still_ends_the_process(place, name, kind, status):
+    command = sys.executable, "-c", UNCHAINED, place, name, kind
+    assert subprocess.run(command, timeout=60, check=False).returncode == status
