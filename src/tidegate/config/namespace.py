@@ -62,8 +62,8 @@ class Namespace:
         history_size: events to retain; 0 for live only. At most 1 with ``recovery="latest"``.
         history_ttl: seconds after the last publish until the history is dropped.
         idempotency_ttl: seconds to retain an idempotency key; ``history_ttl`` by default.
-        recovery: which missed events a reconnecting client receives.
-        slow: how to handle a slow subscriber.
+        recovery: a reconnecting client receives ``"all"`` missed events, or only the ``"latest"``.
+        slow: what happens to a slow subscriber: ``"evict"``, ``"conflate"`` or ``"drop_oldest"``.
         max_subscribers: per channel and node; ``None`` for no limit.
         anonymous: allow reading without credentials.
         publish_from_client: users who may read a channel may publish to it.

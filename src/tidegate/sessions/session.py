@@ -39,6 +39,7 @@ class Session:
     """A named channel created by `Sessions`.
 
     Attributes:
+        id: the session's name.
         channel: holds the events. Publish to it directly or through `publish`.
         snapshot: the most recently stored state, if any.
         runs: the active runs.
