@@ -7,7 +7,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 from typer.testing import CliRunner
 
-from tests.events.outbox.support import item, postgres_only, sql, sync_engine, until_status
+from tests.events.outbox.support import MARIADB, item, postgres_only, sql, sync_engine, until_status
 from tests.events.transports.durable.support import until
 from tidegate import EventBus, Live
 from tidegate.cli.commands.db import db
@@ -185,3 +185,16 @@ async def test_the_longest_name_is_stored_and_a_longer_name_is_refused(database_
         await until(lambda: calls)
         status = await bus.transports["outbox"].admin.status()
     assert [handler.name for handler in status.handlers] == [longest]
+
+
+@pytest.mark.parametrize("database_url", [MARIADB], indirect=True)
+async def test_tables_that_were_converted_to_another_collation_are_relayed(database_url):
+    bus = EventBus.durable(database_url)
+    await bus.create_tables()
+    convert = "CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_unicode_ci"
+    for table in list_tables(database_url):
+        await sql(database_url, f"ALTER TABLE {table} {convert}")
+    calls = subscribe_failing(bus)
+    async with bus:
+        await bus.publish(item(1))
+        await until(lambda: calls)

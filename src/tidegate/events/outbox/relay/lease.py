@@ -417,7 +417,11 @@ class Lease:
             else_=self._database.now(self.seconds + PLAUSIBLE_EXCESS),
         )
         end = relay.c.expires_at
-        implausible_end = sa.case((end > plausible_end, sa.cast(end, sa.String)))
+        end_text: sa.ColumnElement[str] = sa.cast(end, sa.String)
+        if self._database.dialect == "mysql":
+            # A cast has the connection's collation, and a UNION fails if the tables have another.
+            end_text = sa.type_coerce(end, sa.String)
+        implausible_end = sa.case((end > plausible_end, end_text))
         process = relay.c["id", "pid", "pid_namespace", "host"]
         relays = sa.select(kind, *process, implausible_end, sa.null())
         return sa.union_all(relays, *self._select_holdings())
