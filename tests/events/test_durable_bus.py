@@ -176,9 +176,18 @@ def test_an_engine_or_its_url_is_refused_with_the_fix(build):
 async def test_the_longest_name_is_stored_and_a_longer_name_is_refused(database_url):
     bus = EventBus.durable(database_url)
     await bus.create_tables()
-    longest = "€" * (65_535 // 3)
-    with pytest.raises(ValueError, match="65,536 bytes"):
-        subscribe_failing(bus, name=longest + "x")
+    is_mysql = sync_engine(database_url).dialect.name in ("mysql", "mariadb")
+    limit = 65_535 if is_mysql else 1024 * 1024
+    longest = "€" + "x" * (limit - 3)
+
+    async def start_with_longer_name():
+        other = EventBus.durable(database_url)
+        subscribe_failing(other, name=longest + "x")
+        async with other:
+            pass
+
+    with pytest.raises(ValueError, match=f"{limit + 1:,} bytes"):
+        await start_with_longer_name()
     calls = subscribe_failing(bus, name=longest)
     async with bus:
         await bus.publish(item(1))

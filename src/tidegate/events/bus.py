@@ -677,8 +677,8 @@ class EventBus:
             name: the name under which a durable handler's jobs are stored, so that its function
                 can move. The default is ``module.function``, so pass that value when you name a
                 handler that is already deployed. Jobs never pass automatically between a handler
-                with an explicit name and a handler with a different name. The limit is 65,535
-                bytes.
+                with an explicit name and a handler with a different name. The limit is 1 MiB. With
+                an outbox on MySQL it is 65,535 bytes, which the bus checks when it starts.
 
         Returns:
             The subscription. Its ``ready()`` waits until delivery has begun, and its

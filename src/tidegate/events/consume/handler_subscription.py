@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     )
 
 
-_MAX_NAME_BYTES: Final = 65_535
-"""The size of a ``TEXT`` column in MySQL, which is the smallest of the supported databases."""
+_MAX_NAME_BYTES: Final = 1024 * 1024
+"""Relays keep reading the stored names, so one of many megabytes can make the bus time out."""
 
 
 class HandlerSubscription:

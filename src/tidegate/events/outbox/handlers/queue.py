@@ -48,6 +48,9 @@ _MAINTENANCE_INTERVAL: Final = 2.0
 
 _WARNING_INTERVAL: Final = 60.0
 
+_MYSQL_NAME_BYTES: Final = 65_535
+"""The size of a ``TEXT`` column in MySQL, which would truncate a longer name."""
+
 
 class HandlerQueue:
     """Lives from one start of the outbox to its stop.
@@ -73,6 +76,7 @@ class HandlerQueue:
         self.targets: set[str] = set()
         self.closed = False  # from `close` until `reopen`
         self._storage = database, tables, writer  # what each `JobStore` needs
+        self._dialect = database.dialect
         self._router = router
         self._registry = registry
         self._polling = False  # `start` has been called
@@ -92,8 +96,14 @@ class HandlerQueue:
         self._warnings = Throttle(_WARNING_INTERVAL)  # about unclaimed events
 
     def add(self, target: str, spec: SubscriptionSpec, deliver: Deliver) -> Worker:
-        """Add a subscription."""
+        """Add a subscription. Raises `ValueError` if the database cannot store its name."""
         identity = self._choose_identity(target, spec)
+        size = len(identity.name.encode())
+        if self._dialect == "mysql" and size > _MYSQL_NAME_BYTES:
+            raise ValueError(
+                f"A handler's name has {size:,} bytes, but MySQL stores at most "
+                f'{_MYSQL_NAME_BYTES:,}. Use a short name, such as "send_receipt".'
+            )
 
         def remove() -> None:
             del self._workers[identity]
