@@ -173,6 +173,16 @@ def test_an_engine_or_its_url_is_refused_with_the_fix(build):
     assert "secret" not in str(raised.value)
 
 
+async def test_a_string_that_also_offers_its_parsed_url_is_accepted(tmp_path):
+    class Dsn(str):
+        __slots__ = ()
+        url = property(sa.make_url)
+
+    url = f"sqlite:///{tmp_path / 'shop.db'}"
+    await EventBus.durable(Dsn(url)).create_tables()
+    assert "tidegate_outbox" in list_tables(url)
+
+
 async def test_the_longest_name_is_stored_and_a_longer_name_is_refused(database_url):
     bus = EventBus.durable(database_url)
     await bus.create_tables()

@@ -284,7 +284,8 @@ class EventBus:
                     "the outbox to handlers. For other routes or settings, use "
                     "EventBus.from_config(..., retry=Retry(attempts=10))."
                 )
-        if hasattr(getattr(url, "url", url), "render_as_string"):  # an engine, or its URL
+        is_engine_or_url = hasattr(getattr(url, "url", url), "render_as_string")
+        if is_engine_or_url and not isinstance(url, str):
             raise InvalidConfig(
                 f"EventBus.durable takes a URL string, not SQLAlchemy's {type(url).__name__}. Pass "
                 "engine.url.render_as_string(hide_password=False). The bus opens its own "
