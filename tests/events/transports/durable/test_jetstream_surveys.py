@@ -82,6 +82,7 @@ class Peer:
         self.name = self.read_consumer()["name"]
         self.reported = []  # the messages in its response to a survey
         self.surveys = 0
+        self.probe_requests = 0
         self.advisories = []
         self._pulled = []
 
@@ -130,7 +131,9 @@ class Peer:
     async def _on_survey(self, message):
         instance, survey_id, held = msgspec.msgpack.decode(message.data)
         if held is None:
-            if not survey_id.endswith(".probe"):
+            if survey_id.endswith(".probe"):
+                self.probe_requests += 1
+            else:
                 self.surveys += 1
             held = {read_seq(copy): zlib.crc32(copy.subject) for copy in self.reported}
             response = msgspec.msgpack.encode((instance, survey_id, held))
@@ -203,6 +206,28 @@ async def test_an_ordinary_wait_probes_no_other_workers_events(peer, responds):
         peer.reported = [retry]
         await until(lambda: started)
     assert started == ["second"]  # the probe has not taken "retry" from its worker
+
+
+async def test_after_failed_probes_the_next_probes_do_not_wait_for_responses(peer):
+    async def count_probe_requests():
+        await check_second_waits(peer, started)  # earlier surveys have ended
+        before = peer.probe_requests
+        await check_second_waits(peer, started)
+        return peer.probe_requests - before
+
+    await peer.publish("retry", "first", "copy", "second")
+    retry, first, copy = await peer.pull(3)
+    peer.reported = [retry, copy]
+    await peer.respond(copy)
+    async with run_worker(peer.server) as started:
+        await until(lambda: peer.probe_requests)
+        peer.reported = [retry]  # too few, as when a busy group has acknowledged some meanwhile
+        assert await count_probe_requests()
+        peer.reported = [retry, first]  # an ordinary wait
+        await check_second_waits(peer, started)
+        assert not await count_probe_requests()
+        peer.reported = [retry]
+        await check_second_follows(first, peer, started)
 
 
 async def test_a_copy_in_a_worker_that_paused_beyond_claim_idle(peer):

@@ -101,6 +101,10 @@ class Survey:
         """Return whether confirming the responses could free a ``blocked`` message."""
         if not self.can_confirm or len(self._held) < self._pending:
             return False
+        return self.could_free(blocked)
+
+    def could_free(self, blocked: Iterable[HeldMessage]) -> bool:
+        """Return whether no worker has reported the predecessor of some ``blocked`` message."""
         return any(message.blocker <= self.get_floor(message.subject) for message in blocked)
 
     def add_advisory(self, data: bytes) -> None:

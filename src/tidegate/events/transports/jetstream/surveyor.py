@@ -93,6 +93,10 @@ class Surveyor:
         self.survey = self._previous = survey
         self._started_at = monotonic()
         await self._send(survey.id)
+        # An acknowledgement between the count and the probes fails a survey, and waiting for the
+        # responses doubles that time. So once probes were needed, they follow the request at once.
+        if previous and previous.is_probing and previous.could_free(blocked):
+            await self._request_probes(survey)
         reply = blocked[-1].reply
         is_in_doubt = not self.has_advisories and await self._is_probe_silent(reply)
         if is_in_doubt and previous and survey.can_confirm:
@@ -113,10 +117,14 @@ class Surveyor:
         if survey and survey_id == survey.id:
             survey.add_response(held)
             if not survey.is_probing and survey.needs_probes(self._list_blocked()):
-                survey.is_probing = True
-                await self._send(survey.id + _PROBE_SUFFIX)
+                await self._request_probes(survey)
         elif survey and survey_id == survey.id + _PROBE_SUFFIX:
             await self._probe_for_old_worker(survey, held)
+
+    async def _request_probes(self, survey: Survey) -> None:
+        if survey.can_confirm:
+            survey.is_probing = True
+            await self._send(survey.id + _PROBE_SUFFIX)
 
     async def _probe_for_old_worker(self, survey: Survey, held: Iterable[int]) -> None:
         blocked = self._list_blocked()
