@@ -361,6 +361,7 @@ class EventBus:
             BusAlreadyStarted: it is already running.
             BusStopped: it is stopping, or was stopped during the start.
             GroupRequired: a subscription needs a group.
+            SchemaMismatch: the tables are missing, or a newer Tidegate release created them.
         """
         if self._state == "stopped":
             self._background = self._create_background()

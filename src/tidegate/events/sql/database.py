@@ -28,7 +28,8 @@ class BackgroundDatabase(Database):
 
     migration_advice = (
         "Create them with `tidegate db upgrade --url URL`. If you use only an EventBus, add "
-        "--no-broker, or call `await bus.create_tables()`."
+        "--no-broker, or call `await bus.create_tables()`. If Alembic manages them, run your "
+        "migrations instead."
     )
     _loop: asyncio.AbstractEventLoop | None = None
 
