@@ -1,6 +1,7 @@
 """A changed pattern on NATS causes a warning, and the warning's advice works."""
 
 import pytest
+from nats import connect
 
 from tests.events.transports.durable.support import groups, make_bus, record, until
 from tidegate.events import RawEvent
@@ -78,3 +79,18 @@ async def test_repeated_events_are_reported_while_the_worker_runs(nats, caplog):
         await until(lambda: seen == ["handled"] and list_warnings(caplog))
     (warning,) = list_warnings(caplog)
     assert "repeats handled events" in warning
+
+
+async def test_a_start_does_not_list_the_consumers_for_each_new_handler(nats, caplog):
+    await leave_backlog(nats)
+    bus = make_bus(nats)
+    for number in range(40):
+        record(bus, "billing", f"user.type{number}")
+    record(bus, "billing", "order.*")
+    async with await connect(nats.server.url) as observer:
+        listings = await observer.subscribe("$JS.API.CONSUMER.LIST.>")
+        await observer.flush()
+        async with bus:
+            await observer.flush()
+            assert 0 < listings.pending_msgs < 20
+    assert len(list_warnings(caplog)) == 1

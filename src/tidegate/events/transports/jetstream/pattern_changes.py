@@ -34,14 +34,18 @@ class PatternChanges:
         self._start_id = start_id
         # By the old consumer's name: its state when the new one was created, and the new pattern.
         self._found: dict[str, tuple[dict[str, Any], str]] = {}
+        # One listing serves until the next report. A start can create hundreds of consumers, and
+        # listing all of them for each would take quadratic time.
+        self._consumers: list[dict[str, Any]] | None = None
 
     async def find(self, store: JetStreamStore, group: str, pattern: str) -> None:
         """Note the consumers that the new consumer of a group and pattern may replace."""
-        try:
-            consumers = await store.list_consumers(complete=False)
-        except BrokerUnavailable:
-            return  # a warning is no reason to fail the start
-        for consumer in consumers:
+        if self._consumers is None:
+            try:
+                self._consumers = await store.list_consumers(complete=False)
+            except BrokerUnavailable:
+                return  # a warning is no reason to fail the start
+        for consumer in self._consumers:
             metadata = consumer["config"].get("metadata", {})
             old_pattern = metadata.get("pattern", pattern)
             if metadata.get("group") != group or old_pattern == pattern:
@@ -69,6 +73,7 @@ class PatternChanges:
                 name,
             )
         self._found.clear()
+        self._consumers = None
 
 
 def _count_waiting(consumer: dict[str, Any]) -> int:
