@@ -105,6 +105,13 @@ async def test_a_group_starts_and_is_swept_under_an_acl_that_lists_the_keys(redi
         await until(lambda: not redis.server.command("EXISTS", "tidegate:events::stopped"))
 
 
+async def test_a_group_starts_under_an_acl_that_refuses_the_check_for_skipped_streams(redis):
+    await run_worker(redis, "item")
+    await publish(redis, "item")
+    redis.server.command("ACL", "SETUSER", "default", "-hget")
+    assert await run_worker(redis, "item", expect=1) == ["item"]
+
+
 async def test_a_stream_of_another_group_is_reported_unless_it_is_empty(redis, caplog):
     await run_worker(redis, "order.*")
     other = make_bus(redis)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 from tidegate._internal.clock import monotonic
+from tidegate.errors import TransportUnavailable
 from tidegate.events.model.patterns import Pattern, is_pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.redis_stream.reader import (
@@ -68,7 +69,9 @@ class RedisStreamSubscription(GroupSubscription):
         if not is_pattern(pattern):
             self.discover(store.stream_key(pattern, n) for n in range(store.config.partitions))
         if store.config.start_id == "$":
-            await self._warn_of_skipped_streams()
+            # An ACL may refuse a command that only the warning needs. The joins report an outage.
+            with contextlib.suppress(TransportUnavailable):
+                await self._warn_of_skipped_streams()
         joins = [reader.join(store.config.start_id) for reader in self.readers.values()]
         for error in await asyncio.gather(*joins, return_exceptions=True):
             if error is not None:
