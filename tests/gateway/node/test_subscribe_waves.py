@@ -12,6 +12,7 @@ from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.node.hub import MAX_SUBSCRIBING
 from tidegate.gateway.streams.source import StreamSubscription
 from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.gateway.wire.cursor import CursorWriter, epoch_hash, make_slot, name_hash
 from tidegate.stream.opening import OpeningRefused
 
 pytestmark = simulated
@@ -58,6 +59,16 @@ def send_request(h, *channels, **options):
     return asyncio.create_task(source.open_wire(None, max_queued=None))
 
 
+async def build_cursor(h, *channels):
+    """Return the cursor of a client that has been on another node. Only a resume is deferred."""
+    heads = await h.broker.heads(channels)
+    slots = [
+        make_slot(name_hash(name), epoch_hash(head.epoch), head.position)
+        for name, head in heads.items()
+    ]
+    return CursorWriter(slots).text()
+
+
 def count_joined(streams):
     return sum(not stream.is_joining and not stream.refused for stream in streams)
 
@@ -70,7 +81,7 @@ async def test_wave_that_takes_longer_than_a_call_may_has_no_refusal(h):
 
 async def test_client_behind_a_wave_is_refused_after_25_seconds(h):
     start_wave(h, seconds=36)
-    request = send_request(h, "late")
+    request = send_request(h, "late", cursor=await build_cursor(h, "late"))
     await asyncio.sleep(24.9)
     assert not request.done()
     with pytest.raises(OpeningRefused):
@@ -79,9 +90,10 @@ async def test_client_behind_a_wave_is_refused_after_25_seconds(h):
 
 async def test_client_with_a_head_may_join_after_25_seconds(h):
     h.broker.read_seconds = 8
+    cursor = await build_cursor(h, "late")
     await h.publish("late", 1)
     start_wave(h, seconds=23)
-    opened = await send_request(h, "late", from_beginning=True)
+    opened = await send_request(h, "late", cursor=cursor)
     await h.publish("late", 2)
     await asyncio.sleep(20)
     assert Reader(opened.feed).take().data == [1, 2]
@@ -90,7 +102,8 @@ async def test_client_with_a_head_may_join_after_25_seconds(h):
 async def test_lasting_overload_still_opens_streams_at_the_brokers_rate(h):
     requests = []
     for number in range(2 * RATE * 8):  # twice the rate, for 80 s
-        requests.append(send_request(h, *name_channels(number)))
+        channels = name_channels(number)
+        requests.append(send_request(h, *channels, cursor=await build_cursor(h, *channels)))
         await asyncio.sleep(5 / RATE)
     results = await asyncio.gather(*requests, return_exceptions=True)
     assert sum(not isinstance(result, Exception) for result in results) >= RATE * 8

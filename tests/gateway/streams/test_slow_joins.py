@@ -446,309 +446,211 @@ async def test_client_that_is_disconnected_while_subscribing_can_resume_from_its
 # -- deferred and retried subscribes -------------------------------------------------------
 
 
-@pytest.fixture
-async def clocked():
-    """A hub whose Unix time is simulated too."""
-    async with hub(*NAMESPACES, clock=asyncio.get_running_loop().time) as h:
-        await asyncio.sleep(1)
-        yield h
+def start_held_wave(h):
+    """Fill the hub with subscribes that wait for ``release(h, "wave")``. Others succeed."""
+    hold(h, "wave")
+    gate = h.broker.gates["wave"]
+    subscribe = h.broker.subscribe
+
+    async def hold_wave(channels):
+        if any(name.startswith("user-") for name in channels):
+            await gate.wait()
+        return await subscribe(channels)
+
+    h.broker.subscribe = hold_wave
+    prefix = f"user-{h.node.new_stream_id()}"
+    for number in range(MAX_SUBSCRIBING):
+        h.stream(f"{prefix}-{number}")
 
 
-async def publish_with_time(h, channel, *, is_mark):
-    mark = b',"tidegate-reauthorize":true' if is_mark else b""
-    payload = b'{"data":0,"_meta":{"serverTimestamp":%d%b}}' % (h.node.now_ms(), mark)
-    policy = h.node.namespaces.policy_of(channel)
-    await h.broker.publish(
-        [PublishRequest(channel=channel, type="m", payload=payload, policy=policy)]
-    )
-    await asyncio.sleep(0.01)
-
-
-def start_held_wave(h, size=MAX_SUBSCRIBING):
-    hold(h, "subscribe")
-    for number in range(size):
-        h.stream(f"user-{number}")
-
-
-@pytest.mark.parametrize("has_mark", [False, True])
-@pytest.mark.parametrize(
-    "start", ["subscribed", "now", "tail", "cursor", "slow cursor", "old cursor"]
-)
-@pytest.mark.parametrize("channel", ["team", "latest:team"])
-async def test_mark_ends_a_deferred_stream(clocked, channel, start, has_mark):
-    h = clocked
+async def build_start(h, channel, start):
     cursor = await miss_an_event(h, channel)
-    if start == "subscribed":
-        await h.joined(channel)
-    if start == "old cursor":
+    if start == "old epoch":
         await h.broker.remove_history(channel)
-    await publish_with_time(h, channel, is_mark=True)  # precedes the request
-    request = {"cursor": cursor} if "cursor" in start else {}
-    if start == "tail":
-        request = {"tail": 1}
+    return {"now": {}, "tail": {"tail": 1}}.get(start, {"cursor": cursor})
+
+
+async def lose_history(h, channel, loss):
+    """Drop a channel's events, although its namespace would keep them."""
+    if loss == "removed":
+        await h.broker.remove_history(channel)
+    elif loss != "none":
+        policy = HistoryPolicy(size=0 if loss == "all" else 2)
+        request = PublishRequest(channel=channel, type="m", payload=b'{"data":0}', policy=policy)
+        await h.broker.publish([request] * 2)
+
+
+@pytest.mark.parametrize("start", ["now", "tail", "cursor"])
+@pytest.mark.parametrize("channel", ["team", "latest:team", "small:team"])
+async def test_wave_without_a_mark_ends_no_stream(h, channel, start):
+    request = await build_start(h, channel, start)
+    start_held_wave(h)
+    await asyncio.sleep(0.1)
+    async with connect(h, channel, **request) as client:
+        is_deferred = start == "cursor" and channel != "latest:team"
+        assert (client.sent == []) == is_deferred
+        await h.publish(channel, "during")
+        await release(h, "wave")
+        assert client.data[-1] == "during"
+        assert not client.complete
+
+
+async def test_client_whose_cursor_lacks_a_new_channel_is_not_deferred(h):
+    cursor = await miss_an_event(h, "team")
+    start_held_wave(h)
+    await asyncio.sleep(0.1)
+    async with connect(h, "team", "added", cursor=cursor) as client:
+        assert client.data == ["missed"]
+
+
+async def test_expired_history_ends_no_stream_that_has_missed_nothing():
+    broker = HeldBroker(clock=asyncio.get_running_loop().time)
+    async with hub(Namespace(name="default", history_ttl=2), broker=broker) as h:
+        (seen,) = await h.publish("team", "seen")
+        cursor = await h.cursor("team", seen)
+        await asyncio.sleep(100)
+        start_held_wave(h)
+        async with connect(h, "team", cursor=cursor) as client:
+            await asyncio.sleep(3)
+            await release(h, "wave")
+            assert client.types == ["stream_open", "replay_complete"]
+            assert not client.complete
+
+
+@pytest.mark.parametrize("loss", ["none", "oldest", "all", "removed"])
+@pytest.mark.parametrize("start", ["now", "tail", "cursor", "slow cursor", "old epoch"])
+@pytest.mark.parametrize("channel", ["team", "latest:team"])
+async def test_mark_during_a_wave_ends_a_stream(h, channel, start, loss):
+    request = await build_start(h, channel, start)
     if start == "slow cursor":
         hold(h, "history")
     start_held_wave(h)
-    async with connect(h, channel, "own", **request) as client:
-        if has_mark:
-            await publish_with_time(h, channel, is_mark=True)
-        if has_mark or channel == "team" or start == "subscribed":  # "latest" drops its mark
-            await publish_with_time(h, channel, is_mark=False)
-        await release(h, "subscribe")
+    await asyncio.sleep(0.1)
+    async with connect(h, channel, **request) as client:
+        await publish_mark(h, channel)
+        await lose_history(h, channel, loss)
+        await release(h, "wave")
+        await h.publish(channel, "secret")
         if start == "slow cursor":
             await release(h, "history")
-        await h.publish(channel, "secret")
-        await asyncio.sleep(1)
-        assert client.complete == has_mark
-        assert bool(client.data) != has_mark
-
-
-async def test_mark_ends_a_stream_whose_subscribe_is_retried(clocked):
-    h = clocked
-    start_held_wave(h, 200)
-    async with connect(h, "team") as client:
-        h.broker.failures["subscribe"] = unavailable()
-        await release(h, "subscribe")
-        h.broker.failures.clear()
-        assert not client.complete
-        await publish_with_time(h, "team", is_mark=True)
         await asyncio.sleep(1)
         assert client.complete
+        assert "secret" not in client.data
 
 
-async def test_missed_mark_ends_streams_only_once(clocked):
-    h = clocked
-    cursor = await miss_an_event(h, "team")
+async def test_mark_in_a_subscribed_channel_ends_a_deferred_stream(h):
+    async with connect(h, "team", "own") as first:
+        await h.joined("team")
+    await asyncio.sleep(5)
     start_held_wave(h)
-    h.stream("team", cursor=cursor)
-    await publish_with_time(h, "team", is_mark=True)
-    await release(h, "subscribe")
-    async with connect(h, "team") as client, connect(h, "team", tail=2):
-        assert not client.complete
-
-
-@pytest.mark.parametrize("resumes", [False, True])
-async def test_deferred_clients_share_one_read(clocked, resumes):
-    h = clocked
-    cursor = await miss_an_event(h, "team")
-    request = {"cursor": cursor} if resumes else {}
-    start_held_wave(h)
-    async with connect(h, "team", "empty", **request), connect(h, "team", **request) as client:
-        await release(h, "subscribe")
-        assert not client.complete
-        assert h.broker.count("history") == 1
-
-
-@pytest.mark.parametrize("replays", [False, True])
-async def test_client_that_a_mark_turned_away_does_not_wait_again(clocked, replays):
-    h = clocked
-    cursor = await miss_an_event(h, "team") if replays else None
-    start_held_wave(h)
-    hold(h, "history")
-    async with connect(h, "team", cursor=cursor) as client:
-        await publish_with_time(h, "team", is_mark=True)
-        await release(h, "subscribe")
-        await release(h, "history")
-        assert client.complete
-    await asyncio.sleep(10)
-    hold(h, "subscribe")
-    async with connect(h, "team", cursor=cursor) as client:
-        assert "stream_open" in client.types
-        assert not client.complete
-    await asyncio.sleep(30)
-    assert ("unsubscribe", ["team"]) in h.broker.calls
-
-
-@pytest.mark.parametrize("has_mark", [False, True])
-@pytest.mark.parametrize("start", ["subscribed", "now", "cursor", "old epoch"])
-async def test_mark_ends_a_briefly_deferred_stream_of_a_short_history(clocked, start, has_mark):
-    h = clocked
-    cursor = await miss_an_event(h, "small:a")
-    if start == "subscribed":
-        await h.joined("small:a")
-    if start == "old epoch":
-        await h.broker.remove_history("small:a")
-    request = {"cursor": cursor} if start in ("cursor", "old epoch") else {}
-
-    async def publish_and_release():
-        await asyncio.sleep(0.1)
-        for is_mark in [True, False, False, False] if has_mark else [False, False]:
-            await publish_with_time(h, "small:a", is_mark=is_mark)
-        await release(h, "subscribe")
-
-    start_held_wave(h)
-    publishing = asyncio.create_task(publish_and_release())
-    async with connect(h, "small:a", "own", **request) as client:
-        await publishing
-        assert client.complete == has_mark
-
-
-@pytest.mark.parametrize("when", ["first event", "subscribe in flight", "after the wait"])
-async def test_full_history_that_hides_no_delayed_event_ends_no_stream(clocked, when):
-    h = clocked
-    if when != "first event":
-        await h.publish("latest:a", "old")
-    if when == "subscribe in flight":
-        h.stream("latest:a")
-    start_held_wave(h)
-    async with connect(h, "latest:a", "own") as client:
-        if when != "after the wait":
-            await publish_with_time(h, "latest:a", is_mark=False)
-        await release(h, "subscribe")
-        await publish_with_time(h, "latest:a", is_mark=False)
-        async with connect(h, "latest:a", from_beginning=True):
-            assert not client.complete
-
-
-async def test_stream_that_joins_during_an_unsubscribe_ignores_an_earlier_delay(clocked):
-    h = clocked
-    start_held_wave(h)
-    hold(h, "unsubscribe")
-    async with connect(h, "team"):
-        await release(h, "subscribe")
-    await publish_with_time(h, "team", is_mark=True)
-    await asyncio.sleep(3)
-    assert ("unsubscribe", ["team"]) in h.broker.calls
-    async with connect(h, "team") as client:
-        await release(h, "unsubscribe")
-        assert client.types == ["stream_open"]
-        assert not client.complete
-
-
-@pytest.mark.parametrize("fails", [False, True])
-async def test_join_that_fails_during_the_search_for_marks_is_refused(clocked, fails, monkeypatch):
-    monkeypatch.setattr("tidegate.gateway.node.joins.MAX_JOINS", 0)  # the join stays queued
-    monkeypatch.setattr(StreamSubscription, "_join_timeout", 3 if fails else 30)
-    h = clocked
-    await h.publish("team", "old")
-    start_held_wave(h)
-    hold(h, "history")
-    async with connect(h, "team", tail=1) as client:
-        await release(h, "subscribe")
+    async with connect(h, "team", "own", cursor=first.cursor) as client:
         assert client.sent == []
-        await asyncio.sleep(3)
-        await release(h, "history")
-        assert client.complete == fails
-        assert ("tidegate-stream-id" in client.headers) != fails
+        await publish_mark(h, "team")
+        await release(h, "wave")
+        assert client.types == ["stream_error"]
 
 
-UNIX_START = 1_800_000_000
-
-
-@asynccontextmanager
-async def start_timed_hub(*, counts_positions=False, **options):
-    """Start a hub whose broker also follows the simulated Unix time."""
-    loop = asyncio.get_running_loop()
-
-    def clock():
-        return UNIX_START + loop.time()
-
-    broker = HeldBroker(clock=loop.time if counts_positions else clock)
-    async with hub(Namespace(name="default", **options), broker=broker, clock=clock) as h:
-        await asyncio.sleep(1)
-        yield h
-
-
-async def build_start(h, start):
-    cursor = await miss_an_event(h, "team")
-    await asyncio.sleep(0.01)
-    return {"now": {}, "tail": {"tail": 1}, "cursor": {"cursor": cursor}}[start]
-
-
-@pytest.mark.parametrize("start", ["now", "tail", "cursor"])
-@pytest.mark.parametrize("recovery", ["all", "latest"])
-@pytest.mark.parametrize("has_later_event", [False, True])
-async def test_mark_that_has_expired_ends_a_deferred_stream(start, recovery, has_later_event):
-    async with start_timed_hub(history_ttl=2, recovery=recovery) as h:
-        request = await build_start(h, start)
+async def test_mark_in_a_later_page_ends_a_deferred_stream():
+    async with hub(Namespace(name="default", history_size=2 * READ_LIMIT)) as h:
+        cursor = await miss_an_event(h, "team")
+        await h.publish("team", *range(READ_LIMIT))
         start_held_wave(h)
-        async with connect(h, "team", **request) as client:
-            await publish_with_time(h, "team", is_mark=True)
-            await asyncio.sleep(3)
-            if has_later_event:
-                await publish_with_time(h, "team", is_mark=False)
-            await release(h, "subscribe")
+        async with connect(h, "team", cursor=cursor) as client:
+            await publish_mark(h, "team")
             await h.publish("team", "secret")
-            await asyncio.sleep(1)
+            await release(h, "wave")
             assert client.complete
-            assert client.data == []
+            assert "secret" not in client.data
 
 
-@pytest.mark.parametrize("start", ["now", "tail", "cursor"])
-@pytest.mark.parametrize("retained", [0, 2])
-async def test_mark_that_the_store_has_evicted_ends_a_deferred_stream(start, retained):
-    async with start_timed_hub() as h:
-        request = await build_start(h, start)
-        start_held_wave(h)
-        async with connect(h, "team", **request) as client:
-            await publish_with_time(h, "team", is_mark=True)
-            await evict_history(h, retained)
-            await release(h, "subscribe")
-            assert client.complete
-            assert client.data == []
-
-
-async def test_evicted_mark_ends_a_deferred_stream_if_positions_are_not_times():
-    async with start_timed_hub(counts_positions=True) as h:
-        start_held_wave(h)
-        async with connect(h, "team") as client:
-            await publish_with_time(h, "team", is_mark=True)
-            await evict_history(h, 2)
-            await release(h, "subscribe")
-            assert client.complete
-
-
-async def evict_history(h, retained):
-    """Drop the events as a full store does, although the namespace would keep them."""
-    policy = HistoryPolicy(size=retained)
-    payload = b'{"data":0,"_meta":{"serverTimestamp":%d}}' % h.node.now_ms()
-    request = PublishRequest(channel="team", type="m", payload=payload, policy=policy)
-    await h.broker.publish([request] * max(retained, 1))
-
-
-@pytest.mark.parametrize("start", ["now", "tail", "cursor"])
-@pytest.mark.parametrize("has_later_event", [False, True])
-async def test_history_that_expired_before_the_wait_ends_no_stream(start, has_later_event):
-    async with start_timed_hub(history_ttl=60) as h:
-        request = await build_start(h, start)
-        await asyncio.sleep(100)
-        start_held_wave(h)
-        async with connect(h, "team", **request) as client:
-            if has_later_event:
-                await publish_with_time(h, "team", is_mark=False)
-            await release(h, "subscribe")
-            assert "stream_open" in client.types
-            assert not client.complete
-
-
-@pytest.mark.parametrize("has_mark", [False, True])
-async def test_snapshot_does_not_hide_a_mark_from_a_deferred_stream(has_mark):
+async def test_snapshot_does_not_hide_a_mark_from_a_deferred_stream():
     async def load(channel):
         heads = await h.broker.heads([channel])
         return "secret", heads[channel].position
 
-    async with start_timed_hub(snapshot=load, history_size=2 * READ_LIMIT) as h:
-        request = await build_start(h, "cursor")
-        await h.broker.remove_history("team")
+    async with hub(Namespace(name="default", snapshot=load, history_size=2 * READ_LIMIT)) as h:
+        request = await build_start(h, "team", "old epoch")
         await h.publish("team", *range(READ_LIMIT))  # the mark is not in the first page
         start_held_wave(h)
         async with connect(h, "team", **request) as client:
-            await publish_with_time(h, "team", is_mark=has_mark)
-            await release(h, "subscribe")
-            assert client.complete == has_mark
-            assert ("channel_snapshot" in client.types) != has_mark
+            await publish_mark(h, "team")
+            await release(h, "wave")
+            assert client.complete
+            assert "channel_snapshot" not in client.types
+        async with connect(h, "team", **request) as client:
+            assert "channel_snapshot" in client.types
 
 
-async def test_stream_that_falls_behind_long_after_its_deferral_stays_open():
-    async with start_timed_hub(history_size=3) as h:
-        start_held_wave(h)
-        async with connect(h, "team") as client:
-            await release(h, "subscribe")
-            h.node.on_burst("team", 600)
-            payload = b'{"data":0,"_meta":{"serverTimestamp":%d}}' % h.node.now_ms()
-            policy = h.node.namespaces.policy_of("team")
-            request = PublishRequest(channel="team", type="m", payload=payload, policy=policy)
-            await h.broker.publish([request] * 2000)
-            await asyncio.sleep(2)
-            assert "state_resync_required" in client.types
+@pytest.mark.parametrize("has_mark", [False, True])
+@pytest.mark.parametrize("start", ["now", "cursor"])
+async def test_retried_subscribe_opens_only_a_stream_that_can_rule_out_marks(h, start, has_mark):
+    request = await build_start(h, "team", start)
+    hold(h, "subscribe")
+    for number in range(200):  # more than are refused at once
+        h.stream(f"user-{number}")
+    async with connect(h, "team", **request) as client:
+        h.broker.failures["subscribe"] = unavailable()
+        await release(h, "subscribe")
+        h.broker.failures.clear()
+        assert not client.complete
+        if has_mark:
+            await publish_mark(h, "team")
+            await h.broker.remove_history("team")
+        await asyncio.sleep(1)
+        assert client.complete == (has_mark or start == "now")
+
+
+@pytest.mark.parametrize("doubt", ["mark", "gap"])
+@pytest.mark.parametrize("has_head", [False, True])
+async def test_client_in_doubt_reconnects_once_and_does_not_wait_again(h, doubt, has_head):
+    cursor = await miss_an_event(h, "team")
+    await (publish_mark(h, "team") if doubt == "mark" else lose_history(h, "team", "oldest"))
+    start_held_wave(h)
+    if has_head:
+        hold(h, "history")
+    async with connect(h, "team", cursor=cursor) as client:
+        await release(h, "wave")
+        if has_head:
+            await release(h, "history")
+        assert client.complete
+    await asyncio.sleep(10)
+    start_held_wave(h)
+    async with connect(h, "team", cursor=client.cursor or cursor) as client:
+        assert "replay_complete" in client.types
+        assert ("state_resync_required" in client.types) == (doubt == "gap")
+        assert not client.complete
+        await release(h, "wave")
+    await asyncio.sleep(30)
+    assert ("unsubscribe", ["team"]) in h.broker.calls
+
+
+async def test_deferred_clients_share_one_read(h):
+    cursor = await miss_an_event(h, "team")
+    start_held_wave(h)
+    async with connect(h, "team", cursor=cursor), connect(h, "team", cursor=cursor) as client:
+        await release(h, "wave")
+        assert not client.complete
+        assert h.broker.count("history") == 1
+
+
+async def test_stream_is_not_checked_after_its_first_replay(h):
+    cursor = await miss_an_event(h, "small:a")
+    start_held_wave(h)
+    async with connect(h, "small:a", cursor=cursor) as client:
+        await release(h, "wave")
+        h.node.on_burst("small:a", 600)
+        await h.publish("small:a", *range(2000))
+        await asyncio.sleep(2)
+        assert "state_resync_required" in client.types
+        assert not client.complete
+
+
+async def test_old_mark_that_another_client_reads_ends_no_stream_that_has_waited(h):
+    await publish_mark(h, "team")
+    cursor = await miss_an_event(h, "team")
+    start_held_wave(h)
+    async with connect(h, "team", cursor=cursor) as client:
+        await release(h, "wave")
+        async with connect(h, "team", from_beginning=True) as other:
+            assert "mark" in other.data
             assert not client.complete

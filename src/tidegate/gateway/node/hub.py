@@ -179,10 +179,10 @@ class Hub:
         batch = self._fail_where(batch, error, lambda channel: claim_refusals(channel.streams))
         if not batch:
             return
-        for channel in batch.values():
-            channel.note_delay()
         await asyncio.sleep(_RETRY_SECONDS)
         batch = self._fail_where(batch, error, lambda channel: not channel.followers)
+        for channel in batch.values():
+            channel.note_delay(channel.followers)
         # Only once, or one broken channel would keep the others of its call waiting.
         if batch and (second_error := await self._try_subscribe(batch)):
             self._fail_batch(batch, second_error)
@@ -233,7 +233,7 @@ class Hub:
             busy = channel.phase is Phase.SUBSCRIBING or channel in self._unsubscribing
             if not channel.followers and not busy:
                 channel.phase = Phase.LEAVING
-                channel.delay = None
+                channel.delayed = None
                 leaving.append(channel)
         for start in range(0, len(leaving), BATCH):
             batch = leaving[start : start + BATCH]

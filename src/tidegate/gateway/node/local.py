@@ -10,6 +10,10 @@ starts the followers.
 the heads of channels for which that is long ago. A ring that has not been verified since a broker
 outage is `unconfirmed`: it may hold events that the broker has lost. It still serves live
 followers, but is refreshed before a client resumes from it.
+
+A subscribe that is deferred or retried misses the reauthorizations of that time, although its
+clients were authorized before. Only a replay from the client's cursor can rule those out. So if
+that replay has a mark or a gap, or there is none, the channel's clients have to reconnect once.
 """
 
 from __future__ import annotations
@@ -19,13 +23,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from tidegate.channel.budget import history_budget
-from tidegate.gateway.node.delay import SubscribeDelay
 from tidegate.gateway.node.reader import ChannelReader, ReaderHost
 from tidegate.gateway.node.ring import ChannelRing, Phase
+from tidegate.gateway.publish.reauthorization import reauthorizes
 from tidegate.gateway.wire.audience import AudienceFrame, round_audience
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from tidegate.gateway.brokers.base import Head, HistoryPage, Publication
     from tidegate.gateway.namespaces import Namespace
@@ -45,9 +49,6 @@ class ChannelHost(ReaderHost, Protocol):
     interrupted_at: float
     """The monotonic time at which the broker last disconnected or reconnected."""
 
-    def now_ms(self) -> int:
-        """Return Unix time in milliseconds."""
-
     def vacated(self, channel: LocalChannel) -> None:
         """Note that a channel's last stream has left."""
 
@@ -57,7 +58,7 @@ class LocalChannel(ChannelRing):
 
     Attributes:
         audience: the size that its streams were last sent; see `round_audience`.
-        delay: set by `note_delay`, and cleared when the hub unsubscribes.
+        delayed: the followers from `note_delay`. The hub clears it when it unsubscribes.
         sharing: additional streams that share a follower through a socket group.
         ready_at: the monotonic time since which this node receives the channel's events.
         vacated_at: the monotonic time at which the last stream left.
@@ -68,7 +69,7 @@ class LocalChannel(ChannelRing):
         "_host",
         "_reader",
         "audience",
-        "delay",
+        "delayed",
         "kept_until",
         "ready_at",
         "sharing",
@@ -81,7 +82,7 @@ class LocalChannel(ChannelRing):
         super().__init__(name, options, monotonic, is_hosted=host.is_hosted)
         self.sharing = 0
         self.audience = 0
-        self.delay: SubscribeDelay | None = None
+        self.delayed: set[ChannelFollower] | None = None
         self.ready_at = 0.0
         self.vacated_at = 0.0
         self.kept_until = 0.0
@@ -159,19 +160,18 @@ class LocalChannel(ChannelRing):
     def leave(self, follower: ChannelFollower) -> None:
         """Remove a follower."""
         self.stop_waiting(follower)
-        if self.delay is not None:
-            self.delay.followers.discard(follower)
+        if self.delayed:
+            self.delayed.discard(follower)
         if self._remove(follower) and not self._followers:
             self._host.vacated(self)
 
     # -- the broker subscription -----------------------------------------------------------
 
-    def note_delay(self) -> None:
-        """Note that its subscribe has to wait. A hosted node checks each request instead."""
-        if self.delay is None and not self._host.is_hosted:
-            self.delay = SubscribeDelay(
-                self.name, self.options.policy, self._host, self._host.now_ms()
-            )
+    def note_delay(self, followers: Iterable[ChannelFollower]) -> None:
+        """Note that these followers have to wait before the node subscribes."""
+        if self.delayed is None:
+            self.delayed = set()
+        self.delayed.update(followers)
 
     def keep(self) -> None:
         """Stay subscribed for a client that has waited, and must now be authorized again.
@@ -184,8 +184,8 @@ class LocalChannel(ChannelRing):
         """Record the head of a confirmed broker subscription and start the waiting followers."""
         self.phase = Phase.READY
         self.verified = self.ready_at = self.monotonic()
-        if self.delay is not None:
-            self.delay.followers = set(self._followers)
+        if self.delayed and not all(follower.will_replay_all for follower in self.delayed):
+            self._reauthorize_delayed()
         self.restart(head)
         self.retry_unlinked()
         if self.needs_refresh:
@@ -248,15 +248,23 @@ class LocalChannel(ChannelRing):
 
     # -- reads -----------------------------------------------------------------------------
 
-    def reauthorize_readers(self, page: HistoryPage, *, has_oldest: bool = False) -> None:
-        """Also end the clients' streams for a mark that was missed during `delay`."""
+    def reauthorize_readers(self, page: HistoryPage) -> None:
+        """Also end the clients' streams for any mark, while a `delayed` follower replays."""
         super().reauthorize_readers(page)
-        has_reauthorized = self.reauthorizations.last_at >= self.ready_at
-        if self.delay is None or has_reauthorized:
-            return
-        if self.delay.is_replaying() and self.delay.may_have_mark(page, has_oldest=has_oldest):
-            self.keep()
-            self._reauthorize()
+        if self.delayed and any(map(reauthorizes, page.publications)):
+            self.delayed = {follower for follower in self.delayed if follower.is_replaying}
+            if self.delayed:
+                self._reauthorize_delayed()
+
+    def note_gap(self, follower: ChannelFollower) -> None:
+        """End the clients' streams if the first replay of a `delayed` follower has a gap."""
+        if self.delayed and follower in self.delayed and follower.is_replaying:
+            self._reauthorize_delayed()
+
+    def _reauthorize_delayed(self) -> None:
+        self.delayed = set()
+        self.keep()
+        self._reauthorize()
 
     def refresh(self) -> None:
         """Schedule a history read to check for missed events."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from copy import copy
 from typing import TYPE_CHECKING, Final, cast
@@ -15,7 +14,7 @@ from tidegate.gateway.node.ring import Phase
 from tidegate.gateway.subscription.follower import ReplayForecast
 from tidegate.gateway.subscription.iteration import GatewaySubscription
 from tidegate.gateway.subscription.subscription import Subscription, build_share_key
-from tidegate.gateway.wire.cursor import AFTER_LOSS, parse_cursor
+from tidegate.gateway.wire.cursor import AFTER_LOSS
 from tidegate.stream.engine import engine_of_loop
 from tidegate.stream.opening import Opened, OpeningDenied, OpeningRefused
 
@@ -24,6 +23,7 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.node.local import LocalChannel
     from tidegate.gateway.node.node import Node
+    from tidegate.gateway.publish.reauthorization import Reauthorizations
     from tidegate.gateway.streams.registry import OpenStream
     from tidegate.gateway.subscription.stream_request import StreamRequest
     from tidegate.stream import Drain
@@ -105,12 +105,15 @@ class StreamSubscription(GatewaySubscription):
     async def _join(self, request: StreamRequest) -> Subscription:
         """Subscribe, and wait or raise as `open_wire` describes."""
         stream = self._node.subscribe(
-            request, timeout=self._join_timeout, head_timeout=_MAX_HEAD_SECONDS, drain=self._drain
+            request,
+            is_for_client=True,
+            timeout=self._join_timeout,
+            head_timeout=_MAX_HEAD_SECONDS,
+            drain=self._drain,
         )
         channels = cast("tuple[LocalChannel, ...]", stream.channels)
-        marked_at = {channel: channel.reauthorizations.last_at for channel in channels}
+        known = {channel: channel.reauthorizations for channel in channels}
         pending = [channel for channel in channels if channel.phase is not Phase.READY]
-        deadline = asyncio.get_running_loop().time() + _MAX_HEAD_SECONDS
         try:
             with suppress(TimeoutError):
                 await stream.joined(_HEAD_SECONDS)
@@ -119,9 +122,8 @@ class StreamSubscription(GatewaySubscription):
                     # Refuse, or the client would receive only heartbeats.
                     raise BrokerUnavailable("the broker is unavailable")  # noqa: TRY301
                 await self._prepare_early_head(stream)
-            if any(channel.delay for channel in pending):
-                await _refuse_if_outdated(request, pending, marked_at, deadline)
-                await stream.subscribed(0)  # raises if the join has failed meanwhile
+            if any(channel.delayed is not None for channel in pending):
+                _refuse_if_outdated(known)
         except BrokerUnavailable as error:
             stream.abort()
             raise OpeningRefused("broker_unavailable", str(error)) from error
@@ -191,39 +193,12 @@ class StreamSubscription(GatewaySubscription):
         return request
 
 
-async def _refuse_if_outdated(
-    request: StreamRequest,
-    pending: Sequence[LocalChannel],
-    marked_at: Mapping[LocalChannel, float],
-    deadline: float,
-) -> None:
-    """Refuse a client whose access may have changed while the ``pending`` channels subscribed.
-
-    ``marked_at`` has each channel's latest reauthorization before the stream was created.
-    """
-    is_clear = False
-    with suppress(TimeoutError):
-        async with asyncio.timeout_at(deadline):
-            is_clear = await _rule_out_marks(pending, request)
-    has_mark = any(channel.reauthorizations.last_at != at for channel, at in marked_at.items())
-    if has_mark or not is_clear:
-        for channel in marked_at:
+def _refuse_if_outdated(known: Mapping[LocalChannel, Reauthorizations]) -> None:
+    """Refuse a client that has waited, if a channel has had a reauthorization since ``known``."""
+    if any(channel.reauthorizations is not before for channel, before in known.items()):
+        for channel in known:
             channel.keep()
         raise OpeningRefused("broker_unavailable", _OUTDATED)
-
-
-async def _rule_out_marks(channels: Sequence[LocalChannel], request: StreamRequest) -> bool:
-    """Search the delayed channels whose events the stream's replay will not read."""
-    cursor = parse_cursor(request.cursor) if request.cursor else None
-    for channel in channels:
-        if channel.delay is None or not channel.chain.head:
-            continue
-        replays = request.from_beginning if cursor is None else cursor.find(channel.name)
-        if channel.options.snapshot is not None:
-            replays = False  # after a gap, the replay skips the events before the snapshot
-        if not replays and not await channel.delay.rule_out_marks():
-            return False
-    return True
 
 
 def build_start_headers(stream: Subscription, request: StreamRequest) -> Mapping[str, str]:
