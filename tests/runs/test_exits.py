@@ -4,9 +4,12 @@ import asyncio
 import subprocess
 import sys
 
+import httpx
 import pytest
 
 from tests.runs.support import Save, first_event, node, read, script
+from tests.support.redis_servers import free_port
+from tests.support.servers import serve_command
 from tidegate.integrations import ag_ui, ai_sdk, openai
 
 
@@ -210,14 +213,71 @@ asyncio.run(main())
         ("source", "SIGTERM", "early", 0),
         ("source", "SIGTERM", "loop", 0),
         ("session", "SIGQUIT", "loop", 0),
-        ("source", "SIGHUP", "early", 0),
+        ("source", "SIGHUP", "loop", 0),
+        ("source", "SIGWINCH", "early", 0),
         # These handlers run at once, inside the work.
         ("source", "SIGTERM", "late", 7),
         ("close", "SIGINT", "late", 7),
         ("on_end", "SIGQUIT", "late", 7),
         ("session", "SIGABRT", "late", 7),
+        ("source", "SIGHUP", "late", 7),
+        ("source", "SIGALRM", "late", 7),
+        ("session", "SIGUSR1", "late", 7),
+        ("on_end", "SIGUSR2", "late", 7),
+        ("close", "SIGXCPU", "late", 7),
     ],
 )
 def test_a_stop_handler_outside_the_chain_still_ends_the_process(place, name, kind, status):
     command = sys.executable, "-c", UNCHAINED, place, name, kind
     assert subprocess.run(command, timeout=60, check=False).returncode == status
+
+
+SITE = """
+import asyncio, contextlib, sys, uvicorn
+from fastapi import FastAPI
+from tidegate import Sessions
+
+sessions = Sessions()
+
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    async with sessions:
+        yield
+
+app = FastAPI(lifespan=None if __name__ == "__main__" else lifespan)
+app.get("/")(lambda: None)
+
+async def work(session):
+    sys.exit(2)
+
+@app.get("/exit")
+async def leave():
+    run = sessions.start_task("job", work)
+    await asyncio.wait([run.task])
+    return type(run.error).__name__
+
+async def main():
+    async with sessions:  # uvicorn then replaces the chain's handlers
+        await uvicorn.Server(uvicorn.Config(app, port=int(sys.argv[1]))).serve()
+
+if __name__ == "__main__":
+    asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "exit_site {port}",
+        "gunicorn -k uvicorn.workers.UvicornWorker -b 127.0.0.1:{port} exit_site:app",
+        "granian --interface asgi --port {port} exit_site:app",
+    ],
+)
+def test_a_servers_own_handlers_do_not_let_an_exit_stop_it(arguments, tmp_path, monkeypatch):
+    (tmp_path / "exit_site.py").write_text(SITE)
+    monkeypatch.chdir(tmp_path)
+    port = free_port()
+    command = sys.executable, "-m", *arguments.format(port=port).split()
+    with serve_command(*command, port=port, alive="/") as url:
+        assert httpx.get(f"{url}/exit", timeout=60).json() == "RuntimeError"
