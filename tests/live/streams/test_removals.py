@@ -275,6 +275,17 @@ def test_an_unhashable_application_can_be_instrumented_later():
         assert app.build_middleware_stack() is traced.return_value
 
 
+def test_an_application_may_replace_its_middleware_as_it_builds_the_stack():
+    class Application(FastAPI):
+        def build_middleware_stack(self):
+            self.user_middleware = []
+            return super().build_middleware_stack()
+
+    app = Application()
+    Live(sa.create_engine("sqlite://")).channels(app)(lambda: None)
+    assert callable(app.build_middleware_stack())
+
+
 def test_flask_stops_backdating_requests_that_bypass_later_middleware(monkeypatch):
     app = flask.Flask(__name__)
     Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)

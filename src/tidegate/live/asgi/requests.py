@@ -118,7 +118,8 @@ def track_first_requests(app: Any, *, renew_sessions: bool) -> None:
         try:
             return build()
         finally:
-            app.user_middleware.remove(hook)
+            if hook in app.user_middleware:  # a subclass may have replaced the list
+                app.user_middleware.remove(hook)
 
     app.build_middleware_stack = build_with_hook  # type: ignore[method-assign]
 
