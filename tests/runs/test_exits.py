@@ -201,6 +201,13 @@ async def main():
 
 if kind == "early":
     signal.signal(number, lambda *_: sys.exit(7))
+elif kind == "closed":
+    import uvloop
+
+    earlier = uvloop.new_event_loop()
+    earlier.add_signal_handler(number, sys.exit, 7)
+    earlier.run_until_complete(asyncio.sleep(0))
+    earlier.close()
 asyncio.run(main())
 """
 
@@ -215,6 +222,7 @@ asyncio.run(main())
         ("session", "SIGQUIT", "loop", 0),
         ("source", "SIGHUP", "loop", 0),
         ("source", "SIGWINCH", "early", 0),
+        ("source", "SIGUSR1", "closed", 0),
         # These handlers run at once, inside the work.
         ("source", "SIGTERM", "late", 7),
         ("close", "SIGINT", "late", 7),
