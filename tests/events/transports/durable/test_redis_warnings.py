@@ -79,6 +79,14 @@ async def test_a_type_that_appears_without_workers_is_reported(
     assert len(list_remedies(caplog)) == 1
 
 
+async def test_skipped_events_are_reported_if_redis_knows_only_the_script_that_joins(redis, caplog):
+    redis.server.command("SCRIPT", "FLUSH")
+    await run_worker(redis, "order.paid", start_id="0")
+    await publish(redis, "order.refunded")
+    await run_worker(redis, "order.*")
+    assert [command[2] for command in list_remedies(caplog)] == ["tidegate:events:order.refunded"]
+
+
 async def test_a_partition_that_appears_without_workers_is_reported(redis, caplog):
     await run_worker(redis, "item")
     await publish(redis, *["item"] * 60, partitions=2)

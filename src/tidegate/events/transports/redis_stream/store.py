@@ -130,6 +130,14 @@ class RedisStreamStore:
         with self._use() as router:
             return await router.evaluate(source, keys, *args, write=write, replicate=write)
 
+    async def run_in_order(self, script: str, keys: Sequence[str], *args: str) -> Any:
+        """Run a repeatable script ahead of the repeatable ones that are started after it.
+
+        This sends the script's source. `run` sends a digest, and if Redis does not know that yet,
+        later scripts overtake the second attempt.
+        """
+        return await self.call("EVAL", _load_script(script), str(len(keys)), *keys, *args)
+
     async def wait_for_entries(self, starts: dict[str, bytes], number: int) -> dict[str, bytes]:
         """Return the next id of each stream that has one, waiting up to ``block_timeout``.
 

@@ -68,12 +68,12 @@ class RedisStreamSubscription(GroupSubscription):
         self.discover(await store.list_streams())
         if not is_pattern(pattern):
             self.discover(store.stream_key(pattern, n) for n in range(store.config.partitions))
+        steps = [reader.join(store.config.start_id) for reader in self.readers.values()]
         if store.config.start_id == "$":
-            # An ACL may refuse a command that only the warning needs. The joins report an outage.
-            with contextlib.suppress(TransportUnavailable):
-                await self._warn_of_skipped_streams()
-        joins = [reader.join(store.config.start_id) for reader in self.readers.values()]
-        for error in await asyncio.gather(*joins, return_exceptions=True):
+            # The check must see the streams before the joins. They all share one connection, so
+            # sending it first is enough, and saves a round trip.
+            steps.insert(0, self._warn_of_skipped_streams())
+        for error in await asyncio.gather(*steps, return_exceptions=True):
             if error is not None:
                 raise error
 
@@ -81,7 +81,12 @@ class RedisStreamSubscription(GroupSubscription):
         """Report the types and partitions that appeared while the group had no worker."""
         keys = [self._store.stopped, *self.readers]
         has_wildcard = "1" if is_pattern(self._pattern.text) else ""
-        for key, length in await self._store.run("skipped", keys, self.group, has_wildcard):
+        try:
+            skipped = await self._store.run_in_order("skipped", keys, self.group, has_wildcard)
+        except TransportUnavailable:
+            # An ACL may refuse a command that only the warning needs. The joins report an outage.
+            return
+        for key, length in skipped:
             stream = key.decode()
             _LOG.warning(
                 "The consumer group %a has never read %s, and skips its %d events because start_id "
