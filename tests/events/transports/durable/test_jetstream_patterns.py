@@ -94,3 +94,21 @@ async def test_a_start_does_not_list_the_consumers_for_each_new_handler(nats, ca
             await observer.flush()
             assert 0 < listings.pending_msgs < 20
     assert len(list_warnings(caplog)) == 1
+
+
+async def test_handlers_that_are_added_together_share_a_listing(nats, caplog):
+    await leave_backlog(nats)
+
+    async def ignore(data):
+        pass
+
+    patterns = [*(f"user.type{number}" for number in range(40)), "order.*"]
+    async with await connect(nats.server.url) as observer, make_bus(nats) as bus:
+        listings = await observer.subscribe("$JS.API.CONSUMER.LIST.>")
+        await observer.flush()
+        added = [bus.subscribe(pattern, ignore, group="billing") for pattern in patterns]
+        for subscription in added:
+            await subscription.ready()
+        await observer.flush()
+        assert 0 < listings.pending_msgs < 10
+    assert len(list_warnings(caplog)) == 1

@@ -6,6 +6,7 @@ Nothing is repaired, because another process may still use the old pattern.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
@@ -37,14 +38,17 @@ class PatternChanges:
         # One listing serves until the next report. A start can create hundreds of consumers, and
         # listing all of them for each would take quadratic time.
         self._consumers: list[dict[str, Any]] | None = None
+        self._listing = asyncio.Lock()  # handlers that are added to a running bus join together
 
     async def find(self, store: JetStreamStore, group: str, pattern: str) -> None:
         """Note the consumers that the new consumer of a group and pattern may replace."""
-        if self._consumers is None:
-            try:
-                self._consumers = await store.list_consumers(complete=False)
-            except BrokerUnavailable:
-                return  # a warning is no reason to fail the start
+        async with self._listing:
+            if self._consumers is None:
+                try:
+                    self._consumers = await store.list_consumers(complete=False)
+                except BrokerUnavailable:
+                    # A warning is no reason to fail the start, or to time out for each handler.
+                    self._consumers = []
         for consumer in self._consumers:
             metadata = consumer["config"].get("metadata", {})
             old_pattern = metadata.get("pattern", pattern)
@@ -74,6 +78,7 @@ class PatternChanges:
             )
         self._found.clear()
         self._consumers = None
+        self._listing = asyncio.Lock()  # after a stop, the bus may start in another event loop
 
 
 def _count_waiting(consumer: dict[str, Any]) -> int:
