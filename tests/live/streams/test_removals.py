@@ -1,6 +1,7 @@
 """Reauthorizing events that come while a request is in middleware, or waits for its login."""
 
 import asyncio
+import copy
 import json
 import shutil
 import sys
@@ -15,6 +16,9 @@ import flask
 import pytest
 import sqlalchemy as sa
 from fastapi import FastAPI
+from starlette.middleware import Middleware
+from starlette.middleware.trustedhost import TrustedHostMiddleware
+from starlette.testclient import TestClient
 from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.test import Client
 
@@ -284,6 +288,38 @@ def test_an_application_may_replace_its_middleware_as_it_builds_the_stack():
     app = Application()
     Live(sa.create_engine("sqlite://")).channels(app)(lambda: None)
     assert callable(app.build_middleware_stack())
+
+
+def test_a_copy_of_an_application_runs_its_own_middleware():
+    app = FastAPI()
+    Live(sa.create_engine("sqlite://")).channels(app)(lambda: None)
+    guarded = copy.copy(app)
+    guarded.user_middleware = [Middleware(TrustedHostMiddleware, allowed_hosts=["localhost"])]
+    assert TestClient(copy.copy(guarded)).get("/").status_code == 400
+    assert TestClient(guarded).get("/").status_code == 400
+    assert TestClient(app).get("/").status_code == 404
+
+
+def test_a_copy_of_a_flask_application_runs_its_own_login():
+    app = flask.Flask(__name__)
+    Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)
+    guarded = copy.copy(app)
+    guarded.before_request_funcs = {None: [lambda: ("", 401)]}
+    assert guarded.test_client().get("/").status_code == 401
+    assert app.test_client().get("/").status_code == 404
+
+
+@pytest.mark.parametrize("is_added_later", [False, True])
+def test_a_copy_of_a_flask_application_keeps_the_middleware(is_added_later):
+    app = flask.Flask(__name__)
+    app.get("/", endpoint="scheme")(lambda: flask.request.scheme)
+    if not is_added_later:
+        app.wsgi_app = ProxyFix(app.wsgi_app)
+    Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)
+    if is_added_later:
+        app.wsgi_app = ProxyFix(app.wsgi_app)
+    response = copy.copy(app).test_client().get("/", headers={"X-Forwarded-Proto": "https"})
+    assert response.text == "https"
 
 
 def test_flask_stops_backdating_requests_that_bypass_later_middleware(monkeypatch):

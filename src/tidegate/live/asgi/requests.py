@@ -16,6 +16,7 @@ from starlette.requests import HTTPConnection
 
 from tidegate.gateway.publish.reauthorization import note_arrival
 from tidegate.gateway.publish.side_effects import context_origin
+from tidegate.live.hook_attributes import set_hook_attribute
 from tidegate.live.pages.requests import find_tracked, track_asgi_request
 from tidegate.live.pages.session_changes import RequestKind, should_store
 from tidegate.live.pages.timing import format_server_timing
@@ -107,7 +108,7 @@ def track_first_requests(app: Any, *, renew_sessions: bool) -> None:
     """
     if not isinstance(app, Starlette) or hasattr(app, _COVERED):  # a bare router has no stack
         return
-    setattr(app, _COVERED, True)
+    set_hook_attribute(app, _COVERED, value=True)
     # The class's method is looked up later, because a tracing library may yet replace it.
     build = vars(app).get("build_middleware_stack", lambda: type(app).build_middleware_stack(app))
     hook = Middleware(RequestHook, filter_cookies=_filter_cookies, renew_sessions=renew_sessions)
@@ -121,7 +122,7 @@ def track_first_requests(app: Any, *, renew_sessions: bool) -> None:
             if hook in app.user_middleware:  # a subclass may have replaced the list
                 app.user_middleware.remove(hook)
 
-    app.build_middleware_stack = build_with_hook  # type: ignore[method-assign]
+    set_hook_attribute(app, "build_middleware_stack", build_with_hook)
 
 
 def note_stream(scope: Scope) -> None:

@@ -11,6 +11,7 @@ from werkzeug.local import LocalProxy
 from tidegate._internal.clock import monotonic
 from tidegate.gateway.publish.reauthorization import ARRIVAL, Arrival, note_arrival
 from tidegate.gateway.publish.side_effects import Origin, context_origin
+from tidegate.live.hook_attributes import set_hook_attribute
 
 _DOUBT_SECONDS: Final = 60.0
 """How long a request may be in middleware that it entered before a hook was put around that."""
@@ -23,7 +24,7 @@ def note_arrivals(app: Any) -> None:
     if isinstance(app, flask.Blueprint):
         app.record(lambda state: note_arrivals(state.app))
     elif not isinstance(app.wsgi_app, _ArrivalHook):
-        app.wsgi_app = _ArrivalHook(app)
+        set_hook_attribute(app, "wsgi_app", _ArrivalHook(app))
 
 
 class _ArrivalHook:
