@@ -388,26 +388,56 @@ def test_a_write_outside_the_requests_context_logs_its_loop(live, caplog):
     async def write(request, call_next):
         if "crowd" in request.query_params:
             await crowd.wait()
-        if "context" in request.query_params:
-            await asyncio.to_thread(publish)
         if request.query_params:
             await asyncio.get_running_loop().run_in_executor(None, publish)
         return await call_next(request)
 
+    @live.channels(app)
+    def channels(login: bool = False):
+        if login:
+            publish()
+        return ["user:1"]
+
     crowd = asyncio.Barrier(5)
-    live.channels(app)(lambda: ["user:1"])
     with serve_app(app) as url, ExitStack() as stack:
         visitor = Visitor(url, stack)
         for _ in range(5):
             streams = [visitor.send(crowd=1) for _ in range(crowd.parties)]
             assert not any(map(opens, streams))
             wait_until(lambda: opens(visitor.send()))
-        assert not any(opens(visitor.send(context=1)) for _ in range(5))  # has its own warning
+        assert not any(opens(visitor.send(login=1)) for _ in range(5))  # has its own warning
         assert "ended as it opened" not in caplog.text
         for _ in range(2):
             assert not any(opens(visitor.send(alone=1)) for _ in range(5))
             wait_until(lambda: opens(visitor.send()))
         assert caplog.text.count("ended as it opened") == 1
+
+
+@on_sqlite
+def test_a_relay_that_drops_the_requests_id_logs_its_loop(live, engine, caplog, monkeypatch):
+    app = FastAPI()
+
+    def save(channel):
+        with engine.begin() as connection:
+            live.publish(connection, channel, "seen", reauthorize=True)
+        wait_until(lambda: live.gateway.sync.channel(channel).position, 60)
+        time.sleep(0.1)  # the event's millisecond ends
+
+    @app.middleware("http")
+    async def write(request, call_next):
+        await asyncio.to_thread(save, f"user:{request.query_params['user']}")
+        return await call_next(request)
+
+    live.channels(app)(lambda user: [f"user:{user}"])
+    monkeypatch.setattr("tidegate.gateway.publish.side_effects._LOOP_ATTEMPTS", 1)
+    with serve_app(app) as url, ExitStack() as stack:
+        visitor = Visitor(url, stack)
+        assert opens(visitor.send(user="ann"))
+        assert "upgrade all relays" not in caplog.text
+        # Like the relay of 0.10.0, it now misses the header.
+        monkeypatch.setattr("tidegate.events.transports.live.REQUEST_ID", "unknown")
+        assert not opens(visitor.send(user="bob"))
+        assert "upgrade all relays" in caplog.text
 
 
 @on_sqlite

@@ -133,15 +133,16 @@ class ReconnectLoops:
         self._series: dict[int, _Series] = {}  # by the channels' hash, until such a stream opens
         self._has_warned = False
 
-    def note_attempt(self, channels: list[str], arrived_at: float, *, is_outdated: bool) -> None:
+    def note_attempt(self, channels: list[str], arrival: Arrival, *, is_outdated: bool) -> None:
         """Record whether a request's authorization was outdated when it had subscribed."""
         key = hash(frozenset(channels))
         series = self._series.pop(key, _Series())
         if not is_outdated or self._has_warned:
             return
-        if (origin := find_origin()) and origin.reauthorizing_type:
-            return  # `log_loop` has named the event
-        if arrived_at > series.ended_at:  # a crowd that one event has ended counts once
+        # An event with the request's id should not have ended it, but an older relay drops the id.
+        if (origin := find_origin()) and origin.reauthorizing_type and not arrival.request_id:
+            return  # its login has published, and `log_loop` has named the event
+        if arrival.at > series.ended_at:  # a crowd that one event has ended counts once
             series = _Series(series.attempts + 1, monotonic())
         if len(self._series) >= _MAX_SERIES:
             self._series.clear()

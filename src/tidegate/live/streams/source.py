@@ -102,7 +102,7 @@ class AuthorizedSource(StreamSubscription):
                 is_outdated = await self._is_outdated(channels, cursor or "")
                 if self._arrival is not None:
                     names = [channel.name for channel in channels]
-                    self._loops.note_attempt(names, self._arrival.at, is_outdated=is_outdated)
+                    self._loops.note_attempt(names, self._arrival, is_outdated=is_outdated)
                 # Only now, because more may be known after these waits.
                 opened.headers = build_start_headers(stream, request)
                 if given is not None and opened.headers.get("last-event-id") == cursor:
