@@ -6,8 +6,8 @@ Nothing is repaired, because another process may still use the old pattern.
 
 from __future__ import annotations
 
-import asyncio
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.errors import BrokerUnavailable
@@ -33,36 +33,24 @@ class PatternChanges:
 
     def __init__(self, start_id: str) -> None:
         self._start_id = start_id
-        # By the old consumer's name: its state when the new one was created, and the new pattern.
-        self._found: dict[str, tuple[dict[str, Any], str]] = {}
-        # One listing serves until the next report. A start can create hundreds of consumers, and
-        # listing all of them for each would take quadratic time.
-        self._consumers: list[dict[str, Any]] | None = None
-        self._listing = asyncio.Lock()  # handlers that are added to a running bus join together
+        # Both lists last until the next report.
+        self._created: list[tuple[str, str]] = []  # the group and pattern of each new consumer
+        self._consumers: list[dict[str, Any]] = []  # all of them, once the first was created
 
     async def find(self, store: JetStreamStore, group: str, pattern: str) -> None:
-        """Note the consumers that the new consumer of a group and pattern may replace."""
-        async with self._listing:
-            if self._consumers is None:
-                try:
-                    self._consumers = await store.list_consumers(complete=False)
-                except BrokerUnavailable:
-                    # A warning is no reason to fail the start, or to time out for each handler.
-                    self._consumers = []
-        for consumer in self._consumers:
-            metadata = consumer["config"].get("metadata", {})
-            old_pattern = metadata.get("pattern", pattern)
-            if metadata.get("group") != group or old_pattern == pattern:
-                continue
-            repeats = self._start_id == "0" and consumer["delivered"]["consumer_seq"] > 0
-            is_affected = repeats or _count_waiting(consumer) > 0
-            if is_affected and Pattern(old_pattern).overlaps(Pattern(pattern)):
-                self._found[consumer["name"]] = consumer, pattern
+        """Note a new consumer, and find the consumers that it may replace."""
+        self._created.append((group, pattern))
+        # Hundreds of handlers can join together, and a listing for each would take quadratic time.
+        if len(self._created) == 1:
+            with suppress(BrokerUnavailable):  # a warning is no reason to fail the start
+                self._consumers = await store.list_consumers(complete=False)
 
     def report(self, in_use: Container[str]) -> None:
-        """Warn of the noted consumers, except those whose names are ``in_use``."""
-        for name, (consumer, pattern) in self._found.items():
-            if name in in_use:
+        """Warn of the replaced consumers, except those whose names are ``in_use``."""
+        for consumer in self._consumers:
+            name = consumer["name"]
+            pattern = None if name in in_use else self._find_new_pattern(consumer)
+            if pattern is None:
                 continue
             metadata = consumer["config"]["metadata"]
             _LOG.warning(
@@ -76,9 +64,21 @@ class PatternChanges:
                 consumer["stream_name"],
                 name,
             )
-        self._found.clear()
-        self._consumers = None
-        self._listing = asyncio.Lock()  # after a stop, the bus may start in another event loop
+        self._created = []
+        self._consumers = []
+
+    def _find_new_pattern(self, consumer: dict[str, Any]) -> str | None:
+        """Return a new pattern of the consumer's group that skips or repeats its events."""
+        metadata = consumer["config"].get("metadata", {})
+        repeats = self._start_id == "0" and consumer["delivered"]["consumer_seq"] > 0
+        if not repeats and _count_waiting(consumer) == 0:
+            return None
+        for group, pattern in self._created:
+            old_pattern = metadata.get("pattern", pattern)
+            is_other_pattern = metadata.get("group") == group and old_pattern != pattern
+            if is_other_pattern and Pattern(old_pattern).overlaps(Pattern(pattern)):
+                return pattern
+        return None
 
 
 def _count_waiting(consumer: dict[str, Any]) -> int:
