@@ -5,6 +5,7 @@ import json
 import math
 from contextlib import asynccontextmanager
 
+import msgspec
 import pytest
 
 from tests.gateway.support import HeldBroker, HistoryPolicy, Namespace, hub, simulated, unavailable
@@ -19,6 +20,7 @@ from tidegate.gateway.streams.limits import StreamLimits
 from tidegate.gateway.streams.registry import OpenStream, StreamRegistry
 from tidegate.gateway.streams.source import StreamSubscription
 from tidegate.gateway.subscription.stream_request import StreamRequest
+from tidegate.gateway.wire.gaps import encode_gap
 from tidegate.sse import Decoder
 from tidegate.stream import Drain, EventStream
 
@@ -561,6 +563,38 @@ async def test_mark_in_a_later_page_ends_a_deferred_stream():
             await release(h, "wave")
             assert client.complete
             assert "secret" not in client.data
+
+
+@pytest.mark.parametrize("is_hosted", [False, True])
+async def test_gap_mark_ends_a_deferred_stream_if_it_ends_open_streams(h, is_hosted):
+    h.node.is_hosted = is_hosted
+    cursor = await miss_an_event(h, "team")
+    start_held_wave(h)
+    async with connect(h, "team", cursor=cursor) as client:
+        await h.broker.publish([encode_gap("team", "", h.node.namespaces, 1)])
+        await h.publish("team", "later")
+        await release(h, "wave")
+        assert client.complete == is_hosted
+        assert ("later" in client.data) != is_hosted
+
+
+async def test_hole_in_the_history_ends_a_deferred_stream(h):
+    history = h.broker.history
+
+    async def read_without_marks(channel, **options):
+        page = await history(channel, **options)
+        events = [event for event in page.publications if b"mark" not in event.payload]
+        return msgspec.structs.replace(page, publications=events)
+
+    h.broker.history = read_without_marks
+    cursor = await miss_an_event(h, "team")
+    start_held_wave(h)
+    async with connect(h, "team", cursor=cursor) as client:
+        await publish_mark(h, "team")
+        await h.publish("team", "secret")
+        await release(h, "wave")
+        assert client.complete
+        assert "secret" not in client.data
 
 
 async def test_snapshot_does_not_hide_a_mark_from_a_deferred_stream():

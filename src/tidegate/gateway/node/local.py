@@ -27,9 +27,10 @@ from tidegate.gateway.node.reader import ChannelReader, ReaderHost
 from tidegate.gateway.node.ring import ChannelRing, Phase
 from tidegate.gateway.publish.reauthorization import reauthorizes
 from tidegate.gateway.wire.audience import AudienceFrame, round_audience
+from tidegate.gateway.wire.gaps import GAP
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from tidegate.gateway.brokers.base import Head, HistoryPage, Publication
     from tidegate.gateway.namespaces import Namespace
@@ -249,12 +250,20 @@ class LocalChannel(ChannelRing):
     # -- reads -----------------------------------------------------------------------------
 
     def reauthorize_readers(self, page: HistoryPage) -> None:
-        """Also end the clients' streams for any mark, while a `delayed` follower replays."""
+        """Also end the clients' streams for a possible mark, while a `delayed` follower replays."""
         super().reauthorize_readers(page)
-        if self.delayed and any(map(reauthorizes, page.publications)):
+        if self.delayed and self._may_have_mark(page.publications):
             self.delayed = {follower for follower in self.delayed if follower.is_replaying}
             if self.delayed:
                 self._reauthorize_delayed()
+
+    def _may_have_mark(self, events: Sequence[Publication]) -> bool:
+        # Only the oldest event follows one outside the page, unless the history has a hole.
+        if len({event.prev for event in events} - {event.position for event in events}) > 1:
+            return True
+        if self._host.is_hosted and any(event.type == GAP for event in events):
+            return True  # see `_reauthorize_at_gap`
+        return any(map(reauthorizes, events))
 
     def note_gap(self, follower: ChannelFollower) -> None:
         """End the clients' streams if the first replay of a `delayed` follower has a gap."""
