@@ -548,8 +548,10 @@ async def test_mark_in_a_subscribed_channel_ends_a_deferred_stream(h):
     async with connect(h, "team", "own", cursor=first.cursor) as client:
         assert client.sent == []
         await publish_mark(h, "team")
+        await h.publish("team", "secret")
         await release(h, "wave")
-        assert client.types == ["stream_error"]
+        assert client.complete
+        assert client.types == []
 
 
 async def test_mark_in_a_later_page_ends_a_deferred_stream():
@@ -647,6 +649,7 @@ async def test_client_in_doubt_reconnects_once_and_does_not_wait_again(h, doubt,
         if has_head:
             await release(h, "history")
         assert client.complete
+        assert client.types == []  # a stream_error would come with a long delay
     await asyncio.sleep(10)
     start_held_wave(h)
     async with connect(h, "team", cursor=client.cursor or cursor) as client:

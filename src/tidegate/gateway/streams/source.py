@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from tidegate.stream import Drain
 
 
-_OUTDATED: Final = "access may have changed while the stream waited to subscribe; retry later"
 _HEAD_SECONDS: Final = 1.0
 _MAX_HEAD_SECONDS: Final = 25.0
 """Many proxies respond with 504 after 30 s without a head, and `EventSource` then never retries.
@@ -123,7 +122,7 @@ class StreamSubscription(GatewaySubscription):
                     raise BrokerUnavailable("the broker is unavailable")  # noqa: TRY301
                 await self._prepare_early_head(stream)
             if any(channel.delayed is not None for channel in pending):
-                _refuse_if_outdated(known)
+                _end_if_outdated(stream, known)
         except BrokerUnavailable as error:
             stream.abort()
             raise OpeningRefused("broker_unavailable", str(error)) from error
@@ -193,12 +192,17 @@ class StreamSubscription(GatewaySubscription):
         return request
 
 
-def _refuse_if_outdated(known: Mapping[LocalChannel, Reauthorizations]) -> None:
-    """Refuse a client that has waited, if a channel has had a reauthorization since ``known``."""
+def _end_if_outdated(stream: Subscription, known: Mapping[LocalChannel, Reauthorizations]) -> None:
+    """End a stream that has waited, if a channel has had a reauthorization since ``known``.
+
+    A refusal would keep the client away for up to 30 s. Only a stream of `Live` can still be
+    joining without a head. That one continues here, and `Live` ends it when it has joined.
+    """
     if any(channel.reauthorizations is not before for channel, before in known.items()):
         for channel in known:
             channel.keep()
-        raise OpeningRefused("broker_unavailable", _OUTDATED)
+        stream.has_client = True
+        stream.reauthorize()
 
 
 def build_start_headers(stream: Subscription, request: StreamRequest) -> Mapping[str, str]:
