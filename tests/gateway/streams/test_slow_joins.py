@@ -567,6 +567,25 @@ async def test_mark_in_a_later_page_ends_a_deferred_stream():
             assert "secret" not in client.data
 
 
+@pytest.mark.parametrize("has_second_page", [False, True])
+async def test_other_channels_do_not_overtake_a_mark_in_a_later_page(has_second_page):
+    async with hub(Namespace(name="default", history_size=2 * READ_LIMIT)) as h:
+        async with connect(h, "own", "team") as first:
+            pass
+        await asyncio.sleep(5)  # the node unsubscribes
+        await h.publish("own", *range(READ_LIMIT - 1))
+        start_held_wave(h)
+        async with connect(h, "own", "team", cursor=first.cursor) as client:
+            if has_second_page:
+                await h.publish("own", "last of the first page")
+                await publish_mark(h, "own")
+            await h.publish("team", "secret")
+            await release(h, "wave")
+            await asyncio.sleep(1)
+            assert client.complete == has_second_page
+            assert ("secret" in client.data) != has_second_page
+
+
 @pytest.mark.parametrize("is_hosted", [False, True])
 async def test_gap_mark_ends_a_deferred_stream_if_it_ends_open_streams(h, is_hosted):
     h.node.is_hosted = is_hosted

@@ -13,7 +13,8 @@ followers, but is refreshed before a client resumes from it.
 
 A subscribe that is deferred or retried misses the reauthorizations of that time, although its
 clients were authorized before. Only a replay from the client's cursor can rule those out. So if
-that replay has a mark or a gap, or there is none, the channel's clients have to reconnect once.
+that replay has a mark, a gap or a second page, or there is no such replay, the channel's clients
+have to reconnect once.
 """
 
 from __future__ import annotations
@@ -265,8 +266,8 @@ class LocalChannel(ChannelRing):
             return True  # see `_reauthorize_at_gap`
         return any(map(reauthorizes, events))
 
-    def note_gap(self, follower: ChannelFollower) -> None:
-        """End the clients' streams if the first replay of a `delayed` follower has a gap."""
+    def note_unread(self, follower: ChannelFollower) -> None:
+        """End the clients' streams if a `delayed` follower's first page leaves events unchecked."""
         if self.delayed and follower in self.delayed and follower.is_replaying:
             self._reauthorize_delayed()
 
