@@ -17,7 +17,6 @@ from typing import NamedTuple
 import pytest
 
 LIST = Path("tests/released.toml")
-# The tree is inside the checkout, because some tests read the Git history.
 TREE = Path("build/released")
 # These come from the working tree. The tests, the manual and the examples come from the release.
 LINKED = ("src", ".venv", ".tools", "js/node_modules", "tests/interop/node_modules")
