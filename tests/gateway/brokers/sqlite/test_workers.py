@@ -14,6 +14,7 @@ from tidegate.gateway.brokers.sqlite.thread import Job, JobThread
 from tidegate.gateway.brokers.sqlite.workers import Reader, Writer
 
 NOW = 1_790_000_000.0
+WORKERS_CLOCK = "tidegate.gateway.brokers.sqlite.workers.monotonic"
 FAILURE = type(JobThread.failure("", certain=True))
 
 
@@ -124,7 +125,7 @@ def test_recovered_file_is_reopened(writer, reader, told, path, monkeypatch, by)
     writer.do([failing(disk_error())])
     offset = 0.0
     real = time.monotonic
-    monkeypatch.setattr(time, "monotonic", lambda: real() + offset)
+    monkeypatch.setattr(WORKERS_CLOCK, lambda: real() + offset)
     away = path.with_name("away")
     path.rename(away)
     offset += 10.0
@@ -170,7 +171,7 @@ def test_idle_sweeps_when_it_is_due(writer, reader, told, monkeypatch):
     assert writer.idle() > 0
     told.now += 100.0
     real = time.monotonic
-    monkeypatch.setattr(time, "monotonic", lambda: real() + 20.0)
+    monkeypatch.setattr(WORKERS_CLOCK, lambda: real() + 20.0)
     assert writer.idle() > 1.0
     (count,) = reader.do([Job(lambda c, _: c.execute("SELECT count(*) FROM events").fetchone())])
     assert count == (0,)
@@ -197,7 +198,7 @@ def test_publish_fails_after_file_is_unlinked(writer, told, path, monkeypatch, b
     (first,) = writer.do([publishing(request())])
     offset = 0.0
     real = time.monotonic
-    monkeypatch.setattr(time, "monotonic", lambda: real() + offset)
+    monkeypatch.setattr(WORKERS_CLOCK, lambda: real() + offset)
     away = path.with_name("away")
     path.rename(away)
     if by == "replaced":
@@ -219,7 +220,7 @@ def test_reader_follows_writer_to_new_file(writer, reader, path, monkeypatch):
     assert len(stored(reader)) == 1
     offset = 0.0
     real = time.monotonic
-    monkeypatch.setattr(time, "monotonic", lambda: real() + offset)
+    monkeypatch.setattr(WORKERS_CLOCK, lambda: real() + offset)
     for suffix in ("", "-wal", "-shm"):
         path.with_name(path.name + suffix).unlink(missing_ok=True)
     path.write_bytes(b"")
