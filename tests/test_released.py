@@ -13,8 +13,12 @@ ROOT = Path(__file__).parents[1]
 SETTINGS = """
 [tool.pytest.ini_options]
 pythonpath = ["src"]
-markers = ["backends", "matrix", "long"]
+markers = ["slow", "backends", "matrix", "long"]
 addopts = "-p xdist -p randomly -p hypothesispytest"
+"""
+CONFTEST = """
+def pytest_addoption(parser):
+    parser.addoption("--ignore-slow-files", action="store_true")
 """
 RELEASED_TESTS = """
 import pytest
@@ -22,6 +26,10 @@ import shop
 
 def test_price():
     assert shop.PRICE == 1
+
+@pytest.mark.slow
+def test_name():
+    assert shop.__name__ == "shop"
 
 @pytest.mark.backends
 def test_stock():
@@ -42,6 +50,7 @@ def project(tmp_path):
     (tmp_path / "tests").mkdir()
     (tmp_path / "pyproject.toml").write_text(SETTINGS)
     (tmp_path / "src/shop.py").write_text("PRICE = STOCK = 1")
+    (tmp_path / "tests/conftest.py").write_text(CONFTEST)
     (tmp_path / "tests/test_shop.py").write_text(RELEASED_TESTS)
     git = ["git", "-c", "user.name=test", "-c", "user.email=", "-c", "commit.gpgsign=false"]
     for arguments in (["init"], ["add", "."], ["commit", "-m", "Release"]):
@@ -72,11 +81,11 @@ def check(project, *arguments, source=None, listed=(), reason="corrected", relea
 def test_a_listed_failure_passes(project):
     result = check(project, source="PRICE = 2; STOCK = 1", listed=[PRICE])
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "1 passed, 1 failed as listed, and 0 regressed" in result.stdout
+    assert "2 passed, 1 failed as listed, and 0 regressed" in result.stdout
 
 
 def test_an_unlisted_failure_is_a_regression(project):
-    result = check(project, source="PRICE = STOCK = 2", listed=[PRICE])
+    result = check(project, "-n0", source="PRICE = STOCK = 2", listed=[PRICE])
     assert result.returncode == 1
     assert f"does not list them:\n  {STOCK}\nOf" in result.stdout
 

@@ -30,10 +30,17 @@ FINISHED = {pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO
 class Tier(NamedTuple):
     markers: str
     workers: int
+    options: tuple[str, ...] = ()
 
 
+# Each runs in its own processes, as in the Makefile, because the release passed only that way.
 TIERS = (
-    Tier("not backends and not matrix and not long", workers=4),
+    Tier(
+        "not slow and not backends and not matrix and not long",
+        workers=4,
+        options=("--ignore-slow-files",),
+    ),
+    Tier("slow and not backends and not matrix and not long", workers=4),
     Tier("backends and not matrix and not long", workers=2),  # a failover test needs a core
 )
 
@@ -94,7 +101,8 @@ def run_tiers(pytest_arguments: list[str]) -> Outcomes:
         record = (TREE / f"outcomes-{number}.json").absolute()
         command = [sys.executable, "-m", "pytest", "-p", "record_outcomes", f"--outcomes={record}"]
         command += ["-n", str(tier.workers), "--dist", "loadfile", "--no-loadscope-reorder"]
-        command += ["-m", tier.markers, "--continue-on-collection-errors", *pytest_arguments]
+        command += ["-m", tier.markers, *tier.options, "--continue-on-collection-errors"]
+        command += pytest_arguments
         status = subprocess.run(command, cwd=TREE, check=False).returncode
         if status not in FINISHED:
             sys.exit(f"pytest did not finish (exit status {status}), so there is no verdict.")
