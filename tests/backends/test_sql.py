@@ -64,6 +64,10 @@ class Proxy:
         return self
 
     async def __aexit__(self, *_):
+        # asyncio sets up an accepted socket one iteration later, and leaks it if the server has
+        # closed meanwhile. So stop accepting first.
+        asyncio.get_running_loop().remove_reader(self._server.sockets[0].fileno())
+        await asyncio.sleep(0)
         self._server.close()
         await asyncio.sleep(0.05)
         self.disconnect()
@@ -298,6 +302,16 @@ async def test_waiting_for_a_row_lock_is_no_fault(url, redis_url, caplog):
             await asyncio.sleep(4)  # longer than a silent connection lasts
         await until_orders(url, 2)
     assert not caplog.text
+
+
+@pytest.mark.parametrize("iterations", range(4))
+async def test_the_proxy_closes_a_connection_that_arrives_as_it_stops(postgres_url, iterations):
+    async with Proxy(postgres_url) as proxy:
+        client = socket.create_connection(("127.0.0.1", proxy.port), timeout=10)
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+    with client, suppress(ConnectionResetError):
+        assert await asyncio.to_thread(client.recv, 1) == b""
 
 
 async def test_a_connection_whose_setup_fails_is_closed(postgres_url):
