@@ -36,11 +36,11 @@ def read_seq(message):
 
 
 class Link:
-    """A proxy that holds a client's traffic from the next `trigger` on, until that is cleared."""
+    """A proxy that holds a client's traffic from the next `trigger` on, until that changes."""
 
     def __init__(self, port):
         self.trigger = None
-        self.is_holding = False
+        self._held_for = None  # the trigger that the held data matched
         self._port = port
         self._tasks = []
 
@@ -53,7 +53,12 @@ class Link:
         self._server.close()
         await asyncio.wait(self._tasks, timeout=30)
 
+    @property
+    def is_holding(self):
+        return self.trigger is not None and self._held_for == self.trigger
+
     async def hold(self, trigger):
+        """Release what is held, and wait for ``trigger``, which cannot slip through in between."""
         self.trigger = trigger
         await until(lambda: self.is_holding)
 
@@ -66,9 +71,9 @@ class Link:
         with closing(writer), suppress(OSError):
             while data := await reader.read(65536):
                 if self.trigger and self.trigger in data:
-                    self.is_holding = True
-                    await until(lambda: not self.trigger)
-                    self.is_holding = False
+                    self._held_for = self.trigger
+                    await until(lambda: not self.is_holding)
+                    self._held_for = None
                 writer.write(data)
 
 
@@ -81,6 +86,7 @@ class Peer:
         self.connection = Connection(NatsUrl.parse(server.url), 30)
         self.name = self.read_consumer()["name"]
         self.reported = []  # the messages in its response to a survey
+        self.ignores_probes = False
         self.surveys = 0
         self.probe_requests = 0
         self.advisories = []
@@ -133,6 +139,8 @@ class Peer:
         if held is None:
             if survey_id.endswith(".probe"):
                 self.probe_requests += 1
+                if self.ignores_probes:
+                    return
             else:
                 self.surveys += 1
             held = {read_seq(copy): zlib.crc32(copy.subject) for copy in self.reported}
@@ -269,6 +277,8 @@ async def test_a_blocked_copy_does_not_look_like_missing_advisories(
     await peer.publish("retry", "first", "copy", "copy")
     retry, first, earlier = await peer.pull(3)
     peer.reported = [earlier if oldest == "unreported" else retry]
+    # Otherwise the worker also probes "retry" on the peer's behalf, which may precede its check.
+    peer.ignores_probes = oldest == "acknowledged"
     async with Link(peer.server.port) as link:
         link.trigger = b"-NAK"  # the worker's first probe, of the later "copy"
         async with run_worker(link) as started:
@@ -277,12 +287,11 @@ async def test_a_blocked_copy_does_not_look_like_missing_advisories(
             tokens = earlier.reply.split(b".")
             tokens[-4] = b"%d" % (read_seq(earlier) + 1)
             await peer.respond(earlier._replace(reply=b".".join(tokens)))
-            link.trigger = None
             if oldest == "acknowledged":
-                await until(lambda: not link.is_holding)
                 await link.hold(b".0.0 _INBOX")  # the request that probes "retry"
                 await peer.respond(retry)
-                link.trigger = None
+                peer.ignores_probes = False
+            link.trigger = None
             await check_second_waits(peer, started)
             surveys = peer.surveys
             await until(lambda: peer.surveys > surveys or started)  # the last check has ended
@@ -421,8 +430,6 @@ async def test_a_late_probe_does_not_renew_the_events_of_a_stopped_worker(peer):
         await peer.bus.publish(item("released"), key="retry")
         await other.enter_async_context(run_worker(peer.server))
         await until(lambda: peer.read_consumer()["num_ack_pending"] == 4)
-        link.trigger = None
-        await until(lambda: not link.is_holding)
         link.trigger = b".0.0 "  # the end of a probe's subject
         peer.reported = [retry]
         await peer.respond(first)
