@@ -94,8 +94,12 @@ def test_alembic_finds_no_tables_to_add_after_create_tables(tmp_path):
 
 ROUTES = """
 import threading
+import warnings
 
-from fastapi.testclient import TestClient
+with warnings.catch_warnings():
+    # The oldest Starlette's test client uses a name that anyio has since deprecated.
+    warnings.filterwarnings("ignore", "The anyio.abc.BlockingPortal alias", DeprecationWarning)
+    from fastapi.testclient import TestClient
 from sqlalchemy import create_engine
 from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
