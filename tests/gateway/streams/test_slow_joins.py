@@ -680,6 +680,27 @@ async def test_client_in_doubt_reconnects_once_and_does_not_wait_again(h, doubt,
     assert ("unsubscribe", ["team"]) in h.broker.calls
 
 
+async def test_client_in_doubt_about_several_channels_reconnects_only_once(h):
+    channels = "team", "own", "room"
+    async with connect(h, *channels) as first:
+        pass
+    await asyncio.sleep(5)  # the node unsubscribes
+    for channel in channels:
+        await publish_mark(h, channel)
+    start_held_wave(h)
+    hold(h, "history")
+    async with connect(h, *channels, cursor=first.cursor) as client:
+        await release(h, "wave")
+        await release(h, "history")
+        assert client.complete
+    await asyncio.sleep(10)
+    start_held_wave(h)
+    async with connect(h, *channels, cursor=first.cursor) as client:
+        assert client.data == ["mark"] * 3
+        assert not client.complete
+        await release(h, "wave")
+
+
 async def test_deferred_clients_share_one_read(h):
     cursor = await miss_an_event(h, "team")
     start_held_wave(h)

@@ -272,8 +272,11 @@ class LocalChannel(ChannelRing):
             self._reauthorize_delayed()
 
     def _reauthorize_delayed(self) -> None:
+        # A client would wait again for any of its channels that the node has left meanwhile.
+        for follower in self.delayed or ():
+            for channel in follower.subscription.channels:
+                channel.keep()
         self.delayed = set()
-        self.keep()
         self._reauthorize()
 
     def refresh(self) -> None:
