@@ -59,5 +59,5 @@ class UrgentJoins:
             stream, node = self._queued.popitem(last=False)
             if stream.is_queued and stream.is_joining and not (stream.refused or stream.ended):
                 self._urgent.add(stream)
-                node.joins.subscribe(stream)
+                node.joins.subscribe(stream, can_wait=False)
                 node.joins.start(stream)

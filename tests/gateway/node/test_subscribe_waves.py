@@ -131,6 +131,21 @@ async def test_silent_channels_block_nobody_on_a_bulk_broker(h, capabilities, is
     await h.stream("later").joined(0.1)
 
 
+@pytest.mark.parametrize("is_resuming", [False, True])
+async def test_only_clients_that_could_wait_make_a_resuming_client_wait(h, is_resuming):
+    crowd = []
+    for number in range(MAX_SUBSCRIBING // 10 + 1):
+        channels = name_channels(f"dead-{number}")
+        cursor = await build_cursor(h, *channels) if is_resuming else None
+        crowd.append(send_request(h, *channels, cursor=cursor))
+    await asyncio.sleep(0.1)
+    request = send_request(h, "healthy", cursor=await build_cursor(h, "healthy"))
+    await asyncio.sleep(0.1)
+    assert request.done() != is_resuming
+    await request
+    await asyncio.gather(*crowd, return_exceptions=True)
+
+
 async def test_one_stalled_call_does_not_stop_a_wave(h):
     h.stream("dead")
     streams = start_wave(h, seconds=8)

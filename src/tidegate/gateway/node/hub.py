@@ -29,6 +29,9 @@ BATCH: Final = 512
 MAX_SUBSCRIBING: Final = 512
 """With this many channels in flight, new streams wait. Otherwise a wave would time out together.
 
+The channels of streams that cannot wait do not count. A steady flow of such streams would otherwise
+leave no room for those that do wait.
+
 A broker that subscribes in bulk needs no bound. There, the calls that wait for a silent shard or a
 locked row would only take the room of healthy channels.
 """
@@ -70,7 +73,8 @@ class Hub:
         self._vacated: dict[LocalChannel, None] = {}
         # Channels that the next `_flush` subscribes to.
         self._wanted: dict[str, LocalChannel] = {}
-        self._subscribing = 0  # the number of channels that `_subscribe` tasks work on
+        # The channels that count towards `MAX_SUBSCRIBING`, until their `_subscribe` task ends.
+        self._counted: set[LocalChannel] = set()
         self.confirmed_at = float("-inf")  # when a subscribe last succeeded
         # Channels with an unsubscribe in flight. One that a stream joins is then subscribed again.
         self._unsubscribing: set[LocalChannel] = set()
@@ -118,19 +122,26 @@ class Hub:
     @property
     def has_room(self) -> bool:
         """Whether another stream may subscribe; see `MAX_SUBSCRIBING`."""
-        return self._is_bulk or self._subscribing + len(self._wanted) < MAX_SUBSCRIBING
+        return self._is_bulk or len(self._counted) < MAX_SUBSCRIBING
 
     @property
     def _is_bulk(self) -> bool:
         return read_hint(self._host.broker, "subscribes_in_bulk", default=False)
 
-    def subscribe(self, channel: LocalChannel) -> None:
-        """Subscribe if necessary, together with all channels requested in this loop iteration."""
+    def subscribe(self, channel: LocalChannel, *, can_wait: bool = True) -> None:
+        """Subscribe if necessary, together with all channels requested in this loop iteration.
+
+        Args:
+            channel: the channel.
+            can_wait: whether its stream would have waited for room; see `MAX_SUBSCRIBING`.
+        """
         # A channel is still leaving if its unsubscribe failed, so the broker's state is unknown.
         if channel.phase not in (Phase.NEW, Phase.LEAVING) or channel in self._unsubscribing:
             return
         channel.phase = Phase.SUBSCRIBING
         self._wanted[channel.name] = channel
+        if can_wait:
+            self._counted.add(channel)
         if not self._flushing:
             self._flushing = True
             asyncio.get_running_loop().call_soon(self._flush)
@@ -143,7 +154,6 @@ class Hub:
             batch = dict(islice(self._wanted.items(), size))
             for name in batch:
                 del self._wanted[name]
-            self._subscribing += len(batch)
             self._host.start_task(partial(self._subscribe, batch), "subscribe")
 
     async def _subscribe(self, batch: dict[str, LocalChannel]) -> None:
@@ -152,7 +162,7 @@ class Hub:
             if error is not None:
                 await self._refuse_or_retry(batch, error)
         finally:
-            self._subscribing -= len(batch)
+            self._counted.difference_update(batch.values())
             self._host.joins.subscribe_deferred()
 
     async def _try_subscribe(self, batch: dict[str, LocalChannel]) -> BrokerUnavailable | None:
