@@ -14,8 +14,7 @@ def set_hook_attribute(app: Any, name: str, value: object) -> None:
     former = {name: vars(app)[name]} if name in vars(app) else {}
     get_state = app.__getstate__
 
-    def get_state_without_hook() -> object:
-        state = get_state()
+    def remove_hook(state: object) -> object:
         if not isinstance(state, dict):  # a subclass has its own format
             return state
         state = {key: item for key, item in state.items() if key != "__getstate__"}
@@ -23,6 +22,13 @@ def set_hook_attribute(app: Any, name: str, value: object) -> None:
             del state[name]
             state.update(former)
         return state
+
+    def get_state_without_hook() -> object:
+        match get_state():
+            case tuple((attributes, slots)):  # the format of a class with `__slots__`
+                return remove_hook(attributes), slots
+            case state:
+                return remove_hook(state)
 
     setattr(app, name, value)
     app.__getstate__ = get_state_without_hook  # `copy` looks this up on the instance

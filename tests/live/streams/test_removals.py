@@ -17,6 +17,7 @@ import pytest
 import sqlalchemy as sa
 from fastapi import FastAPI
 from starlette.middleware import Middleware
+from starlette.middleware.errors import ServerErrorMiddleware
 from starlette.middleware.trustedhost import TrustedHostMiddleware
 from starlette.testclient import TestClient
 from werkzeug.middleware.proxy_fix import ProxyFix
@@ -276,6 +277,7 @@ def test_an_unhashable_application_can_be_instrumented_later():
     app = Application()
     Live(sa.create_engine("sqlite://")).channels(app)(lambda: None)
     with mock.patch.object(FastAPI, "build_middleware_stack") as traced:
+        traced.return_value = ServerErrorMiddleware(app.router)
         assert app.build_middleware_stack() is traced.return_value
 
 
@@ -290,6 +292,40 @@ def test_an_application_may_replace_its_middleware_as_it_builds_the_stack():
     assert callable(app.build_middleware_stack())
 
 
+def test_an_application_sees_only_its_own_middleware_as_it_builds_the_stack():
+    class Application(FastAPI):
+        def build_middleware_stack(self):
+            if not self.user_middleware:
+                self.add_middleware(TrustedHostMiddleware, allowed_hosts=["localhost"])
+            return super().build_middleware_stack()
+
+    app = Application()
+    Live(sa.create_engine("sqlite://")).channels(app)(lambda: None)
+    assert TestClient(app).get("/").status_code == 400
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_request_is_noted_before_the_middleware_of_any_stack(is_wrapped):
+    noted = []
+
+    def check(inner):
+        async def middleware(scope, receive, send):
+            noted.append(ARRIVAL in scope)
+            await inner(scope, receive, send)
+
+        return middleware
+
+    class Application(FastAPI):
+        def build_middleware_stack(self):
+            stack = super().build_middleware_stack()
+            return check(stack) if is_wrapped else stack
+
+    app = Application(middleware=[Middleware(check)])
+    Live(sa.create_engine("sqlite://")).channels(app)(lambda: None)
+    assert TestClient(app).get("/").status_code == 404
+    assert set(noted) == {True}
+
+
 def test_a_copy_of_an_application_runs_its_own_middleware():
     app = FastAPI()
     Live(sa.create_engine("sqlite://")).channels(app)(lambda: None)
@@ -300,11 +336,18 @@ def test_a_copy_of_an_application_runs_its_own_middleware():
     assert TestClient(app).get("/").status_code == 404
 
 
-def test_a_copy_of_a_flask_application_runs_its_own_login():
-    app = flask.Flask(__name__)
+class SlottedFlask(flask.Flask):
+    __slots__ = ("tenant",)
+
+
+@pytest.mark.parametrize("kind", [flask.Flask, SlottedFlask])
+def test_a_copy_of_a_flask_application_runs_its_own_login(kind):
+    app = kind(__name__)
+    app.tenant = "shop"
     Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)
     guarded = copy.copy(app)
     guarded.before_request_funcs = {None: [lambda: ("", 401)]}
+    assert guarded.tenant == "shop"
     assert guarded.test_client().get("/").status_code == 401
     assert app.test_client().get("/").status_code == 404
 

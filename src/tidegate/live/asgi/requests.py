@@ -11,7 +11,7 @@ from base64 import b64decode, b64encode
 from typing import TYPE_CHECKING, Any, Final
 
 from starlette.applications import Starlette
-from starlette.middleware import Middleware
+from starlette.middleware.errors import ServerErrorMiddleware
 from starlette.requests import HTTPConnection
 
 from tidegate.gateway.publish.reauthorization import note_arrival
@@ -111,16 +111,14 @@ def track_first_requests(app: Any, *, renew_sessions: bool) -> None:
     set_hook_attribute(app, _COVERED, value=True)
     # The class's method is looked up later, because a tracing library may yet replace it.
     build = vars(app).get("build_middleware_stack", lambda: type(app).build_middleware_stack(app))
-    hook = Middleware(RequestHook, filter_cookies=_filter_cookies, renew_sessions=renew_sessions)
 
-    def build_with_hook() -> Any:
+    def build_with_hook() -> ASGIApp:
+        stack = build()
+        if not isinstance(stack, ServerErrorMiddleware):
+            return RequestHook(stack, _filter_cookies, renew_sessions=renew_sessions)
         # Tracing libraries expect Starlette's own class as the result, so the hook goes inside.
-        app.user_middleware.insert(0, hook)
-        try:
-            return build()
-        finally:
-            if hook in app.user_middleware:  # a subclass may have replaced the list
-                app.user_middleware.remove(hook)
+        stack.app = RequestHook(stack.app, _filter_cookies, renew_sessions=renew_sessions)
+        return stack
 
     set_hook_attribute(app, "build_middleware_stack", build_with_hook)
 
