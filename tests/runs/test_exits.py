@@ -233,6 +233,8 @@ asyncio.run(main())
         ("session", "SIGUSR1", "late", 7),
         ("on_end", "SIGUSR2", "late", 7),
         ("close", "SIGXCPU", "late", 7),
+        ("source", "SIGVTALRM", "late", 7),
+        ("source", "SIGPWR", "late", 7),
     ],
 )
 def test_a_stop_handler_outside_the_chain_still_ends_the_process(place, name, kind, status):
