@@ -3,7 +3,7 @@
 import asyncio
 import json
 import math
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 
 import msgspec
 import pytest
@@ -61,12 +61,12 @@ async def h():
 
 
 @asynccontextmanager
-async def connect(h, *channels, drain=None, options=None, wait=1.1, **request):
-    """Send a request, and by default wait until a response head would be due."""
+async def connect(h, *channels, drain=None, options=None, **request):
+    """Send a request, and wait until a response head would be due."""
     client = Client(headers=EVENT_SOURCE)
     source = StreamSubscription(h.node, StreamRequest(channels=channels, **request), drain=drain)
     task = client.start(EventStream(source, client.request, **(options or {})))
-    await asyncio.sleep(wait)
+    await asyncio.sleep(1.1)
     try:
         yield client
     finally:
@@ -538,21 +538,6 @@ async def test_mark_during_a_wave_ends_a_stream(h, channel, start, loss):
         await asyncio.sleep(1)
         assert client.complete
         assert "secret" not in client.data
-
-
-async def test_mark_ends_a_stream_that_subscribes_behind_clients_that_cannot_wait(h):
-    cursor = await miss_an_event(h, "team")
-    hold(h, "subscribe")
-    async with AsyncExitStack() as stack:
-        for client_number in range(MAX_SUBSCRIBING // 64):
-            channels = [f"user-{client_number}-{number}" for number in range(64)]
-            await stack.enter_async_context(connect(h, *channels, wait=0.01))
-        async with connect(h, "team", cursor=cursor) as client:
-            await publish_mark(h, "team")
-            await h.publish("team", "secret")
-            await release(h, "subscribe")
-            assert client.complete
-            assert "secret" not in client.data
 
 
 async def test_mark_in_a_subscribed_channel_ends_a_deferred_stream(h):

@@ -73,7 +73,6 @@ class Hub:
         self._vacated: dict[LocalChannel, None] = {}
         # Channels that the next `_flush` subscribes to.
         self._wanted: dict[str, LocalChannel] = {}
-        self._subscribing = 0  # the number of channels that `_subscribe` tasks work on
         # The channels that count towards `MAX_SUBSCRIBING`, until their `_subscribe` task ends.
         self._counted: set[LocalChannel] = set()
         self.confirmed_at = float("-inf")  # when a subscribe last succeeded
@@ -126,11 +125,6 @@ class Hub:
         return self._is_bulk or len(self._counted) < MAX_SUBSCRIBING
 
     @property
-    def is_crowded(self) -> bool:
-        """Whether a subscribe would be behind `MAX_SUBSCRIBING` channels, counted or not."""
-        return not self._is_bulk and self._subscribing + len(self._wanted) >= MAX_SUBSCRIBING
-
-    @property
     def _is_bulk(self) -> bool:
         return read_hint(self._host.broker, "subscribes_in_bulk", default=False)
 
@@ -160,7 +154,6 @@ class Hub:
             batch = dict(islice(self._wanted.items(), size))
             for name in batch:
                 del self._wanted[name]
-            self._subscribing += len(batch)
             self._host.start_task(partial(self._subscribe, batch), "subscribe")
 
     async def _subscribe(self, batch: dict[str, LocalChannel]) -> None:
@@ -169,7 +162,6 @@ class Hub:
             if error is not None:
                 await self._refuse_or_retry(batch, error)
         finally:
-            self._subscribing -= len(batch)
             self._counted.difference_update(batch.values())
             self._host.joins.subscribe_deferred()
 
