@@ -676,7 +676,7 @@ async def test_client_in_doubt_reconnects_once_and_does_not_wait_again(h, doubt,
         assert ("state_resync_required" in client.types) == (doubt == "gap")
         assert not client.complete
         await release(h, "wave")
-    await asyncio.sleep(30)
+    await asyncio.sleep(300)
     assert ("unsubscribe", ["team"]) in h.broker.calls
 
 
@@ -699,6 +699,23 @@ async def test_client_in_doubt_about_several_channels_reconnects_only_once(h):
         assert client.data == ["mark"] * 3
         assert not client.complete
         await release(h, "wave")
+
+
+@pytest.mark.parametrize(("away", "waits_again"), [(240, False), (310, True)])
+async def test_client_in_doubt_has_time_to_try_the_other_nodes(away, waits_again):
+    async with hub(Namespace(name="default", history_ttl=3600)) as h:
+        cursor = await miss_an_event(h, "team")
+        await publish_mark(h, "team")
+        start_held_wave(h)
+        async with connect(h, "team", cursor=cursor) as client:
+            await release(h, "wave")
+            assert client.complete
+        h.node._hub.get("team").keep()  # for another client, which does not shorten the time
+        await asyncio.sleep(away)
+        start_held_wave(h)
+        async with connect(h, "team", cursor=cursor) as client:
+            await release(h, "wave")
+            assert client.complete == waits_again
 
 
 async def test_deferred_clients_share_one_read(h):

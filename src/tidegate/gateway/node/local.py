@@ -43,6 +43,9 @@ MAX_UNLINKED: Final = 1024
 
 _KEEP_SECONDS: Final = 30.0
 
+_KEEP_DELAYED_SECONDS: Final = 300.0
+"""In a wave, a client may be delayed on every other node before it returns to this one."""
+
 
 class ChannelHost(ReaderHost, Protocol):
     """The node operations that a channel uses."""
@@ -175,12 +178,13 @@ class LocalChannel(ChannelRing):
             self.delayed = set()
         self.delayed.update(followers)
 
-    def keep(self) -> None:
+    def keep(self, *, was_delayed: bool = False) -> None:
         """Stay subscribed for a client that has waited, and must now be authorized again.
 
         Otherwise it would wait again, and under frequent reauthorizations it would never get in.
         """
-        self.kept_until = self.monotonic() + _KEEP_SECONDS
+        seconds = _KEEP_DELAYED_SECONDS if was_delayed else _KEEP_SECONDS
+        self.kept_until = max(self.kept_until, self.monotonic() + seconds)
 
     def ready(self, head: Head) -> None:
         """Record the head of a confirmed broker subscription and start the waiting followers."""
@@ -275,7 +279,7 @@ class LocalChannel(ChannelRing):
         # A client would wait again for any of its channels that the node has left meanwhile.
         for follower in self.delayed or ():
             for channel in follower.subscription.channels:
-                channel.keep()
+                channel.keep(was_delayed=True)
         self.delayed = set()
         self._reauthorize()
 
