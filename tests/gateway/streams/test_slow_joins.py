@@ -718,6 +718,41 @@ async def test_client_in_doubt_has_time_to_try_the_other_nodes(away, waits_again
             assert client.complete == waits_again
 
 
+async def test_mark_in_a_subscribed_channel_keeps_the_other_channels_as_long(h):
+    await h.joined("team")
+    async with connect(h, "team", "own") as first:
+        pass
+    await asyncio.sleep(5)  # the node unsubscribes from "own"
+    start_held_wave(h)
+    async with connect(h, "team", "own", cursor=first.cursor) as client:
+        await publish_mark(h, "team")
+        await release(h, "wave")
+        assert client.complete
+    h.broker.calls.clear()
+    await asyncio.sleep(240)
+    assert ("unsubscribe", ["own"]) not in h.broker.calls
+    await asyncio.sleep(70)
+    assert ("unsubscribe", ["own"]) in h.broker.calls
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+async def test_node_that_defers_nobody_leaves_a_retried_channel_sooner(h, is_bulk):
+    h.broker.subscribes_in_bulk = is_bulk
+    hold(h, "subscribe")
+    for number in range(200):  # more than are refused at once
+        h.stream(f"user-{number}")
+    async with connect(h, "team") as client:
+        h.broker.failures["subscribe"] = unavailable()
+        await release(h, "subscribe")
+        h.broker.failures.clear()
+        await asyncio.sleep(1)
+        assert client.complete
+    h.broker.calls.clear()
+    await asyncio.sleep(40)
+    left = [name for call, names in h.broker.calls if call == "unsubscribe" for name in names]
+    assert ("team" in left) == is_bulk
+
+
 async def test_deferred_clients_share_one_read(h):
     cursor = await miss_an_event(h, "team")
     start_held_wave(h)

@@ -24,6 +24,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from tidegate.channel.budget import history_budget
+from tidegate.gateway.brokers.features import read_hint
 from tidegate.gateway.node.reader import ChannelReader, ReaderHost
 from tidegate.gateway.node.ring import ChannelRing, Phase
 from tidegate.gateway.publish.reauthorization import reauthorizes
@@ -183,7 +184,9 @@ class LocalChannel(ChannelRing):
 
         Otherwise it would wait again, and under frequent reauthorizations it would never get in.
         """
-        seconds = _KEEP_DELAYED_SECONDS if was_delayed else _KEEP_SECONDS
+        # Nobody is deferred on a bulk broker, and a kept channel stops the node from sleeping.
+        is_bulk = read_hint(self._host.broker, "subscribes_in_bulk", default=False)
+        seconds = _KEEP_DELAYED_SECONDS if was_delayed and not is_bulk else _KEEP_SECONDS
         self.kept_until = max(self.kept_until, self.monotonic() + seconds)
 
     def ready(self, head: Head) -> None:

@@ -200,7 +200,7 @@ def _end_if_outdated(stream: Subscription, known: Mapping[LocalChannel, Reauthor
     """
     if any(channel.reauthorizations is not before for channel, before in known.items()):
         for channel in known:
-            channel.keep()
+            channel.keep(was_delayed=True)
         stream.has_client = True
         stream.reauthorize()
 
