@@ -4,6 +4,7 @@ import asyncio
 import json
 import math
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -21,6 +22,7 @@ from tidegate.gateway.streams.registry import OpenStream, StreamRegistry
 from tidegate.gateway.streams.source import StreamSubscription
 from tidegate.gateway.subscription.stream_request import StreamRequest
 from tidegate.gateway.wire.gaps import encode_gap
+from tidegate.live.streams.source import AuthorizedSource
 from tidegate.sse import Decoder
 from tidegate.stream import Drain, EventStream
 
@@ -751,6 +753,39 @@ async def test_node_that_defers_nobody_leaves_a_retried_channel_sooner(h, is_bul
     await asyncio.sleep(40)
     left = [name for call, names in h.broker.calls if call == "unsubscribe" for name in names]
     assert ("team" in left) == is_bulk
+
+
+@pytest.mark.parametrize("is_deferred", [False, True])
+async def test_live_keeps_channels_after_a_late_mark_only_if_deferred(is_deferred, monkeypatch):
+    clock = asyncio.get_running_loop().time
+    monkeypatch.setattr("tidegate.live.streams.source.monotonic", clock)
+    monkeypatch.setattr("tidegate.gateway.publish.reauthorization.monotonic", clock)
+    async with hub(Namespace(name="default")) as h:
+        await h.joined("team")
+        async with connect(h, "team", "own") as first:
+            pass
+        await asyncio.sleep(5)  # the node unsubscribes from "own"
+        if is_deferred:
+            start_held_wave(h)
+        else:
+            hold(h, "subscribe")
+        source = AuthorizedSource(
+            SimpleNamespace(node=h.node, drain=None),
+            StreamRequest(channels=("team", "own"), cursor=first.cursor),
+            query=None,
+            results=None,
+            loops=None,
+            authorized_at=clock(),
+        )
+        client = Client(headers=EVENT_SOURCE)
+        task = client.start(EventStream(source, client.request))
+        await asyncio.sleep(2)
+        await publish_mark(h, "team")
+        await release(h, "wave" if is_deferred else "subscribe")
+        assert client.complete
+        await task
+        await asyncio.sleep(240)
+        assert (h.node._hub.get("own") is not None) == is_deferred
 
 
 async def test_deferred_clients_share_one_read(h):

@@ -51,6 +51,7 @@ class StreamSubscription(GatewaySubscription):
     """
 
     _join_timeout = MAX_WAIT
+    _was_delayed = False  # set by `_join` if the node has deferred or retried a subscribe
 
     def __init__(
         self,
@@ -122,6 +123,7 @@ class StreamSubscription(GatewaySubscription):
                     raise BrokerUnavailable("the broker is unavailable")  # noqa: TRY301
                 await self._prepare_early_head(stream)
             if any(channel.delayed is not None for channel in pending):
+                self._was_delayed = True
                 _end_if_outdated(stream, known)
         except BrokerUnavailable as error:
             stream.abort()

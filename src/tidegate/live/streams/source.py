@@ -108,6 +108,9 @@ class AuthorizedSource(StreamSubscription):
                 if given is not None and opened.headers.get("last-event-id") == cursor:
                     opened.headers = {"last-event-id": given}  # Another would report a loss.
                 if is_outdated:
+                    if self._was_delayed:
+                        for channel in channels:
+                            channel.keep(was_delayed=True)
                     stream.end()
                 elif self._reports_quiet and not cursor:
                     heads = {
