@@ -105,6 +105,12 @@ def test_the_demo_replays_after_a_kill_and_deletes_its_data(demo, http, wait_for
     order = http.post("/kill/node-1").json()
     demo.expect("Restarting it")
     wait_for_server()
+
+    def admits_streams():
+        with http.stream("GET", "/live") as response:
+            return response.status_code != 503
+
+    wait_until(admits_streams, TIMEOUT, pause=0.1)  # the killed node's lease has to expire
     (data,) = tmp_path.glob("tidegate-demo-*")
     with http.stream("GET", "/live", headers={"Last-Event-ID": cursor}) as response:
         lines = response.iter_lines()
