@@ -365,6 +365,31 @@ def test_a_copy_of_a_flask_application_keeps_the_middleware(is_added_later):
     assert response.text == "https"
 
 
+class TracingProxy:
+    """Reports the class of what it wraps, as the wrappers of monitoring agents do."""
+
+    def __init__(self, wrapped):
+        self.__wrapped__ = wrapped
+
+    @property
+    def __class__(self):
+        return self.__wrapped__.__class__
+
+    def __call__(self, environ, start_response):
+        return self.__wrapped__(environ, start_response)
+
+
+@pytest.mark.parametrize("middleware", [ProxyFix, TracingProxy])
+def test_flask_backdates_only_the_first_request_behind_later_middleware(middleware):
+    app = flask.Flask(__name__)
+    Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)
+    app.get("/", endpoint="arrival")(lambda: [flask.request.environ[ARRIVAL].at])
+    app.wsgi_app = middleware(app.wsgi_app)
+    earliest = app.test_client().get("/").json
+    time.sleep(0.02)  # for a coarse clock
+    assert app.test_client().get("/").json > earliest
+
+
 def test_flask_stops_backdating_requests_that_bypass_later_middleware(monkeypatch):
     app = flask.Flask(__name__)
     Live(sa.create_engine("sqlite://"), wsgi_push=True).channels(app)(lambda: None)

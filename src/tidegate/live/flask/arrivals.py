@@ -23,7 +23,7 @@ def note_arrivals(app: Any) -> None:
         app = app._get_current_object()  # noqa: SLF001 - documented by Werkzeug
     if isinstance(app, flask.Blueprint):
         app.record(lambda state: note_arrivals(state.app))
-    elif not isinstance(app.wsgi_app, _ArrivalHook):
+    elif type(app.wsgi_app) is not _ArrivalHook:  # a proxy around it passes `isinstance`
         set_hook_attribute(app, "wsgi_app", _ArrivalHook(app))
 
 
