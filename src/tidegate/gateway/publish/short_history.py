@@ -1,0 +1,43 @@
+"""Warns about reauthorizations that a channel's history is too short to keep.
+
+`Live` and the Django app search the history for an event that came during a request's login; see
+`tidegate.live.streams.source`. If a channel keeps one event, the next event hides it.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from tidegate.gateway.names import namespace_of
+from tidegate.gateway.publish.reauthorization import reauthorizes
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from tidegate.gateway.brokers.base import PublishRequest
+
+_LOG: Final = logging.getLogger("tidegate.live")
+
+
+class ShortHistories:
+    """Warns once per namespace."""
+
+    def __init__(self) -> None:
+        self._reported: set[str] = set()  # only a configured namespace can have a short history
+
+    def check(self, requests: Iterable[PublishRequest]) -> None:
+        """Warn if a reauthorizing event goes to a channel that keeps at most one event."""
+        for request in requests:
+            if request.policy.size > 1 or not reauthorizes(request):
+                continue
+            namespace = namespace_of(request.channel)
+            if namespace not in self._reported:
+                self._reported.add(namespace)
+                _LOG.warning(
+                    "An event with reauthorize=True went to the namespace %s, which keeps at most "
+                    "one event per channel. A user who is removed during their login can then keep "
+                    "a stream. Publish such events to a channel of the stream whose namespace has "
+                    'recovery="all" and the default history_size. Logged only once.',
+                    namespace,
+                )
