@@ -65,7 +65,7 @@ class FollowSource:
         try:
             follower = await self.open_follower()
         except BrokerUnavailable as error:
-            raise OpeningRefused("broker_unavailable", str(error)) from error
+            raise OpeningRefused("broker_unavailable", self.node.outages.describe(error)) from error
         if follower.closed:
             raise OpeningRefused("draining", "the server is shutting down; retry later")
         if self.max_age is not None:

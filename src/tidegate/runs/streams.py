@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from starlette.types import Receive, Scope, Send
 
     from tidegate.channel.frames import EvictionReason
+    from tidegate.gateway.outages import OutageMask
     from tidegate.runs.producer import Producer
     from tidegate.runs.reader import Reader
     from tidegate.stream import Drain
@@ -108,6 +109,7 @@ class RunSource:
     open_reader: Callable[[str | None], Awaitable[Reader]]
     protocol: RunProtocol | None
     drain: Drain
+    outages: OutageMask
     is_body: bool = False  # Items are sent as they were yielded, and not as SSE events.
 
     async def open_wire(self, cursor: str | None, *, max_queued: int | None) -> Opened:  # noqa: ARG002
@@ -115,7 +117,7 @@ class RunSource:
         try:
             reader = await self.open_reader(cursor if self.protocol is None else None)
         except BrokerUnavailable as error:
-            raise OpeningRefused("broker_unavailable", str(error)) from error
+            raise OpeningRefused("broker_unavailable", self.outages.describe(error)) from error
         feed = _RunFeed(reader, self.protocol, is_body=self.is_body)
         if self.protocol is None:
             return Opened(feed=feed)

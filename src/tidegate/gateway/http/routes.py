@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeGuard
 
 import msgspec
 from starlette.requests import ClientDisconnect, Request
@@ -21,7 +21,7 @@ from tidegate.errors import (
     SnapshotAhead,
     UnknownNamespace,
 )
-from tidegate.gateway.access.access import NoCredentials
+from tidegate.gateway.access.access import NoCredentials, is_reading
 from tidegate.gateway.access.grant import EVERYTHING
 from tidegate.gateway.access.policy import denial_response
 from tidegate.gateway.brokers.base import PublishError
@@ -131,6 +131,7 @@ class GatewayRoutes:
         self._gateway = gateway
         self._admission = admission
         self._access = gateway.access
+        self._outages = gateway.node.outages
         self._policy = admission.policy
         self._max_body_bytes = max_body_bytes
         self._max_event_bytes = max_event_bytes
@@ -187,6 +188,9 @@ class GatewayRoutes:
                     clock=options["clock"],
                 )
             except BrokerUnavailable as error:
+                # The other routes that can fail in this way are for admins, relays and publishers.
+                if "channel" in request.path_params and is_reading(request.scope):
+                    return self._broker_unavailable(self._outages.describe(error))
                 return self._broker_unavailable(str(error))
             except BodyError as error:
                 return body_error_response(error, rng=self._rng)
@@ -281,11 +285,22 @@ class GatewayRoutes:
             grant = await self._policy.grant(request, names)
         requests = self._encode(items)
         if EVERYTHING in grant.publish:
-            return await gateway.publish_encoded(requests)
+            return await self._store(requests)
         if any(map(reauthorizes, requests)):  # a chat's members must not end each other's streams
             problem = f"{REAUTHORIZE} in meta needs permission to publish to {EVERYTHING}"
             raise AccessDenied(403, "access_denied", problem)
         return await self._publish_granted(grant, requests)
+
+    async def _store(self, requests: list[PublishRequest]) -> list[PublishResult | PublishError]:
+        try:
+            return await self._gateway.publish_encoded(requests)
+        except BrokerUnavailable as error:
+            if any(self._may_readers_publish(event.channel) for event in requests):
+                raise BrokerUnavailable(self._outages.describe(error)) from error
+            raise
+
+    def _may_readers_publish(self, channel: str) -> bool:
+        return self._gateway.namespaces.of(channel).publish_from_client
 
     def prepare_publish(self, scope: Scope, body: bytes) -> PublishRequest | None:
         """Return a publish request's only event, if it is valid and permitted without a wait.
@@ -312,10 +327,17 @@ class GatewayRoutes:
 
     def build_publish_response(self, results: Sequence[PublishResult | PublishError]) -> Response:
         """Return each event's result, or a 503 if the broker was unavailable for all of them."""
+        if any(map(_is_unavailable, results)):
+            results = [*map(self._mask_outage, results)]
         first = results[0] if results else None
         if isinstance(first, PublishError) and all(map(_is_unavailable, results)):
             return shorten_retry(self._broker_unavailable(first.error))
         return json_response(PublishAnswer([*map(outcome, results)]))
+
+    def _mask_outage(self, result: PublishResult | PublishError) -> PublishResult | PublishError:
+        if _is_unavailable(result) and self._may_readers_publish(result.channel):
+            return msgspec.structs.replace(result, error=self._outages.describe(result.error))
+        return result
 
     def _encode(self, items: Sequence[PublishBody]) -> list[PublishRequest]:
         namespaces = self._gateway.namespaces
@@ -364,9 +386,9 @@ class GatewayRoutes:
         """Publish the permitted requests and return one result per request, in order."""
         denied = self._policy.denied(grant, "publish", {event.channel for event in requests})
         if not denied:
-            return await self._gateway.publish_encoded(requests)
+            return await self._store(requests)
         allowed = [event for event in requests if event.channel not in denied]
-        results = iter(await self._gateway.publish_encoded(allowed) if allowed else ())
+        results = iter(await self._store(allowed) if allowed else ())
         error = "no permission to publish to this channel"
         return [
             PublishError(channel=event.channel, code="access_denied", error=error)
@@ -475,5 +497,5 @@ class GatewayRoutes:
         return json_response(document(server=request.scope.get("root_path") or "/"))
 
 
-def _is_unavailable(result: PublishResult | PublishError) -> bool:
+def _is_unavailable(result: PublishResult | PublishError) -> TypeGuard[PublishError]:
     return isinstance(result, PublishError) and result.code == "broker_unavailable"

@@ -13,6 +13,7 @@ from tidegate.gateway.brokers.features import read_hint
 from tidegate.gateway.node.local import LocalChannel
 from tidegate.gateway.node.reader import CALL_SECONDS
 from tidegate.gateway.node.ring import Phase
+from tidegate.gateway.outages import NodeUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -175,7 +176,7 @@ class Hub:
             return error
         except Exception as error:  # noqa: BLE001 - reported to the waiting streams
             _log.warning("subscribe failed: %r", error)
-            return BrokerUnavailable("the broker failed to subscribe to the channel")
+            return NodeUnavailable("the broker failed to subscribe to the channel")
         self.confirmed_at = self._clock()
         for name, channel in batch.items():
             channel.ready(heads[name])

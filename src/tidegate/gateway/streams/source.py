@@ -11,6 +11,7 @@ import msgspec
 from tidegate.errors import BrokerUnavailable, StreamDenied
 from tidegate.gateway.node.joins import MAX_WAIT
 from tidegate.gateway.node.ring import Phase
+from tidegate.gateway.outages import NodeUnavailable
 from tidegate.gateway.subscription.follower import ReplayForecast
 from tidegate.gateway.subscription.iteration import GatewaySubscription
 from tidegate.gateway.subscription.subscription import Subscription, build_share_key
@@ -120,14 +121,15 @@ class StreamSubscription(GatewaySubscription):
             if stream.is_joining:
                 if not self._node.available:
                     # Refuse, or the client would receive only heartbeats.
-                    raise BrokerUnavailable("the broker is unavailable")  # noqa: TRY301
+                    raise NodeUnavailable("the broker is unavailable")  # noqa: TRY301
                 await self._prepare_early_head(stream)
             if any(channel.delayed is not None for channel in pending):
                 self._was_delayed = True
                 _end_if_outdated(stream, known)
         except BrokerUnavailable as error:
             stream.abort()
-            raise OpeningRefused("broker_unavailable", str(error)) from error
+            problem = self._node.outages.describe(error)
+            raise OpeningRefused("broker_unavailable", problem) from error
         except StreamDenied as denied:
             stream.abort()
             raise denial(denied) from None
@@ -141,7 +143,7 @@ class StreamSubscription(GatewaySubscription):
         try:
             await stream.subscribed(_MAX_HEAD_SECONDS - _HEAD_SECONDS)
         except TimeoutError:
-            raise BrokerUnavailable("the broker did not confirm the subscription in time") from None
+            raise NodeUnavailable("the broker did not confirm the subscription in time") from None
         if stream.is_joining:  # its stream_open follows when it has joined, or a stream_error
             stream.promise_events()
 
