@@ -152,8 +152,7 @@ class ReconnectLoops:
             _LOG.warning(
                 "A stream of %.200r ended as it opened, %d times in a row. If your middleware "
                 "publishes with reauthorize on every request, every attempt ends that way. %s "
-                "Otherwise write in the request's context, as with asyncio.to_thread() instead of "
-                "run_in_executor(), and upgrade all relays. Logged only once.",
+                "During an upgrade, also upgrade all relays. Logged only once.",
                 channels,
                 series.attempts,
                 _IGNORE_ADVICE,
