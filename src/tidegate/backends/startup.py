@@ -38,7 +38,7 @@ async def start_when_reachable(start: Callable[[], Awaitable[object]], deadline:
             await start()
         except (BrokerUnavailable, DatabaseUnavailable, TransportUnavailable) as error:
             left = deadline - monotonic()
-            if not left > 0 or _is_wrong_setting(error):
+            if not left > 0 or is_wrong_setting(error):
                 raise
             if monotonic() >= log_at:
                 log_at = monotonic() + _LOG_INTERVAL
@@ -49,7 +49,7 @@ async def start_when_reachable(start: Callable[[], Awaitable[object]], deadline:
         pause = min(2 * pause, _MAX_PAUSE)
 
 
-def _is_wrong_setting(error: BaseException | None) -> bool:
+def is_wrong_setting(error: BaseException | None) -> bool:
     """Return whether an error or one of its causes will last until the settings change."""
     while error is not None:
         if (

@@ -336,7 +336,7 @@ async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[s
             url,
         )
     failure: Exception | None = None
-    refusal: Exception | None = None  # by a server that has reached maxclients
+    refusal: Exception | None = None  # by a server that is busy or has reached maxclients
     for address in url.addresses:
         server = address
         try:
@@ -351,7 +351,8 @@ async def check_server(url: RedisUrl, *, connect_timeout: float = 5.0) -> dict[s
                 f"Check the user and password in the URL ({url.scheme}://USER:PASSWORD@HOST)."
             ) from None
         except exceptions.ResponseError as error:
-            if _CLIENT_LIMIT not in str(error):
+            is_in_script = str(error).startswith("BUSY ")  # another client's script is running
+            if not is_in_script and _CLIENT_LIMIT not in str(error):
                 raise ConfigError(
                     f"Redis at {url} refused the startup check ({describe_failure(url, error)}). "
                     "Check the URL and the user's ACL."

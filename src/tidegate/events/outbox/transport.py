@@ -20,6 +20,7 @@ from tidegate.backends.sql.sqlite_file import request_read_only
 from tidegate.checkpoints import LogStore
 from tidegate.config import load_config
 from tidegate.errors import (
+    BrokerUnavailable,
     BusStopped,
     ConfigError,
     InvalidConfig,
@@ -379,8 +380,8 @@ class OutboxTransport(PreparesRelay, Monitored):
             return None
         try:
             store = target.direct_store
-        except (BusStopped, RuntimeError):  # it has nothing to send, or its gateway starts later
-            return None
+        except (BusStopped, BrokerUnavailable, RuntimeError):
+            return None  # it has nothing to send, or its gateway starts later
         log = self._log or Log.beside(self._database.name)
         if not isinstance(store, LogStore) or store.path != Path(log.history).resolve():
             return None

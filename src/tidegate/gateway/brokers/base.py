@@ -319,7 +319,10 @@ class Broker(Protocol):
         """Connect and start notifying ``sink``. May be called again after `stop`."""
 
     async def stop(self) -> None:
-        """Close all connections. Idempotent, also before or after a failed `start`."""
+        """Close all connections. Idempotent, also before or after a failed `start`.
+
+        It may run in another task than `start`.
+        """
 
     async def publish(self, batch: Sequence[PublishRequest]) -> list[PublishResult | PublishError]:
         """Store and deliver each event atomically, and return one result per request.

@@ -198,6 +198,11 @@ class Coordinator(Sleeper):
             self._timers.resume()
             self._node.losses.suspect()
 
+    def recheck_revocations(self) -> None:
+        """Let the next sync compare all of this node's revocations with the store."""
+        if self._revocations is not None:
+            self._revocations.mark_stale()
+
     async def nodes(self) -> list[NodeInfo]:
         """List the nodes that are running and awake, ordered by name."""
         await self._node.wake()

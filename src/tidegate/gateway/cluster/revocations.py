@@ -24,6 +24,10 @@ class RevocationSync:
         # Written but not yet seen in a poll, so a failover could lose them unnoticed.
         self._unconfirmed: set[Revocation] = set()
 
+    def mark_stale(self) -> None:
+        """Let the next `sync` reload."""
+        self._stale = True
+
     async def save(self, revocation: Revocation) -> None:
         """Store a revocation. If that fails, `sync` retries it."""
         try:

@@ -108,6 +108,7 @@ class StreamRegistry:
     Attributes:
         on_change: called with a stream and ``True`` when it opens, ``False`` when it closes.
         user_limit_reached: returns whether a user is at the cluster-wide stream limit.
+        lacks_revocations: set while the gateway retries its start, so that no stream is admitted.
     """
 
     def __init__(
@@ -133,6 +134,7 @@ class StreamRegistry:
         self._closing: list[_ClosingBatch] = []
         self.on_change: Callable[[OpenStream, bool], None] | None = None
         self.user_limit_reached: Callable[[str], bool] | None = None
+        self.lacks_revocations = False
 
     def __iter__(self) -> Iterator[OpenStream]:
         return iter(self._streams.values())
@@ -147,10 +149,13 @@ class StreamRegistry:
 
         Raises:
             OpeningDenied: the credentials are revoked.
-            OpeningRefused: a limit is reached. Existing streams are never closed to make room.
+            OpeningRefused: the revocations are not loaded yet, or a limit is reached. Existing
+                streams are never closed to make room.
         """
         if self._revocations.covers(stream.token_id, stream.user):
             raise OpeningDenied(403, REVOKED, _REVOKED_MESSAGE)
+        if self.lacks_revocations:
+            raise OpeningRefused("access_unavailable", "revocations are not loaded; retry later")
         reached = self._limits.take(
             stream.user, stream.address, self._now(), self.user_limit_reached
         )

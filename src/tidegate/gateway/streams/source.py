@@ -105,6 +105,8 @@ class StreamSubscription(GatewaySubscription):
 
     async def _join(self, request: StreamRequest) -> Subscription:
         """Subscribe, and wait or raise as `open_wire` describes."""
+        if (problem := self._node.start_problem) is not None:
+            raise OpeningRefused("broker_unavailable", self._node.outages.describe(problem))
         stream = self._node.subscribe(
             request,
             is_for_client=True,
