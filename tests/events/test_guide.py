@@ -5,12 +5,14 @@ Each runs in a process of its own, because an event's declaration lasts as long 
 
 import re
 import shlex
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from tests.support.manual import ROOT, fences, lay_out, run
+from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -166,3 +168,74 @@ def test_a_mail_servers_outage_uses_up_the_handlers_attempts(tmp_path):
     main = program[program.index("async def main") :]
     source = setup + MAIL_OUTAGE + main + "print(calls)"
     assert run([sys.executable, "-c", source], tmp_path) == "[2, 2]\n"
+
+
+WEB_APPLICATION = """
+import os
+
+from fastapi import FastAPI
+from sqlalchemy import NullPool
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from tidegate import EventBus
+from tidegate.events import RawEvent
+
+url = "sqlite:///shop.db"
+{recipe}
+app = FastAPI()
+engine = create_async_engine("sqlite+aiosqlite:///shop.db", poolclass=NullPool)
+
+@bus.on("order.paid", name="ship")
+async def ship(order):
+    print("shipped", order, flush=True)
+
+@app.post("/pay")
+async def pay():
+    async with AsyncSession(engine) as session, session.begin():
+        await bus.publish(RawEvent("order.paid", 7), tx=session)
+"""
+
+PAYMENT = """
+import asyncio
+
+import httpx
+
+from tidegate.errors import BusNotStarted
+from web import app, bus
+
+async def main():
+    await bus.create_tables()
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
+        try:
+            print((await client.post("http://shop/pay")).status_code)
+        except BusNotStarted:
+            print("BusNotStarted")
+
+asyncio.run(main())
+"""
+
+
+def write_web_application(folder):
+    [recipe] = [fence.text for fence in fences(GUIDE) if '"ROLE"' in fence.text]
+    (folder / "web.py").write_text(WEB_APPLICATION.format(recipe=recipe), "utf-8")
+
+
+def test_a_web_application_only_publishes_and_a_worker_runs_its_handler(tmp_path):
+    write_web_application(tmp_path)
+    assert run([sys.executable, "-c", PAYMENT], tmp_path, ROLE="web") == "200\n"
+    output = tmp_path / "worker.log"
+    command = [sys.executable, "-m", "tidegate", "worker", "web:bus"]
+    with (
+        output.open("w") as log,
+        subprocess.Popen(command, cwd=tmp_path, stdout=log, stderr=log) as worker,
+    ):
+        try:
+            wait_until(lambda: "shipped 7" in output.read_text("utf-8"), 60)
+        finally:
+            worker.terminate()
+    assert "relay=" not in output.read_text("utf-8")
+
+
+def test_a_web_application_without_its_variable_fails_to_publish(tmp_path):
+    write_web_application(tmp_path)
+    assert run([sys.executable, "-c", PAYMENT], tmp_path) == "BusNotStarted\n"
