@@ -679,7 +679,7 @@ class DelayUnsupported(EventBusError, ValueError):
 class InboxRetentionTooShort(EventBusError, ValueError):
     """Inbox records would expire while their events can still be redelivered.
 
-    Raise ``retention``, or allow fewer attempts.
+    Raise ``retention`` (``inbox_retention`` for `EventBus.durable`), or allow fewer attempts.
 
     Attributes:
         retention: the configured retention, in seconds.

@@ -11,7 +11,7 @@ from tests.events.outbox.support import MARIADB, item, postgres_only, sql, sync_
 from tests.events.transports.durable.support import until
 from tidegate import EventBus, Live
 from tidegate.cli.commands.db import db
-from tidegate.errors import InvalidConfig, SchemaMismatch
+from tidegate.errors import InboxRetentionTooShort, InvalidConfig, SchemaMismatch
 from tidegate.events import Retry
 from tidegate.events.transports import OutboxTransport
 from tidegate.testing import InterceptedBus, RecordingBus
@@ -217,3 +217,48 @@ async def test_tables_that_were_converted_to_another_collation_are_relayed(datab
     async with bus:
         await bus.publish(item(1))
         await until(lambda: calls)
+
+
+@pytest.mark.parametrize(("options", "kept"), [({}, 1), ({"completed_ttl": 0}, 0)])
+async def test_a_setting_of_the_outbox_applies(sqlite_url, options, kept):
+    bus = EventBus.durable(sqlite_url, **options)
+    calls = subscribe_failing(bus)
+    await bus.create_tables()
+    async with bus:
+        await bus.publish(item(1))
+        await until(lambda: calls)
+        assert len(await bus.transports["outbox"].admin.records("completed")) == kept
+
+
+async def test_inbox_retention_must_outlast_the_retries(sqlite_url):
+    def create_bus(**options):
+        bus = EventBus.durable(sqlite_url, retry=Retry(attempts=400), **options)
+        subscribe_failing(bus, deduplicate=True)
+        return bus
+
+    await create_bus().create_tables()
+    async with create_bus(inbox_retention="30d"):
+        pass
+    with pytest.raises(InboxRetentionTooShort, match="604800 s"):
+        await create_bus().start()
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "message"),
+    [
+        ({"max_retries": 3}, TypeError, r"max_retries=.*retry=Retry"),
+        ({"completed_ttl": "a month"}, InvalidConfig, "completed_ttl"),
+        ({"inbox_retention": 0}, InvalidConfig, "retention"),
+        ({"enabled": False}, TypeError, "enabled"),
+        ({"sink": "live"}, TypeError, "sink"),
+    ],
+)
+def test_a_wrong_setting_is_refused_by_name(sqlite_url, options, error, message):
+    with pytest.raises(error, match=message):
+        EventBus.durable(sqlite_url, **options)
+
+
+def test_relay_also_applies_to_an_outbox_that_was_passed_as_a_transport(sqlite_url):
+    outbox = OutboxTransport(sqlite_url)
+    EventBus.durable(sqlite_url, transports=[outbox], relay=False)
+    assert not outbox.runs_relay

@@ -1,4 +1,4 @@
-"""The outbox's settings among the options of `Live` and the Django app."""
+"""The outbox's settings among the options of `Live`, the Django app and `EventBus.durable`."""
 
 from __future__ import annotations
 
