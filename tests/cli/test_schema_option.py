@@ -62,6 +62,7 @@ def test_the_outbox_commands_use_the_named_schema(url, cli):
     status = json.loads(run("status", "--json"))
     assert status["dead"] == 2
     assert "ship" in run("status")
+    assert "no address" in run("trace")
     first, second = json.loads(run("list", "--json"))
     assert run("requeue", first["id"]) == "Requeued 1 dead row.\n"
     assert run("purge", second["id"]) == "Purged 1 dead row.\n"

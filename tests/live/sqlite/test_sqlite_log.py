@@ -324,6 +324,17 @@ def test_a_transaction_keeps_its_own_rows(live, engine):
 
 
 @slow
+async def test_trace_shows_an_unread_row_as_pending(start, say, admin):
+    say("a")
+    await (await start()).stop()
+    say("b")
+    [read_row] = await admin.records("completed")
+    [unread_row] = await admin.records("pending")
+    entries = await admin.trace(read_row.event_id, unread_row.event_id)
+    assert [entry.state for entry in entries] == ["relayed", "pending"]
+
+
+@slow
 async def test_the_admin_shows_and_spares_unread_rows(start, say, admin):
     say("a")
     assert (await admin.status()).pending == 1  # without a history file
