@@ -10,7 +10,9 @@ import sys
 from pathlib import Path
 
 import pytest
+import sqlalchemy as sa
 
+from tests.events.outbox.support import sync_engine, with_driver
 from tests.support.manual import ROOT, fences, lay_out, run
 from tests.support.servers import wait_until
 
@@ -64,13 +66,17 @@ class Base(DeclarativeBase):
 def set_up_alembic(folder):
     """Create a project with the guide's models, and return the guide's Alembic commands."""
     [models] = [fence.text for fence in fences(GUIDE) if "outbox_metadata" in fence.text]
+    return create_project(folder, models, "sqlite:///shop.db", "target_metadata = Base.metadata")
+
+
+def create_project(folder, models, database_url, target_metadata):
     (folder / "models.py").write_text(MODELS + models, "utf-8")
     run([sys.executable, "-m", "alembic", "init", "migrations"], folder)
     settings = folder / "alembic.ini"
     url = "driver://user:pass@localhost/dbname"
-    settings.write_text(settings.read_text("utf-8").replace(url, "sqlite:///shop.db"), "utf-8")
+    settings.write_text(settings.read_text("utf-8").replace(url, database_url), "utf-8")
     env = folder / "migrations/env.py"
-    metadata = "from models import Base\ntarget_metadata = Base.metadata"
+    metadata = f"from models import *\n{target_metadata}"
     env.write_text(env.read_text("utf-8").replace("target_metadata = None", metadata), "utf-8")
     [commands] = [fence.text for fence in fences(GUIDE) if fence.text.startswith("alembic")]
     return [[sys.executable, "-m", *shlex.split(line)] for line in commands.splitlines()]
@@ -92,6 +98,49 @@ def test_alembic_finds_no_tables_to_add_after_create_tables(tmp_path):
     run(autogenerate, tmp_path)
     [migration] = (tmp_path / "migrations/versions").glob("*.py")
     assert "tidegate" not in migration.read_text("utf-8")
+
+
+IN_A_SCHEMA = """
+import asyncio
+
+from models import bus
+from tidegate.events import RawEvent
+
+async def main():
+    handled = asyncio.Event()
+
+    @bus.on("order.paid", name="ship")
+    async def ship(order):
+        handled.set()
+
+    async with bus:
+        await bus.publish(RawEvent("order.paid", {}), id="order:7")
+        await handled.wait()
+
+asyncio.run(main())
+"""
+
+
+def test_alembic_creates_the_tables_in_a_schema_of_their_own(tmp_path, postgres_url):
+    page = GUIDE.with_name("outbox.md")
+    text = page.read_text("utf-8")
+    [models] = [fence.text for fence in fences(page) if "bus_metadata" in fence.text]
+    [target_metadata] = re.findall(r"`(target_metadata = .*?)`", text)
+    [option] = re.findall(r"`(--schema \w+)`", text)
+    models = f"url = {postgres_url!r}\n{models}"
+    for command in create_project(tmp_path, models, with_driver(postgres_url), target_metadata):
+        run(command, tmp_path)
+    run([sys.executable, "-m", "alembic", "check"], tmp_path)
+
+    inspector = sa.inspect(sync_engine(postgres_url))
+    assert inspector.get_table_names() == ["alembic_version"]
+    rows = re.search(r"^\| Tables, after .*?\n(.*?)\n\n", text, re.MULTILINE | re.DOTALL)[1]
+    explained = [f"tidegate_{name}" for name in re.findall(r"`(\w+)`", rows)]
+    assert sorted(inspector.get_table_names("tidegate")) == sorted(explained)
+
+    run([sys.executable, "-c", IN_A_SCHEMA], tmp_path)
+    trace = [sys.executable, "-m", "tidegate", "outbox", "trace", "--url", postgres_url]
+    assert "order:7" in run([*trace, *option.split()], tmp_path)
 
 
 ROUTES = """
