@@ -1,6 +1,7 @@
 """During an outage, only operators and trusted publishers see the broker's own error."""
 
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
@@ -115,6 +116,13 @@ async def test_a_backend_and_the_application_get_the_detail(gateway):
     with pytest.raises(BrokerUnavailable, match=DETAIL):
         await gateway.subscribe("chat:1").__aenter__()
     assert DETAIL in gateway.health.faults()[0].reason
+
+
+async def test_an_admin_gets_the_detail(gateway, monkeypatch):
+    failure = AsyncMock(side_effect=BrokerUnavailable(DETAIL))
+    monkeypatch.setattr(gateway.cluster.stores.controller, "heartbeat", failure)
+    async with connect(gateway, "backend") as client:
+        assert DETAIL in (await client.get("/v1/nodes")).text
 
 
 @pytest.mark.parametrize("path", ["/follow", "/run"])

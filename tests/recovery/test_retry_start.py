@@ -131,6 +131,21 @@ async def test_wrong_credentials_fail_the_start_or_appear_in_health(broker):
         await eventually(lambda: refusal.search(gateway.health.faults()[0].reason), 60)
 
 
+async def test_a_history_file_that_is_no_database_fails_the_start(tmp_path):
+    (tmp_path / "history.db").write_text("These are somebody's notes. " * 100)
+    with pytest.raises(TidegateError, match="not a SQLite database"):
+        await build_gateway(f"sqlite:///{tmp_path}/history.db").__aenter__()
+
+
+async def test_a_rejected_certificate_fails_the_start():
+    class Untrusted(HeldBroker):
+        async def start(self, _sink):
+            raise BrokerUnavailable("cannot connect ([SSL: CERTIFICATE_VERIFY_FAILED])")
+
+    with pytest.raises(BrokerUnavailable, match="CERTIFICATE"):
+        await build_gateway(Untrusted()).__aenter__()
+
+
 @pytest.mark.parametrize("path", ["/plain", *STREAMS])
 async def test_a_stream_is_refused_so_that_its_client_retries(broker, path):
     broker.proxy.down()
