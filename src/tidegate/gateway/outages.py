@@ -14,6 +14,8 @@ from tidegate.errors import BrokerUnavailable
 
 _log = logging.getLogger("tidegate.gateway")
 
+BROKER_UNAVAILABLE: Final = "the broker is unavailable; see the server's log"
+
 _LOG_SECONDS: Final = 10.0
 
 
@@ -33,4 +35,4 @@ class OutageMask:
             return str(error)
         if self._throttle.allow():
             _log.warning("a request failed because of the broker: %s", error)
-        return "the broker is unavailable; see the server's log"
+        return BROKER_UNAVAILABLE

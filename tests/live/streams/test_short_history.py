@@ -4,9 +4,12 @@ import pytest
 import sqlalchemy as sa
 from fastapi import FastAPI
 
+from tests.gateway.support import hub, settled
 from tests.live.helpers import on_sqlite
 from tests.support.servers import serve_app, wait_until
 from tidegate import Gateway, Live, Namespace
+from tidegate.gateway import Publishable
+from tidegate.gateway.publish.publishing import encode_event
 
 NAMESPACES = [
     Namespace(name="latest", recovery="latest"),
@@ -54,6 +57,21 @@ def test_an_event_from_the_outbox_warns(live, engine, caplog):
     wait_until(lambda: all(live.gateway.sync.channel(name).position for name in channels), 60)
     wait_until(lambda: list_warned(caplog), 60)
     assert list_warned(caplog) == ["latest"]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("is_hosted", [False, True])
+async def test_a_node_warns_about_an_event_that_another_process_has_stored(is_hosted, caplog):
+    async with hub(*NAMESPACES) as h:
+        h.node.is_hosted = is_hosted
+        await h.joined("latest:1", "none:1", "one:1", "two:1")
+        for channel in "latest:1", "none:1", "one:1", "two:1":
+            meta = None if channel == "one:1" else {"tidegate-reauthorize": True}
+            event = Publishable(channel=channel, type="changed", meta=meta)
+            options = {"now_ms": 0, "max_event_bytes": 1000}
+            await h.broker.publish(encode_event(event, h.node.namespaces, **options))
+        await settled()
+    assert list_warned(caplog) == (["latest", "none"] if is_hosted else [])
 
 
 @pytest.mark.anyio

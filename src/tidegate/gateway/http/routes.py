@@ -189,7 +189,8 @@ class GatewayRoutes:
                 )
             except BrokerUnavailable as error:
                 # The other routes that can fail in this way are for admins, relays and publishers.
-                if "channel" in request.path_params and is_reading(request.scope):
+                reads_channel = "channel" in request.path_params and is_reading(request.scope)
+                if reads_channel:
                     return self._broker_unavailable(self._outages.describe(error))
                 return self._broker_unavailable(str(error))
             except BodyError as error:

@@ -29,15 +29,19 @@ class ShortHistories:
     def check(self, requests: Iterable[PublishRequest]) -> None:
         """Warn if a reauthorizing event goes to a channel that keeps at most one event."""
         for request in requests:
-            if request.policy.size > 1 or not reauthorizes(request):
-                continue
-            namespace = namespace_of(request.channel)
-            if namespace not in self._reported:
-                self._reported.add(namespace)
-                _LOG.warning(
-                    "An event with reauthorize=True went to the namespace %s, which keeps at most "
-                    "one event per channel. A user who is removed during their login can then keep "
-                    "a stream. Publish such events to a channel of the stream whose namespace has "
-                    'recovery="all" and the default history_size. Logged only once.',
-                    namespace,
-                )
+            if request.policy.size <= 1 and reauthorizes(request):
+                self.report(request.channel)
+
+    def report(self, channel: str) -> None:
+        """Warn that this has happened in a channel, unless its namespace has had the warning."""
+        namespace = namespace_of(channel)
+        if namespace in self._reported:
+            return
+        self._reported.add(namespace)
+        _LOG.warning(
+            "An event with reauthorize=True went to the namespace %s, which keeps at most one "
+            "event per channel. A user who is removed during their login can then keep a stream. "
+            'Publish such events to a channel of the stream whose namespace has recovery="all" '
+            "and the default history_size. Logged only once.",
+            namespace,
+        )

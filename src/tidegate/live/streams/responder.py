@@ -15,6 +15,7 @@ from starlette.responses import Response
 
 from tidegate._internal.clock import monotonic
 from tidegate.errors import BrokerUnavailable, StreamDenied, TidegateError
+from tidegate.gateway.outages import BROKER_UNAVAILABLE
 from tidegate.gateway.publish.reauthorization import ARRIVAL, STARTED
 from tidegate.gateway.publish.side_effects import ReconnectLoops
 from tidegate.gateway.streams.polling import Polled, poll_channels
@@ -241,7 +242,7 @@ def check_expiry(grant: Grant) -> None:
 def describe_failure(error: Exception) -> str:
     """Return what a client may learn about a `TimeoutError` or `TidegateError`."""
     if isinstance(error, BrokerUnavailable):
-        return "the broker is unavailable; see the server's log"
+        return BROKER_UNAVAILABLE
     if isinstance(error, TidegateError):
         return "live updates could not start; see the server's log"
     return TIMED_OUT
