@@ -6,9 +6,11 @@ from contextlib import contextmanager
 from itertools import product
 
 from tests.chaos.deployment import ALL_CLIENTS, DIRECT, RELAYED, SUBSCRIPTIONS
+from tests.chaos.member_oracle import MemberOracle
 from tests.chaos.oracle import Loss, Oracle, Violation
 from tests.chaos.processes import start
 from tests.chaos.programs.application import MAX_EVENT_BYTES
+from tests.chaos.programs.memberships import FIRST_TEAMS
 from tests.chaos.programs.writer import APIS, SHAPES
 from tidegate.events.outbox.log import IS_LOGGED
 
@@ -30,6 +32,7 @@ class Checker:
     def __init__(self, deployment, rng):
         self.deployment, self.rng = deployment, rng
         self.oracle = Oracle(SUBSCRIPTIONS, deployment.groups, DIRECT)
+        self.member_oracle = MemberOracle(FIRST_TEAMS) if deployment.members else None
         self.active_relays = Counter()
         deployment.start()
         # The random load of a short run could miss some of these.
@@ -89,11 +92,16 @@ class Checker:
     def _settle(self, *, final):
         deployment, oracle = self.deployment, self.oracle
         deployment.set_load(busy=False, touch=final)
+        if final and deployment.members:
+            # No fault follows this change, so only its event can end the member's stream.
+            deployment.members.change()
         self._read_truth()
         progress = deadline = None
         while True:
             self._check_records()
             outstanding = list(oracle.find_outstanding(final=final))
+            if self.member_oracle:
+                outstanding += self.member_oracle.find_outstanding()
             if final and not outstanding:
                 outstanding = list(oracle.find_unsettled_rows(self._count_rows()))
             if not outstanding:
@@ -136,3 +144,6 @@ class Checker:
             for worker in workers:
                 for event_id in worker.read_records():
                     self.oracle.check_handled(group, event_id)
+        if self.member_oracle:
+            for method, *arguments in self.deployment.members.process.read_records():
+                getattr(self.member_oracle, method)(*arguments)

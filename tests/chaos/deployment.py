@@ -62,6 +62,8 @@ class Deployment:
     """Whether the writers' bus then still uses the outbox table, and so needs a relay."""
     is_pooled = True
     """If false, the application opens a connection for each transaction, as Django does."""
+    members = None
+    """A `MemberControl`, if the application has a membership table."""
 
     def __init__(self, stack, folder, broker, *, source=SOURCE, without=None, live=None):
         self.stack, self.folder, self.broker, self.source = stack, folder, broker, source

@@ -6,9 +6,11 @@ from contextlib import closing, contextmanager
 
 import httpx
 
-from tests.chaos.deployment import ALL_CLIENTS, Deployment
+from tests.chaos.deployment import ALL_CLIENTS, SOURCE, Deployment
+from tests.chaos.member_control import MemberControl
 from tests.chaos.oracle import Violation
 from tests.chaos.processes import TIMEOUT
+from tests.chaos.programs import memberships
 from tests.chaos.programs.control import DONE
 from tests.chaos.programs.writer import APIS, SQL_APIS
 from tests.support.redis_servers import HOST, free_port
@@ -44,6 +46,12 @@ class LiveDeployment(Deployment):
 
     site = "site"
 
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
+        if self.source == SOURCE:  # The releases of the rolling upgrades lack the guarantee.
+            self.members = MemberControl(self._add_program("members", self.url))
+            self._configure(self.members.process, relay=False)
+
     def _add_services(self, live):
         in_memory = self.broker.url == "memory:"
         banner = "INFO:     Uvicorn running" if self.site == "site" else DONE
@@ -63,9 +71,31 @@ class LiveDeployment(Deployment):
             self.processes.remove(self.standby)
 
     def start(self):
+        self.query(memberships.CREATE)
+        for member, team in enumerate(memberships.FIRST_TEAMS):
+            self.query(memberships.INSERT, member=member, team=team)
         super().start()
         if self.on_postgres:
             self.query(TRIGGER)
+        if self.members:
+            self.members.connect(list(self.urls.values()))
+
+    def set_load(self, *, busy, touch=False):
+        """The load includes changes of membership."""
+        super().set_load(busy=busy, touch=touch)
+        if self.members:
+            self.members.set_load(busy=busy)
+
+    def set_offline(self, clients, nodes=None):
+        """The members use the same nodes as the clients, and leave with the last of those."""
+        super().set_offline(clients, nodes)
+        if not self.members:
+            return
+        if set(clients) == set(ALL_CLIENTS):
+            self.members.connect([])
+        else:
+            names = [node.name for node in nodes] if nodes else self.urls
+            self.members.connect([self.urls[name] for name in names])
 
     def commit_in(self, node, channel, api, **options):
         """Run one transaction in a process that serves. ``event_id`` makes it a single event."""

@@ -118,11 +118,21 @@ def run_rounds(leg, rounds, folder, *, seed=0, without=None):
             title = f"{leg} {number}/{len(rounds)}: {', '.join(names)}{' (quiet)' * faults.quiet}"
             print(time.strftime("%X"), title, flush=True)
             faults.run_round(checker, names)
+        if checker.member_oracle:
+            checker.member_oracle.check_coverage()
         return checker
 
 
 def describe(counts):
     return ", ".join(f"{count:,} {name}" for name, count in sorted(counts.items())) or "none"
+
+
+def describe_members(oracle):
+    return (
+        f"\n  removals: {describe(oracle.removals)}"
+        f"\n  additions: {oracle.additions:,}, and {oracle.messages:,} messages to members"
+        f"\n  disclosures, all allowed: {describe(oracle.disclosures)}"
+    )
 
 
 def run_leg(leg, options):
@@ -136,12 +146,13 @@ def run_leg(leg, options):
         print(f"{leg} FAILED. Logs and records: {folder}", flush=True)
         raise
     shutil.rmtree(folder)
+    members = describe_members(checker.member_oracle) if checker.member_oracle else ""
     print(
         f"{leg} passed: {count} faults in {time.monotonic() - started:.0f} s\n"
         f"  faults: {describe(Counter(name for each in rounds for name in each.faults))}\n"
         f"  rounds by active relay: {describe(checker.active_relays)}\n"
         f"  events: {describe(checker.oracle.totals)}\n"
-        f"  resyncs, all after lost data: {describe(checker.oracle.resyncs)}"
+        f"  resyncs, all after lost data: {describe(checker.oracle.resyncs)}{members}"
     )
 
 

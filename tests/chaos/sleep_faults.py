@@ -31,7 +31,12 @@ class SleepFaults(BaseFaults):
         self._pause()  # Most clients receive the events.
 
     def _write(self, apis=None):
-        """Commit to every channel from processes that do not serve."""
+        """Commit to every channel from processes that do not serve.
+
+        Unless the caller chooses the APIs, as to wake nobody, the memberships change too.
+        """
+        if not apis and self.deployment.members:
+            self.deployment.members.change()
         apis = apis or self.deployment.apis
         for channel in RELAYED:
             self.deployment.commit(channel, writer=self.rng.randrange(2), api=self.rng.choice(apis))

@@ -128,6 +128,12 @@ class WorkerFaults(BaseFaults):
         """
         deployment = self.deployment
         deployment.set_load(busy=False)
+        with deployment.members.stopped():
+            self._commit_around_download()
+        deployment.set_load(busy=True)
+
+    def _commit_around_download(self):
+        deployment = self.deployment
         committed = []
 
         def commit_in_each_node():
@@ -148,7 +154,6 @@ class WorkerFaults(BaseFaults):
             raise Violation(f"lost commits: {len(lost)} of {len(committed)}")
         if (problems := deployment.query("PRAGMA integrity_check")) != [("ok",)]:
             raise Violation(f"corrupt database: {problems}")
-        deployment.set_load(busy=True)
 
 
 class PollingWorkerFaults(WorkerFaults):

@@ -1,5 +1,6 @@
 """A FastAPI application with `Live`, under stock uvicorn, with the routes that the checker uses."""
 
+import asyncio
 import os
 import sys
 from typing import Annotated
@@ -9,6 +10,7 @@ from fastapi import Body, FastAPI, HTTPException, Request
 
 from tests.chaos.programs.application import MAX_EVENT_BYTES, sleep_early
 from tests.chaos.programs.defects import apply_defect
+from tests.chaos.programs.memberships import log_in
 from tests.chaos.programs.writer import Writer
 from tidegate.errors import BrokerUnavailable
 
@@ -19,6 +21,8 @@ def create_app(url, broker=None):
 
     @writer.live.channels(app, "/v1/stream")
     async def channels(request: Request):
+        if member := request.query_params.get("member"):
+            return await asyncio.to_thread(log_in, writer.engine, int(member))
         return request.query_params.getlist("channel")
 
     @app.post("/v1/publish")

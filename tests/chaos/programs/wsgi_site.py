@@ -11,6 +11,7 @@ from werkzeug.serving import WSGIRequestHandler, make_server
 from tests.chaos.programs.application import MAX_EVENT_BYTES, sleep_early
 from tests.chaos.programs.control import confirm
 from tests.chaos.programs.defects import apply_defect
+from tests.chaos.programs.memberships import log_in
 from tests.chaos.programs.writer import Writer
 from tidegate.errors import TidegateError
 
@@ -28,6 +29,8 @@ def create_app(url, **options):
 
     @live.channels(app, "/v1/stream")
     def channels():
+        if member := request.args.get("member"):
+            return log_in(writer.engine, int(member))
         return request.args.getlist("channel")
 
     @app.post("/v1/publish")
