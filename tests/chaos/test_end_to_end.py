@@ -66,3 +66,19 @@ def test_a_defect_of_sleep_is_found(leg, without, violation, tmp_path, monkeypat
     monkeypatch.setattr("tests.chaos.live_deployment.SLEEP_TIMEOUT", 15)
     with pytest.raises(Violation, match=violation):
         run_rounds(leg, [Round(["write_elsewhere"])], tmp_path, without=without)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("leg", "without", "violation"),
+    [
+        ("sqlite-streams", "reauthorization", "after a removal|outlasts a removal"),
+        ("sqlite-streams", "login-check", "after a removal|outlasts a removal"),
+        ("wsgi-push", "history-search", "after a removal|outlasts a removal"),
+        ("sqlite-polls", "fresh-memberships", "old channel"),
+    ],
+)
+def test_a_defect_of_removals_is_found(leg, without, violation, tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.chaos.checker.STALL_SECONDS", 15)
+    with pytest.raises(Violation, match=violation):
+        run_rounds(leg, [Round(["kill_all"])] * 50, tmp_path, without=without)
