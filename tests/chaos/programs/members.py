@@ -26,6 +26,7 @@ from tests.chaos.programs.control import confirm, record
 from tests.chaos.programs.memberships import MEMBERS, UPDATE, LoginHold, name_team, read_membership
 from tests.chaos.programs.writer import Writer
 from tests.multinode.support import http_client
+from tests.support.servers import eventually
 from tidegate.sse import Decoder
 
 LOGIN_WAIT_SECONDS = 1
@@ -48,11 +49,15 @@ class Client:
         self._tasks = tasks
         self._task = None
         self._http = None
+        self._is_connecting = False  # from the start of a request until it is sent, or fails
 
     async def connect(self, nodes):
         """Leave the current response, and continue on these nodes, if any."""
         if self._task:
-            while self._task.cancel():  # httpx can swallow a cancellation while it connects.
+            # If httpx is cancelled while it connects, it can leave the connection open and silent.
+            # That would block gunicorn's sync worker.
+            await eventually(lambda: not self._is_connecting, 90)
+            while self._task.cancel():
                 await asyncio.wait([self._task], timeout=0.1)
             await self._http.aclose()
             self._task = None
@@ -65,8 +70,10 @@ class Client:
     async def _follow(self):
         while True:
             record(["start_request", self.member])
+            self._is_connecting = True
             with suppress(httpx.TransportError):
                 await self._read(random.choice(self.nodes))
+            self._is_connecting = False
             record(["end_request", self.member])
             await asyncio.sleep(random.uniform(0.05, 0.5))
 
@@ -74,12 +81,17 @@ class Client:
         url = f"{node}/v1/stream?member={self.member}"
         headers = {"Last-Event-ID": self._cursor} if self._cursor else {}
         decoder = Decoder(last_event_id=self._cursor)
-        async with self._http.stream("GET", url, headers=headers) as response:
+        hooks = {"trace": self._note_progress}
+        async with self._http.stream("GET", url, headers=headers, extensions=hooks) as response:
             if response.is_success:
                 async for chunk in response.aiter_raw():
                     for frame in decoder.feed(chunk):
                         self._record_frame(frame.type, json.loads(frame.data))
                     self._cursor = decoder.last_event_id
+
+    async def _note_progress(self, step, _info):
+        if step == "http11.receive_response_headers.started":
+            self._is_connecting = False
 
     def _record_frame(self, kind, envelope):
         data = envelope.get("data")
