@@ -143,6 +143,10 @@ class WorkerFaults(BaseFaults):
                 time.sleep(0.3)  # long enough for every worker to read it
 
         commit_in_each_node()  # so that each pool has a connection, and a lock
+        # After an earlier download, the workers have no locks and the writers may be unconnected.
+        # The checker's connection would then seem to be the last, and closing it would delete the
+        # WAL. So a writer connects first.
+        deployment.commit(RELAYED[0])
         deployment.engine.dispose()
         with self._killed(*deployment.writers):
             for node in deployment.nodes:
