@@ -21,7 +21,11 @@ def simulate(arguments):
 
 
 @pytest.mark.parametrize(
-    "seeds", [24, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+    "seeds",
+    [
+        pytest.param(24, marks=pytest.mark.timeout(600)),
+        pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(3600)]),
+    ],
 )
 def test_removed_members_get_only_what_the_guarantee_allows(seeds):
     result = simulate(f"--seeds {seeds}")
