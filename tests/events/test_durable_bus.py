@@ -262,3 +262,20 @@ def test_relay_also_applies_to_an_outbox_that_was_passed_as_a_transport(sqlite_u
     outbox = OutboxTransport(sqlite_url)
     EventBus.durable(sqlite_url, transports=[outbox], relay=False)
     assert not outbox.runs_relay
+
+
+def test_a_setting_is_refused_beside_an_outbox_that_would_ignore_it(sqlite_url):
+    other = OutboxTransport(sqlite_url, name="archive")
+    bus = EventBus.durable(sqlite_url, transports=iter([other]), completed_ttl="30d")
+    assert bus.transports["archive"] is other
+    with pytest.raises(TypeError, match=r"completed_ttl.*OutboxTransport"):
+        EventBus.durable(sqlite_url, transports=[OutboxTransport(sqlite_url)], completed_ttl="30d")
+
+
+def test_a_subclass_keeps_the_arguments_of_its_constructor(sqlite_url):
+    class BatchingBus(EventBus):
+        def __init__(self, *, batch_size=1, max_retries=0, **options):
+            super().__init__(**options)
+            self.limits = batch_size, max_retries
+
+    assert BatchingBus.durable(sqlite_url, batch_size=50, max_retries=3).limits == (50, 3)

@@ -40,8 +40,8 @@ class ShortHistories:
         self._reported.add(namespace)
         _LOG.warning(
             "An event with reauthorize=True went to the namespace %s, which keeps at most one "
-            "event per channel. A user who is removed during their login can then keep a stream. "
-            'Publish such events to a channel of the stream whose namespace has recovery="all" '
-            "and the default history_size. Logged only once.",
+            "event per channel. A user who is removed while their stream is being authorized can "
+            "then keep that stream. Publish such events to a channel of the stream whose namespace "
+            'has recovery="all" and the default history_size. Logged only once.',
             namespace,
         )
