@@ -38,6 +38,7 @@ class Allowance(StrEnum):
     IN_WRAPPER = "loaded in a wrapper"
     LEFT_HISTORY = "left the history"
     LOST_AND_LEFT_HISTORY = "lost and left the history"
+    SKIPPED_IN_REPAIR = "skipped in a repair"
     OTHER_CHANNEL = "other channel"
 
 
@@ -58,6 +59,8 @@ class Disclosure:
         is_lost: the broker dropped the mark's notification to the node.
         follows_loss: the broker dropped an earlier notification of the mark's channel, and the node
             had not read that event by the time of the mark.
+        is_skipped: before the mark's notification arrived, the node read the history, which had
+            the mark's position as its head but no longer had the mark.
         is_other_channel: the mark travelled on the user's own channel.
     """
 
@@ -69,6 +72,7 @@ class Disclosure:
     notified_at: float | None = None
     is_lost: bool = False
     follows_loss: bool = False
+    is_skipped: bool = False
     is_other_channel: bool = False
 
 
@@ -101,6 +105,9 @@ def _find_plain_allowance(disclosure):
         return Allowance.BEFORE_RESPONSE
     if disclosure.is_lost and disclosure.left_history_at <= disclosure.received_at:
         return Allowance.LOST_AND_LEFT_HISTORY
+    # The node continues at that head, and then takes the mark's notification for a duplicate.
+    if disclosure.follows_loss and disclosure.is_skipped:
+        return Allowance.SKIPPED_IN_REPAIR
     return None
 
 

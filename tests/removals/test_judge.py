@@ -48,11 +48,15 @@ def test_plain_gateway_covers_a_postponed_subscribe_without_history(surface):
         ({"is_lost": True}, None),
         ({"left_history_at": 0, "notified_at": 6}, None),
         ({"left_history_at": 0, "follows_loss": True}, None),
+        ({"left_history_at": 0, "is_skipped": True}, None),
+        ({"follows_loss": True, "is_skipped": True}, Allowance.SKIPPED_IN_REPAIR),
         ({"is_lost": True, "left_history_at": 6}, None),
         ({"is_lost": True, "left_history_at": 4}, Allowance.LOST_AND_LEFT_HISTORY),
     ],
 )
-def test_open_plain_stream_misses_only_a_lost_mark_without_history(surface, facts, allowance):
+def test_open_plain_stream_misses_a_mark_only_after_a_loss_without_history(
+    surface, facts, allowance
+):
     assert judge(surface, Stage.OPEN, **facts) is allowance
 
 
@@ -66,6 +70,7 @@ def test_live_covers_a_request_if_the_mark_is_retained_until_the_response(stage)
 
 def test_live_covers_an_open_stream_without_notification_or_history():
     assert judge(Surface.LIVE, Stage.OPEN, is_lost=True, left_history_at=0) is None
+    assert judge(Surface.LIVE, Stage.OPEN, follows_loss=True, is_skipped=True) is None
 
 
 def test_live_does_not_cover_a_wrapper():
