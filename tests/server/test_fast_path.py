@@ -289,7 +289,8 @@ async def test_a_refusal_by_the_broker_is_not_awaited_twice(served, monkeypatch)
         outage.setattr(served.gateway.node.broker, "subscribe", fail)
         ours = answer_of(await served.ask(request(STREAM)))
     assert ours.startswith("HTTP/1.1 503")
-    assert "the broker is away" in ours
+    assert "the broker is unavailable" in ours
+    assert "the broker is away" not in ours
     assert attempts == [["room"]]
     assert b"stream_open" in await served.ask(request(STREAM))
 
