@@ -29,8 +29,8 @@ NAVIGATION = {
     "LLM answers": "guides/runs guides/views guides/models guides/ai-sdk guides/adapters",
     "Operations": """
         guides/wsgi operations/deploy guides/security
-        operations/databases operations/sqlite operations/moves operations/brokers
-        operations/metrics guides/troubleshooting upgrading
+        operations/databases operations/sqlite operations/moves operations/handler-changes
+        operations/brokers operations/metrics guides/troubleshooting upgrading
     """,
     "Reference": """
         reference/live reference/config reference/cli reference/errors reference/api

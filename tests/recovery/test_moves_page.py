@@ -1,4 +1,4 @@
-"""Runs each command of "Restore, copy or move your data" as it is printed."""
+"""Runs each command of the pages about moving data and changing handlers as it is printed."""
 
 import asyncio
 import os
@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from fastapi import FastAPI
 
 from tests.events.outbox.support import until_status
-from tests.support.databases import postgres_server
+from tests.support.databases import mariadb_server, postgres_server
 from tests.support.manual import ROOT, fences, run
 from tests.support.nats_servers import nats_server
 from tests.support.redis_servers import redis_cluster, redis_server
@@ -27,18 +27,25 @@ pytestmark = pytest.mark.timeout(600)
 # In the page's order. A new block fails here until it has a name and a test.
 (
     RESTORE_POSTGRES,
+    RESTORE_MARIADB,
     RESTORE_SQLITE,
     DELETE_REDIS_CHANNELS,
     DELETE_NATS_CHANNELS,
+    REPLAY,
     COPY_POSTGRES,
     EMPTY_POSTGRES_COPY,
+    COPY_MARIADB,
     COPY_SQLITE,
     CHECK_COPY,
     FLUSH,
     CHECK_SQLITE,
     MOVE_SQLITE,
+    COPY_ROLES,
     MOVE_POSTGRES,
     ADVANCE_SEQUENCES,
+    MOVE_MARIADB,
+) = (fence.text for fence in fences(ROOT / "docs/operations/moves.md"))
+(
     LIST_HANDLERS,
     HAND_OVER,
     LIST_GROUPS,
@@ -46,7 +53,7 @@ pytestmark = pytest.mark.timeout(600)
     REMOVE_GROUP,
     LIST_CONSUMERS,
     REMOVE_CONSUMER,
-) = (fence.text for fence in fences(ROOT / "docs/operations/moves.md"))
+) = (fence.text for fence in fences(ROOT / "docs/operations/handler-changes.md"))
 
 # The `nats` program takes a minute to build, so CI tests these steps through NATS's API instead.
 needs_nats_cli = pytest.mark.matrix
@@ -80,6 +87,19 @@ def second_url(postgres):
         yield url
 
 
+@pytest.fixture
+def write_options(tmp_path):
+    """A function that writes a MariaDB option file for a URL, and returns the database's name."""
+
+    def write(name, url):
+        parts = sa.make_url(url)
+        options = f"[client]\nhost={parts.host}\nport={parts.port}\nuser={parts.username}\n"
+        (tmp_path / name).write_text(options)
+        return parts.database
+
+    return write
+
+
 @event("moves.checkout", channel="orders")
 @dataclass
 class Checkout:
@@ -92,6 +112,8 @@ class Shop:
     def __init__(self, url, broker=None):
         if url.startswith("sqlite"):
             self._engine = sa.create_engine(url, connect_args={"timeout": 60})
+        elif url.startswith("mysql"):
+            self._engine = sa.create_engine(url.replace("mysql:", "mysql+pymysql:"))
         else:
             self._engine = sa.create_engine(url.replace("postgresql:", "postgresql+psycopg:"))
         metadata = sa.MetaData()
@@ -189,6 +211,32 @@ def test_restore_of_postgres(shell, postgres_url, second_url):
         shop.sell("next buyer")
 
 
+@pytest.mark.backends
+def test_restore_of_mariadb(shell, mariadb, write_options):
+    url = mariadb.create_database()
+    name = write_options("production.cnf", url)
+    with Shop(url).serve() as shop:
+        shop.sell("first buyer")
+    shell(f"mariadb-dump --defaults-file=production.cnf {name} > backup.sql")
+    with Shop(url).serve() as shop:
+        cursor = shop.sell("lost buyer")
+    mariadb.execute(f"DROP DATABASE {name}")
+    mariadb.execute(f"CREATE DATABASE {name}")
+    shell(RESTORE_MARIADB, DATABASE=name)
+    with Shop(url).serve() as shop:
+        assert RESYNC in shop.resume(cursor)
+        shop.sell("next buyer")
+
+
+def test_redis_cli_accepts_a_password_with_the_user_default(shell, sqlite_url):
+    with redis_server("requirepass secret") as broker:
+        password_url = broker.url.replace("://", "://:secret@")
+        cursor = lose_order(shell, sqlite_url, password_url)
+        shell(DELETE_REDIS_CHANNELS, REDIS_URL=password_url.replace("://", "://default"))
+        with Shop(sqlite_url, password_url).serve() as shop:
+            assert RESYNC in shop.resume(cursor)
+
+
 @pytest.mark.parametrize("moment", ["stopped", pytest.param("running", marks=pytest.mark.matrix)])
 @pytest.mark.parametrize(
     "start_broker",
@@ -222,6 +270,39 @@ def test_restore_with_a_separate_broker(start_broker, moment, shell, sqlite_url,
             shop.sell("next buyer")  # with the id of the lost event
             assert shop.live.gateway.sync.unrevoke(user="mallory")
         assert asyncio.run(work_until("waiting", create_worker(broker.url))) == ["waiting"]
+
+
+def create_outbox_bus(database_url, redis_url):
+    events = {
+        "database": {"url": database_url},
+        "redis": {"url": redis_url},
+        "transports": {"outbox": {"enabled": True}, "redis_stream": {"enabled": True}},
+        "routing": [{"pattern": "order.*", "transports": ["outbox", "redis_stream"]}],
+    }
+    return EventBus.from_config({"events": events})
+
+
+async def test_only_a_replay_redoes_a_redis_workers_lost_writes(shell, sqlite_url, redis_url):
+    async def work(last):
+        bus = create_outbox_bus(sqlite_url, redis_url)
+        return await work_until(last, bus, publishes=True)
+
+    since = datetime.now(UTC) - timedelta(minutes=1)
+    publisher = create_outbox_bus(sqlite_url, redis_url)
+    await publisher.create_tables()
+    await work("handled")
+    async with publisher:
+        await publisher.publish(RawEvent("order.paid", "waiting"), key="7")
+        await until_status(publisher.transports["outbox"], backlog=0)
+    shell("sqlite3 app.db '.backup backup.db'")
+    assert await work("lost") == ["waiting", "lost"]
+
+    shell(RESTORE_SQLITE)
+    assert await work("without a replay") == ["without a replay"]
+
+    shell(RESTORE_SQLITE)
+    shell(REPLAY, DATABASE_URL=sqlite_url, SINCE=since.isoformat())
+    assert await work("after a replay") == ["waiting", "after a replay"]
 
 
 def create_mailer(url, sent, *, group="mail", fails=False):
@@ -288,6 +369,39 @@ async def test_a_copy_runs_no_job_of_production(way, shell, sqlite_url, postgres
         assert await send_mail(production) == ["retried", "new"]
 
 
+@pytest.mark.backends
+async def test_a_mariadb_copy_runs_no_job_of_production(shell, mariadb, write_options):
+    production = mariadb.create_database()
+    staging = mariadb.create_database()
+    await fill_outbox(production, "retried")
+    shell(
+        COPY_MARIADB,
+        DATABASE=write_options("production.cnf", production),
+        STAGING_DATABASE=write_options("staging.cnf", staging),
+        STAGING_URL=staging,
+    )
+
+    assert parse_counts(shell(CHECK_COPY, STAGING_URL=staging)) == {}
+    assert await send_mail(staging) == ["new"]
+    assert await send_mail(production) == ["retried", "new"]
+
+
+def test_recreated_tables_lose_their_grants_and_row_security(shell, postgres_url):
+    def run_sql(statement):
+        return shell('psql "$URL" -Atc "$SQL"', URL=postgres_url, SQL=statement).strip()
+
+    read_access = (
+        "SELECT has_table_privilege('public', oid, 'INSERT'), relrowsecurity "
+        "FROM pg_class WHERE relname = 'tidegate_outbox'"
+    )
+    shell(ADVANCE_SEQUENCES, NEW_URL=postgres_url)  # also creates the tables
+    run_sql("GRANT INSERT ON tidegate_outbox TO PUBLIC")
+    run_sql("ALTER TABLE tidegate_outbox ENABLE ROW LEVEL SECURITY")
+    assert run_sql(read_access) == "t|t"
+    shell(EMPTY_POSTGRES_COPY, STAGING_URL=postgres_url)
+    assert run_sql(read_access) == "f|f"
+
+
 async def test_an_empty_staging_url_spares_the_default_database(shell, postgres_url):
     await fill_outbox(postgres_url)
     production = sa.make_url(postgres_url)
@@ -344,6 +458,44 @@ def test_pages_and_jobs_continue_in_another_cluster(shell, postgres_url):
             replay = shop.resume(cursor)
     assert b"next buyer" in replay
     assert RESYNC not in replay
+
+
+async def test_a_new_cluster_needs_the_roles_first(shell):
+    with postgres_server() as old_cluster, postgres_server() as new_cluster:
+        old_url = old_cluster.create_database()
+        old_cluster.execute("CREATE ROLE shop LOGIN")
+        old_cluster.execute(f"ALTER DATABASE {sa.make_url(old_url).database} OWNER TO shop")
+        await fill_outbox(old_url.replace("postgres@", "shop@"), "retried")
+        with pytest.raises(AssertionError, match='role "shop" does not exist'):
+            shell(MOVE_POSTGRES, OLD_URL=old_url, NEW_URL=new_cluster.create_database())
+
+        new_url = new_cluster.create_database()
+        shell(COPY_ROLES + MOVE_POSTGRES, OLD_URL=old_url, NEW_URL=new_url)
+        assert await send_mail(new_url.replace("postgres@", "shop@")) == ["retried", "new"]
+
+
+@pytest.mark.backends
+def test_pages_resync_and_jobs_continue_on_another_mariadb(
+    shell, mariadb, write_options, tmp_path, monkeypatch
+):
+    old_url = mariadb.create_database()
+    name = write_options("production.cnf", old_url)
+    with mariadb_server() as server:
+        monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # for the history files
+        with Shop(old_url).serve() as shop:
+            cursor = shop.sell("first buyer")
+            shop.live.gateway.sync.revoke(user="mallory")
+        asyncio.run(fill_outbox(old_url, "retried"))
+        new_url = old_url.replace(f":{mariadb.port}/", f":{server.port}/")
+        write_options("new.cnf", new_url)
+        server.execute(f"CREATE DATABASE {name}")
+        shell(MOVE_MARIADB, DATABASE=name)
+
+        assert asyncio.run(send_mail(new_url)) == ["retried", "new"]
+        with Shop(new_url).serve() as shop:
+            assert RESYNC in shop.resume(cursor)
+            shop.sell("next buyer")
+            assert not shop.live.gateway.sync.unrevoke(user="mallory")
 
 
 async def test_jobs_continue_after_a_move_without_sequences(shell, postgres_url):
