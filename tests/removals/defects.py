@@ -21,11 +21,11 @@ async def find_always(*args):
 
 DEFECTS = {
     # `Live` does not search the history for a mark from before the node's subscribe.
-    "history_search": patch.object(AuthorizedSource, "_has_mark", find_nothing),
+    "history_search": patch.object(AuthorizedSource, "_may_outdate", find_nothing),
     # A mark that reaches a node ends no stream.
     "live_mark": patch.object(ChannelRing, "_reauthorize", ignore),
     # A stream whose subscribe was postponed does not look for a mark in its replay.
-    "replay_check": patch.object(LocalChannel, "_may_have_mark", ignore),
+    "replay_check": patch.object(LocalChannel, "_may_reauthorize", ignore),
     # `Live` counts from the login, and not from the arrival before the middleware.
     "early_arrival": patch("tidegate.live.asgi.requests.note_arrival", ignore),
     # `Live` keeps a stream open after lost events, although one of them may be a mark.

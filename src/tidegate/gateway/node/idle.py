@@ -46,7 +46,7 @@ class IdleChannels:
         self._next_read = float("-inf")
 
     async def select(self, now: float) -> list[LocalChannel]:
-        """Return the channels to poll. They stay candidates until `mark_checked`."""
+        """Return the channels to poll. They stay candidates until `note_checked`."""
         if self._changes is None:
             channels = list(self._hub)
         else:
@@ -63,7 +63,7 @@ class IdleChannels:
                     due.append(channel)
         return due
 
-    def mark_checked(self, channels: Iterable[LocalChannel]) -> None:
+    def note_checked(self, channels: Iterable[LocalChannel]) -> None:
         """Note that selected channels were compared with the broker's heads."""
         self._candidates.difference_update(channels)
 
@@ -72,7 +72,7 @@ class IdleChannels:
         return self._changes is not None and now >= self._next_read and len(self._hub) > 0
 
     async def read_changes(self, now: float) -> None:
-        """Add the changed channels. Must not run between `select` and `mark_checked`."""
+        """Add the changed channels. Must not run between `select` and `note_checked`."""
         if self._changes is not None and self.needs_changes(now):
             self._next_read = now + _CHANGES_SECONDS
             try:

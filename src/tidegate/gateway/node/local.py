@@ -13,8 +13,8 @@ followers, but is refreshed before a client resumes from it.
 
 A subscribe that is deferred or retried misses the reauthorizations of that time, although its
 clients were authorized before. Only a replay from the client's cursor can rule those out. So if
-that replay has a mark, a gap or a second page, or there is no such replay, the channel's clients
-have to reconnect once.
+that replay has a reauthorization, a gap or a second page, or there is no such replay, the channel's
+clients have to reconnect once.
 """
 
 from __future__ import annotations
@@ -266,14 +266,14 @@ class LocalChannel(ChannelRing):
     # -- reads -----------------------------------------------------------------------------
 
     def reauthorize_readers(self, page: HistoryPage) -> None:
-        """Also end the clients' streams for a possible mark, while a `delayed` follower replays."""
+        """Also end the clients' streams if a `delayed` follower may replay a reauthorization."""
         super().reauthorize_readers(page)
-        if self.delayed and self._may_have_mark(page.publications):
+        if self.delayed and self._may_reauthorize(page.publications):
             self.delayed = {follower for follower in self.delayed if follower.is_replaying}
             if self.delayed:
                 self._reauthorize_delayed()
 
-    def _may_have_mark(self, events: Sequence[Publication]) -> bool:
+    def _may_reauthorize(self, events: Sequence[Publication]) -> bool:
         # Only the oldest event follows one outside the page, unless the history has a hole.
         if len({event.prev for event in events} - {event.position for event in events}) > 1:
             return True

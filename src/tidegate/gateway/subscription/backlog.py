@@ -35,7 +35,7 @@ class Entry(msgspec.Struct, Generic[C], eq=False):
 
     Attributes:
         follower: the channel follower it belongs to; ``None`` for a stream-level frame.
-        frame: ``None`` marks dropped events; the resync frame is built on dequeue.
+        frame: ``None`` in a placeholder for dropped events; the resync frame is built on dequeue.
         location: the channel position after this frame; ``None`` if unchanged.
         before: the position before it, set on dequeue.
         size: bytes counted against the limit; negative if exempt.
@@ -162,37 +162,38 @@ class StreamBacklog(Watermarks, Generic[C]):
         return None
 
     def drop_oldest(self, follower: C, location: ChannelLocation) -> bool:
-        """Replace the channel's oldest queued event with a gap marker.
+        """Replace the channel's oldest queued event with a placeholder.
 
         Returns:
             Whether space was freed. If not, the channel has no queued events, and the incoming
-            event at ``location`` is marked as dropped instead.
+            event at ``location`` is dropped instead.
         """
-        marker: Entry[C] | None = None
+        placeholder: Entry[C] | None = None
         made_room = False
         for entry in self.queue or ():
             if entry.follower is not follower or entry.dropped:
                 continue
             if entry.frame is None:
-                marker = entry
+                placeholder = entry
             elif entry.size == _UNCOUNTED:
-                # A control frame moves the cursor, so an earlier marker cannot cover later events.
-                marker = None
+                # A control frame moves the cursor, so an earlier placeholder cannot cover later
+                # events.
+                placeholder = None
             else:
                 self._uncount(entry)
-                if marker is None:
+                if placeholder is None:
                     entry.frame = None
                 else:
-                    marker.location = entry.location
-                    self._drop(entry, marker)
+                    placeholder.location = entry.location
+                    self._drop(entry, placeholder)
                 made_room = True
                 break
         else:
             # Other channels fill the backlog, so drop the incoming event.
-            if marker is None:
+            if placeholder is None:
                 self.force(Entry(follower, None, location))
             else:
-                marker.location = location
+                placeholder.location = location
         if self._dropped > self.max_frames:
             self.queue = deque(self.entries())
             self._dropped = 0

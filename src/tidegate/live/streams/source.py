@@ -143,7 +143,7 @@ class AuthorizedSource(StreamSubscription):
                 continue
             # A client that knows the head has sent its request after that event.
             knows_head = channel.head_location().text.decode() in cursor
-            if not knows_head and await self._has_mark(channel, arrival, authorized_at):
+            if not knows_head and await self._may_outdate(channel, arrival, authorized_at):
                 is_outdated = True  # the other channels may need to be kept too
         return is_outdated
 
@@ -152,7 +152,7 @@ class AuthorizedSource(StreamSubscription):
         # first millisecond would look older than the request.
         return int(self._node.now_ms() - 1000 * (monotonic() - monotonic_time))
 
-    async def _has_mark(self, channel: FollowerSource, arrival: Arrival, started: float) -> bool:
+    async def _may_outdate(self, channel: FollowerSource, arrival: Arrival, started: float) -> bool:
         """Return whether the history may have a gap or an event that outdates the request."""
         since_ms = self._to_unix_ms(arrival.at)
         started_ms = self._to_unix_ms(started) + 1  # rounded up, to follow every earlier event
