@@ -31,8 +31,10 @@ if TYPE_CHECKING:
 
 
 _HEAD_SECONDS: Final = 1.0
+"""How long the response's headers wait for the stream to join."""
+
 _MAX_HEAD_SECONDS: Final = 25.0
-"""Many proxies respond with 504 after 30 s without a head, and `EventSource` then never retries.
+"""Many proxies respond with 504 after 30 s without headers, and `EventSource` then never retries.
 
 Only a stream behind other subscribes waits this long. `JoinQueue` fails the others after 10 s.
 """
@@ -111,7 +113,7 @@ class StreamSubscription(GatewaySubscription):
             request,
             is_for_client=True,
             timeout=self._join_timeout,
-            head_timeout=_MAX_HEAD_SECONDS,
+            headers_timeout=_MAX_HEAD_SECONDS,
             drain=self._drain,
         )
         channels = cast("tuple[LocalChannel, ...]", stream.channels)
@@ -124,7 +126,7 @@ class StreamSubscription(GatewaySubscription):
                 if not self._node.available:
                     # Refuse, or the client would receive only heartbeats.
                     raise NodeUnavailable("the broker is unavailable")  # noqa: TRY301
-                await self._prepare_early_head(stream)
+                await self._prepare_early_headers(stream)
             if any(channel.delayed is not None for channel in pending):
                 self._was_delayed = True
                 _end_if_outdated(stream, known)
@@ -140,7 +142,7 @@ class StreamSubscription(GatewaySubscription):
             raise
         return stream
 
-    async def _prepare_early_head(self, stream: Subscription) -> None:
+    async def _prepare_early_headers(self, stream: Subscription) -> None:
         """Wait until a stream that is slow to join can keep the promises of an open stream."""
         try:
             await stream.subscribed(_MAX_HEAD_SECONDS - _HEAD_SECONDS)
@@ -202,7 +204,7 @@ def _end_if_outdated(stream: Subscription, known: Mapping[LocalChannel, Reauthor
     """End a stream that has waited, if a channel has had a reauthorization since ``known``.
 
     A refusal would keep the client away for up to 30 s. Only a stream of `Live` can still be
-    joining without a head. That one continues here, and `Live` ends it when it has joined.
+    joining without headers. That one continues here, and `Live` ends it when it has joined.
     """
     if any(channel.reauthorizations is not before for channel, before in known.items()):
         for channel in known:

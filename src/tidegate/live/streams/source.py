@@ -128,8 +128,8 @@ class AuthorizedSource(StreamSubscription):
             raise
         return opened
 
-    async def _prepare_early_head(self, stream: Subscription) -> None:
-        """Do nothing, because `open_wire` holds the head until the stream has joined."""
+    async def _prepare_early_headers(self, stream: Subscription) -> None:
+        """Do nothing, because `open_wire` holds the headers until the stream has joined."""
 
     async def _is_outdated(self, channels: Iterable[FollowerSource], cursor: str) -> bool:
         if (authorized_at := self._authorized_at) is None:
