@@ -12,6 +12,8 @@ No later event reveals a lost last notification, so `idle` chooses quiet channel
 node polls. `losses` detects that the broker has lost an event which this node acknowledged.
 
 `snapshots` fetches a channel's state for a client that cannot resume. `metrics` reports counters.
+
+`tidegate.gateway.subscription.follower` defines the terms, such as head, mark and join.
 """
 
 from tidegate.gateway.node.node import STANDING_BY, Node

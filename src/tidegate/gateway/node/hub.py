@@ -77,7 +77,7 @@ class Hub:
         # The channels that count towards `MAX_SUBSCRIBING`, until their `_subscribe` task ends.
         self._counted: set[LocalChannel] = set()
         self.confirmed_at = float("-inf")  # when a subscribe last succeeded
-        # Channels with an unsubscribe in flight. One that a stream joins is then subscribed again.
+        # Channels with an unsubscribe in flight. If a follower enters one, it is subscribed again.
         self._unsubscribing: set[LocalChannel] = set()
         self._flushing = False  # set by `subscribe`, cleared by `_flush`
         self._closed = False  # set by `close`; a restarted node creates a new hub
@@ -263,7 +263,7 @@ class Hub:
             self._unsubscribing.difference_update(channels)
         for channel in channels:
             if channel.followers:
-                # A stream joined during the unsubscribe.
+                # A follower entered during the unsubscribe.
                 self.subscribe(channel)
             elif done:
                 del self._channels[channel.name]

@@ -62,7 +62,7 @@ class ChannelHost(ReaderHost, Protocol):
 
 
 class LocalChannel(ChannelRing):
-    """A ring that streams join and leave, and that reads history when it needs to.
+    """A ring that followers enter and leave, and that reads history when it needs to.
 
     Attributes:
         audience: the size that its streams were last sent; see `round_audience`.
@@ -159,7 +159,7 @@ class LocalChannel(ChannelRing):
         """The number of subscribed streams."""
         return len(self._followers) + self.sharing
 
-    def join(self, follower: ChannelFollower) -> None:
+    def enter(self, follower: ChannelFollower) -> None:
         """Register a follower and start it once the broker subscription is ready."""
         self.add(follower)
         if self.phase is Phase.READY:

@@ -160,7 +160,7 @@ class StreamSubscription(GatewaySubscription):
         replays = request.cursor is not None or request.tail is not None or request.from_beginning
         # A group's streams start at its heads, report no denied channel, and stay open.
         may_share = not (replays or request.denied or request.replay_only)
-        if may_share and (opened := self._join_group(channels, request)) is not None:
+        if may_share and (opened := self._open_in_group(channels, request)) is not None:
             return opened
         stream = self._node.subscribe(request)
         if stream.is_joining or stream.refused:
@@ -176,10 +176,10 @@ class StreamSubscription(GatewaySubscription):
             slot.channels = tuple(name for name in slot.channels if name not in stream.denied)
         return Opened(feed=stream, stream_id=stream.stream_id, headers=headers, end=stream.end)
 
-    def _join_group(
+    def _open_in_group(
         self, channels: Sequence[LocalChannel], request: StreamRequest
     ) -> Opened | None:
-        """Join a caught-up socket group with the same options and share its subscription."""
+        """Share the subscription of a caught-up socket group with the same options."""
         key = build_share_key(
             channels, request.tags, (request.max_queued, request.max_queued_bytes), raw=request.raw
         )

@@ -10,7 +10,7 @@ A `stream_request` names the channels and the cursor. Events then take this way:
 3. `subscription` encodes the frames for a writer, and streams that are behind share `batches` of
    them. In-process readers use `iteration` instead, which yields the objects of `events`.
 
-`counts` has the node's counters, which each of these steps updates.
+`counts` has the node's counters, which each of these steps updates. `follower` defines the terms.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ class SubscriptionHost(BaseSubscriptionHost, Protocol):
         """Generate a random stream id."""
 
     def add(self, stream: Subscription) -> None:
-        """Register a forked stream that has already joined its channels."""
+        """Register a forked stream whose followers are already in their channels."""
 
     def resume(
         self, stream: Subscription, names: Iterable[str], cursor: str, *, caps: tuple[int, int]

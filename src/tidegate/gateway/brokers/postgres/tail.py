@@ -136,7 +136,7 @@ class Tail:
 
     def _on_notify(self, payload: str) -> None:
         if payload == NODE_JOINED:
-            getattr(self._sink, "on_node_joined", tuple)()
+            getattr(self._sink, "on_new_node", tuple)()
         elif self._channels and not self._try_skip(payload):
             self._read_soon()
 

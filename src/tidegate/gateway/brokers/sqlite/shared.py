@@ -92,7 +92,7 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
         except BaseException:
             await self.stop()
             raise
-        self._receivers = {ALL_NODES: lambda _: getattr(sink, "on_node_joined", lambda: None)()}
+        self._receivers = {ALL_NODES: lambda _: getattr(sink, "on_new_node", lambda: None)()}
         self._jobs = Jobs(_LOG)
         self._read_soon = self._jobs.repeat(
             "Reading new events", lambda: self._follow_log(sink), _ONLY_WHEN_WOKEN, retry=_RETRY
