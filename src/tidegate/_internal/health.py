@@ -80,7 +80,7 @@ class RecentError:
 
 
 class Health:
-    """Combines sources of `Problems`. It can be read from any thread."""
+    """The state of the parts of a gateway or an event bus. Any thread can read it, without I/O."""
 
     def __init__(self, *sources: Callable[[], Problems]) -> None:
         self.sources = list(sources)

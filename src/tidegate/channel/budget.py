@@ -52,11 +52,11 @@ class MemoryBudget:
 
     At the limit, the largest histories lose their oldest events, so a busy channel cannot erase a
     quiet one. Histories are referenced weakly.
-
-    Finding the largest histories visits them all, so one measurement plans to free a tenth of the
-    budget. Freeing that at once would block the event loop, so each trim follows the plan only as
-    far as room is needed.
     """
+
+    # Finding the largest histories visits them all, so one measurement plans to free a tenth of the
+    # budget. Freeing that at once would block the event loop, so each trim follows the plan only as
+    # far as room is needed.
 
     def __init__(self, max_bytes: int = DEFAULT_HISTORY_BYTES) -> None:
         self._accounts: dict[int, _Account] = {}

@@ -56,6 +56,7 @@ StreamErrorKind = Literal[
     "access_unavailable",
     "internal",
 ]
+"""The reason that a ``stream_error`` frame gives."""
 Threshold = Literal["frames", "bytes", "frames_and_bytes"]
 
 

@@ -19,6 +19,7 @@ from tidegate.config.field_types import (
 from tidegate.config.section import Section
 
 FullPolicy = Literal["error", "block", "drop_oldest"]
+"""What happens to a publish when a subscription's queue is full."""
 
 _MAX_SOURCE: Final = 128
 _NAME: Final = r"[A-Za-z0-9_.-]{1,64}"

@@ -23,9 +23,10 @@ if TYPE_CHECKING:
     from tidegate.runs import Runs
 
     class Gateway(HostedGateway):
-        """Users know it as a `Gateway`. Type checkers need ``sync`` and ``runs`` too."""
+        """The project's gateway, which `get_gateway` returns."""
 
         runs: Runs
+        """The process's runs, with the options in ``TIDEGATE["RUNS"]``."""
 
 
 def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
@@ -71,10 +72,9 @@ def stream(request: Any, channels: Iterable[str] | Grant | None) -> Any:
 
 
 def get_gateway() -> Gateway:
-    """Return the project's `tidegate.gateway.Gateway`, without starting it.
+    """Return the project's gateway, without starting it.
 
     Its operations, such as ``revoke``, work in any event loop, and under ``.sync`` without one.
-    Its ``runs`` are the process's `Runs`, with the options in ``TIDEGATE["RUNS"]``.
     """
     from tidegate.django.runtime import get_service  # noqa: PLC0415 - see `stream`
 

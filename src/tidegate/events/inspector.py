@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 class Inspector:
     """Shows how an event type or declared class is routed. Works before the bus is started.
 
+    Its methods raise `InvalidEventClass` for a class that was not declared, and `InvalidEventType`
+    for an invalid type.
+
     Attributes:
         health: the state of the bus's transports, relay and handlers.
     """
@@ -34,12 +37,7 @@ class Inspector:
         return self._router.routes
 
     def way(self, event_type: str | type) -> ResolvedRoute:
-        """Return the resolved route of an event type.
-
-        Raises:
-            InvalidEventClass: the class was not declared.
-            InvalidEventType: the event type is invalid.
-        """
+        """Return the resolved route of an event type."""
         return self._router.resolve(_type_of(event_type))
 
     def has_transactional_route(self, event_type: str | type) -> bool:
@@ -51,7 +49,7 @@ class Inspector:
         return self.way(event_type).subscribe is not None
 
     def explain(self, event_type: str | type) -> str:
-        """Describe the routing of an event type in a few lines. Raises the errors of `way`."""
+        """Describe the routing of an event type in a few lines."""
         event_type = _type_of(event_type)
         route = self._router.resolve(event_type)
         named = ", ".join(route.transports)

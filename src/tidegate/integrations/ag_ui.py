@@ -143,7 +143,7 @@ async def connect(
 
     The response ends between two runs, after ``max_age`` or when this node shuts down. It is a 403
     if `user` is ``None``, because visitors can share a thread id. For ``max_age`` and the other
-    `options`, see `Runs.stream_following`.
+    `options`, see `ai_sdk.follow`.
     """
     if user is None:
         return error_response(403, "login_required", "only a user's thread can be followed; log in")
@@ -186,7 +186,9 @@ class _Sync:
     """The same functions for a synchronous view, with Flask's or Django's request and response."""
 
     resume = staticmethod(blocking.make_responder(resume))
+    """Takes the arguments of the async `resume`."""
     stop = staticmethod(blocking.make_responder(stop))
+    """Takes the arguments of the async `stop`."""
 
     @staticmethod
     def start(

@@ -235,8 +235,11 @@ async def follow(
     """Announce the chat's current answer, and then each later one, to an ``EventSource``.
 
     A message has the ``runId``, ``previousRunId`` and ``messageId`` of an answer. A ``ping`` event
-    is sent every 15 s. The response ends after ``max_age``, so that the client is authorized again.
-    For that and the other `options`, see `Runs.stream_following`.
+    is sent every 15 s.
+
+    The response ends after the option ``max_age``, so that the client is authorized again. It
+    defaults to the application's ``max_age``, or else to 300 s. ``None`` means no limit. The other
+    `options` go to `EventStream`.
     """
     protocol = FollowProtocol(_announce, ping=b"event: ping\ndata: {}\n\n")
     return await runs.stream_following(request, chat_id, user=user, protocol=protocol, **options)
@@ -312,7 +315,9 @@ class _Sync:
     """The same functions for a synchronous view, with Flask's or Django's request and response."""
 
     resume = staticmethod(blocking.make_responder(resume))
+    """Takes the arguments of the async `resume`."""
     stop = staticmethod(blocking.make_responder(stop))
+    """Takes the arguments of the async `stop`."""
 
     @staticmethod
     def start(

@@ -139,6 +139,7 @@ class _Sync:
     """The same functions for a synchronous view, with Flask's or Django's request and response."""
 
     resume = staticmethod(blocking.make_responder(resume))
+    """Takes the arguments of the async `resume`."""
 
     @staticmethod
     def start(

@@ -19,6 +19,7 @@ MAX_POLL_INTERVAL: Final = 3600.0
 """The JavaScript client does not wait for longer."""
 
 MaxStreams = int | Literal["auto"] | None
+"""The values of ``wsgi_max_streams``, which `Live` describes."""
 
 DEFAULT_MAX_STREAMS: Final = 25
 """Five workers then stay below the 150 threads of a default Apache."""

@@ -7,6 +7,7 @@ from typing import Final, Literal
 import msgspec
 
 Format = Literal["envelope", "raw"]
+"""Whether a stream sends each event in its envelope, or only the event's data."""
 
 
 class _Envelope(msgspec.Struct):

@@ -16,13 +16,12 @@ class AdmittedStream(DrainableStream, Protocol):
 
 
 class AdmissionSlot(Protocol):
-    """One stream's slot within a server's stream limits.
+    """One stream's slot within a server's stream limits, as from `Gateway.place_of`."""
 
-    Methods run on the event loop, must be fast and may raise only the documented errors.
-
-    A slot may also have the attribute ``is_withdrawn``. It is read when the stream has subscribed,
-    which can be seconds after `take`. If it is true, the stream ends without an event.
-    """
+    # Methods run on the event loop, must be fast and may raise only the documented errors.
+    #
+    # A slot may also have the attribute `is_withdrawn`. It is read when the stream has subscribed,
+    # which can be seconds after `take`. If it is true, the stream ends without an event.
 
     def take(self) -> None:
         """Acquire the slot, before any other work for the stream.

@@ -116,7 +116,7 @@ class EventStream(Response):
         expires: Unix time at which the credentials expire, if they do. The stream then ends with a
             ``stream_error`` of kind ``token_expired``, and the client resumes with new credentials.
         place: admission slot through which a server limits, lists and closes the stream. See
-            `tidegate.stream.admission`.
+            `Gateway.place_of`.
         background: task to run after the stream ends, as when the client disconnects.
         rng: returns a number in [0, 1), for jitter.
         clock: returns Unix time.

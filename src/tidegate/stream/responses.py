@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 INTERNAL: Final = "internal server error; see the server log for details"
 
 RefusalForm = Literal["auto", "status"]
+"""How a stream is refused: in the form that suits its client, or always with an HTTP status."""
 
 SSE_HEADERS: Final = {
     "content-type": "text/event-stream",

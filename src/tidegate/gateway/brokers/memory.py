@@ -485,6 +485,7 @@ class MemoryBroker:
     capabilities: Final = BrokerCapabilities(
         durable=False, shared=False, finds_channels=True, measures_quiet=True
     )
+    """What this broker can do."""
     combines_publishes: Final = True
     """The server may pass the events of several requests to one call of `publish`."""
 

@@ -89,7 +89,7 @@ def open_stores(broker: Broker) -> AbstractAsyncContextManager[ClusterStores]:
 
 
 class Coordinator(Sleeper):
-    """Serves one lifespan of a gateway, as ``gateway.cluster``.
+    """A node's access to its cluster, as ``gateway.cluster``. It lasts until the gateway stops.
 
     Its methods raise `BrokerUnavailable` if the other nodes cannot be contacted.
     """
@@ -209,7 +209,7 @@ class Coordinator(Sleeper):
         return await self._register()
 
     async def streams(self, *, after: str = "", limit: int = 100) -> StreamList:
-        """List a page of all nodes' streams, ordered by id."""
+        """List a page of all nodes' streams by id. ``after`` is the previous page's ``next``."""
         replies, unreachable = await self._ask_all(ListStreams(after, limit))
         found = (stream for reply in replies for stream in reply.streams)
         page = heapq.nsmallest(limit, found, key=lambda stream: stream.id)

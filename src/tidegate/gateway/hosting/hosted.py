@@ -99,7 +99,9 @@ def _blocking(method: _Method[_P, _T]) -> Callable[Concatenate[Any, _P], _T]:
 
 
 class HostedGateway(Gateway):
-    """Its `Runs` start on first use and end before it stops, in any order of the lifespans.
+    """The gateway of `Live` and of the Django app. Its operations work in any event loop.
+
+    Its `Runs` start on first use and end before it stops, in any order of the lifespans.
 
     Attributes:
         sync: the operations for synchronous code.
@@ -221,7 +223,11 @@ class HostedGateway(Gateway):
 
 
 class SyncGateway:
-    """The gateway's operations as blocking calls. Each raises `BrokerUnavailable` after 10 s."""
+    """The gateway's operations as blocking calls. Each raises `BrokerUnavailable` after 10 s.
+
+    It has `Gateway.publish`, `Gateway.presence`, `Gateway.disconnect`, `Gateway.revoke`,
+    `Gateway.unrevoke`, `Gateway.channel`, `Gateway.history` and `Gateway.remove_history`.
+    """
 
     def __init__(self, gateway: HostedGateway) -> None:
         self.gateway = gateway

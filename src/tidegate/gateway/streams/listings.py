@@ -18,8 +18,11 @@ class ChannelState(msgspec.Struct):
 
     channel: str
     epoch: str
+    """The history generation that the position belongs to."""
     position: str
+    """The position of the newest event; ``""`` if the epoch has none."""
     subscribers: int
+    """The channel's streams on this node, or on all nodes in a `ChannelList`."""
 
 
 class ChannelList(msgspec.Struct, omit_defaults=True):
@@ -54,14 +57,14 @@ class StreamList(msgspec.Struct, omit_defaults=True):
 
 
 class StreamInspector(Protocol):
-    """Lists the event bus's durable streams; see `EventBus.stream_inspector`."""
+    """Lists an event bus's durable streams, as ``bus.stream_inspector`` does."""
 
     @property
     def enabled(self) -> bool:
         """Whether a stream transport is configured."""
 
     async def streams(self) -> Sequence[Any]:
-        """List the streams in the JSON shape of `EventStreamState`."""
+        """List the streams, each in the shape of a `StreamInfo`."""
 
 
 def describe_stream(stream: OpenStream, node: str | None = None) -> StreamState:

@@ -36,7 +36,7 @@ _REVOKED_MESSAGE: Final = "your credentials have been revoked"
 
 
 class OpenStream:
-    """A stream's registry entry. It lives as long as the stream, so it omits the request.
+    """A stream's `AdmissionSlot` in a gateway, which `Gateway.place_of` creates.
 
     Attributes:
         user: ``None`` if anonymous.
@@ -47,6 +47,7 @@ class OpenStream:
         stream: the writer; ``None`` unless the stream is open.
     """
 
+    # This registry entry lives as long as the stream, so it omits the request.
     __slots__ = ("_streams", "address", "channels", "since", "stream", "token_id", "user")
 
     def __init__(

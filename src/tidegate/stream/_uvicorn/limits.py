@@ -39,17 +39,19 @@ class BoundedProtocol(HttpToolsProtocol):
     connection's initial one.
 
     Attributes:
-        head_seconds: timeout for request headers, measured from connect for the first request and
-            from the first byte for later ones.
-        head_bytes: maximum size of incomplete request headers.
-        unread_seconds: how long a client may read nothing of a buffered response.
         begun: number of requests that the client has started sending.
         completed: number of requests fully received.
     """
 
     head_seconds: ClassVar[float] = 10.0
+    """The timeout for request headers.
+
+    It starts at the connect for the first request, and at the first byte for later requests.
+    """
     head_bytes: ClassVar[int] = 64 * 1024
+    """The maximum size of incomplete request headers."""
     unread_seconds: ClassVar[float] = 30.0
+    """How long a client may read nothing of a buffered response."""
 
     parser: RequestParser
 

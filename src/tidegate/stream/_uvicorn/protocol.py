@@ -66,8 +66,8 @@ class DetachProtocol(BoundedProtocol):
 
     Use it as ``uvicorn app:app --http tidegate.stream:DetachProtocol``. It adds
     `tidegate.stream.transport` and `tidegate.stream.detach` to every request's scope and applies
-    the limits of `BoundedProtocol`. If the installed uvicorn fails a self-check, it logs one
-    warning and streams fall back to ASGI.
+    limits on slow clients, which a subclass may override. If the installed uvicorn fails a
+    self-check, it logs one warning and streams fall back to ASGI.
     """
 
     def __init__(self, *args: Any, _probing: bool = False, **kwargs: Any) -> None:

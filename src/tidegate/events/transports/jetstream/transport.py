@@ -45,7 +45,7 @@ class JetStreamTransport(GroupTransport[JetStreamSubscription]):
     """Delivers each event at least once to every consumer group, in order per type and key.
 
     Args:
-        url: see `tidegate.backends.nats.connection.NatsUrl.parse`.
+        url: the NATS URL, as in ``events.nats.url``.
         name: the name that routes use.
         settings: keys of ``[events.transports.jetstream]``, such as ``claim_idle=10``.
 

@@ -85,6 +85,7 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         has_cluster_stores=True,
         keeps_checkpoints=True,
     )
+    """What this broker can do."""
 
     _reads_take_turns: Final = True
     """A wave of readers would make other reads time out, so `UrgentJoins` limits them."""

@@ -142,6 +142,7 @@ class PostgresBroker(
         has_cluster_stores=True,
         keeps_checkpoints=True,
     )
+    """What this broker can do."""
     subscribes_in_bulk: Final = True
     """Repeats that capability for subclasses that replace `capabilities`."""
 

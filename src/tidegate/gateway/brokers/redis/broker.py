@@ -87,6 +87,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
         keeps_checkpoints=True,
         lists_changes=True,
     )
+    """What this broker can do."""
     subscribes_in_bulk: Final = True
     """Repeats that capability for subclasses that replace `capabilities`."""
 

@@ -83,6 +83,7 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
     capabilities = BrokerCapabilities(
         durable=True, shared=False, finds_channels=True, measures_quiet=True, keeps_checkpoints=True
     )
+    """What this broker can do."""
     _writer_type = Writer
 
     def __init__(

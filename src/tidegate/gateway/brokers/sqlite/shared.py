@@ -72,6 +72,7 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
         has_cluster_stores=True,
         keeps_checkpoints=True,
     )
+    """What this broker can do."""
     _writer_type = SharedWriter
     _write_context: SharedWriter
 
