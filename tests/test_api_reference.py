@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from scripts.reference.internal import INTERNAL_MEMBERS, INTERNAL_NAMES
+from scripts.reference.unexported import UNEXPORTED_TYPES, Unexported
 
 # The generator needs griffe, which the quick tests' environment lacks.
 pytestmark = pytest.mark.slow
@@ -125,6 +126,139 @@ def test_two_names_cannot_share_an_anchor(project):
         update_pages(project, check=False)
 
 
+PAYMENT = '''
+from typing import Callable
+
+
+class Decimal:
+    """A namesake of the standard library's class."""
+
+
+class Response:
+    """A namesake of httpx's class."""
+
+
+class Receipt:
+    """Proves a payment.
+
+    Args:
+        printer: only the shop passes it.
+
+    Attributes:
+        number: counts from 1.
+        printer: an internal detail.
+    """
+
+    def __init__(self, printer: Response) -> None:
+        self.number = 1
+        self.printer = printer
+
+    def cancel(self) -> None:
+        """Refund the payment."""
+
+    def reprint(self) -> Response: ...
+
+
+OnPaid = Callable[["Receipt"], None]
+'''
+
+
+def write_cart(project, member):
+    """Give the shop types that it does not export, and give `CartTotal` a member."""
+    imports = """
+import decimal
+from decimal import Decimal
+from typing import Literal, TypeVar
+
+from httpx import Response
+
+from shop import payment
+from shop.payment import OnPaid, Receipt, Receipt as Slip
+
+Item = TypeVar("Item")
+"""
+    (project / "src/shop/payment.py").write_text(PAYMENT, "utf-8")
+    (project / "src/shop/cart.py").write_text(f"{imports}{CART}\n    {member}\n", "utf-8")
+
+
+@pytest.mark.parametrize(
+    "member",
+    [
+        "def pay(self, amount: Decimal) -> decimal.Decimal: ...",
+        "def pay(self) -> Response: ...",
+        "def pay(self, item: Item) -> list[Item]: ...",
+        "def pay(self) -> Literal['Receipt']: ...",
+        "def pay(self, _receipt: Receipt | None = None) -> Cart: ...",
+        "def _pay(self) -> Receipt: ...",
+    ],
+    ids=["standard", "third party", "TypeVar", "Literal", "private argument", "private method"],
+)
+def test_a_name_that_only_resembles_a_public_type_needs_no_entry(project, member):
+    write_cart(project, member)
+    update_pages(project, check=False)
+    update_pages(project, check=True)
+
+
+@pytest.mark.parametrize(
+    ("member", "missing"),
+    [
+        ("def pay(self, receipt: Receipt) -> None: ...", "Receipt"),
+        ("def pay(self) -> 'list[Slip] | None': ...", "Receipt"),
+        ("def pay(self) -> payment.Decimal: ...", "Decimal"),
+        ("def pay(self, on_paid: OnPaid) -> None: ...", "OnPaid"),
+        ("def __init__(self, receipt: Receipt) -> None: ...", "Receipt"),
+        ("@property\n    def receipt(self) -> Receipt: ...", "Receipt"),
+        ("receipt: Receipt", "Receipt"),
+        ("def __init__(self): self.receipt = Receipt()", "Receipt"),
+    ],
+    ids=["argument", "renamed", "dotted", "alias", "constructor", "property", "field", "assigned"],
+)
+def test_the_check_fails_for_a_type_without_an_entry(project, member, missing):
+    write_cart(project, member)
+    with pytest.raises(SystemExit, match=rf"names shop\.payment\.{missing}, which has no entry"):
+        update_pages(project, check=True)
+
+
+def test_the_check_fails_for_an_attribute_without_a_text(project):
+    write_cart(project, "currency = 'EUR'")
+    with pytest.raises(SystemExit, match=r"CartTotal\.currency has no text"):
+        update_pages(project, check=True)
+
+
+def test_an_unexported_type_shows_only_its_listed_members(project, monkeypatch):
+    write_cart(project, "def pay(self, on_paid: OnPaid) -> None: ...")
+    types = [Unexported("payment.OnPaid")]
+    monkeypatch.setitem(UNEXPORTED_TYPES, "shop", types)
+    with pytest.raises(SystemExit, match=r"OnPaid names shop\.payment\.Receipt"):
+        update_pages(project, check=False)
+
+    types.append(Unexported("payment.Receipt", "number cancel"))
+    update_pages(project, check=False)
+    page = (project / "docs/api/shop.md").read_text("utf-8")
+    assert "Types: [`OnPaid`](#onpaid)." in page
+    entry = page.partition("## class `Receipt`")[2]
+    assert "You only receive instances" in entry
+    assert "- `number`: counts from 1." in entry
+    assert "### `Receipt.cancel`" in entry
+    assert "print" not in entry
+
+
+def test_an_unexported_type_cannot_list_an_unknown_member(project, monkeypatch):
+    write_cart(project, "def pay(self) -> Receipt: ...")
+    monkeypatch.setitem(UNEXPORTED_TYPES, "shop", [Unexported("payment.Receipt", "refund")])
+    with pytest.raises(ValueError, match="refund"):
+        update_pages(project, check=False)
+
+
+def test_each_import_that_an_entry_gives_works():
+    for types in UNEXPORTED_TYPES.values():
+        for path, _, import_from in types:
+            if import_from:
+                module, _, name = path.rpartition(".")
+                definition = getattr(importlib.import_module(f"tidegate.{module}"), name)
+                assert getattr(importlib.import_module(import_from), name) is definition
+
+
 def list_methods(cls):
     """Return the methods and properties without an underscore, including inherited ones."""
     return {
@@ -134,6 +268,13 @@ def list_methods(cls):
         for name, member in vars(base).items()
         if not name.startswith("_")
         if inspect.isfunction(member) or isinstance(member, classmethod | staticmethod | property)
+    }
+
+
+def list_hidden_members(cls):
+    """Return the members that the reference hides, including inherited ones."""
+    return {
+        name for base in cls.__mro__ for name in INTERNAL_MEMBERS.get(base.__name__, "").split()
     }
 
 
@@ -161,6 +302,6 @@ def test_the_reference_shows_what_is_public_at_run_time(page):
         value = getattr(module, name)
         if inspect.isclass(value):
             shown = read_members(home or page, name)
-            internal = set(INTERNAL_MEMBERS.get(name, "").split())
+            internal = list_hidden_members(value)
             assert list_methods(value) - internal <= shown, name
             assert not internal & shown, name

@@ -9,7 +9,7 @@ The marker's first word selects a function in `GENERATORS`, and the other words 
 The pages in docs/api/ are generated whole, one for each module in docs/reference/api.md.
 
 `make reference` rewrites the pages. With `--check`, as in `make check`, it fails if a page is
-outdated, missing or left over.
+outdated, missing or left over. Both fail if a public signature names a type that has no entry.
 """
 
 import argparse
@@ -28,6 +28,7 @@ from scripts.reference.settings import (
     describe_live_arguments,
     describe_settings,
 )
+from scripts.reference.unexported import UNEXPORTED_TYPES
 
 ROOT = Path(__file__).parents[2]
 GENERATED_PART = re.compile(
@@ -65,7 +66,9 @@ def generate_pages(root: Path) -> dict[Path, str | None]:
         else:
             pages[page] = GENERATED_PART.sub(generate_part, page.read_text("utf-8"))
     modules = list_public_modules(root / "docs/reference/api.md")
-    reference = Reference(root / "src", modules)
+    reference = Reference(root / "src", modules, UNEXPORTED_TYPES)
+    if gaps := reference.find_gaps():
+        sys.exit("\n".join(gaps))
     for module in modules:
         marker = f"from the docstrings of {module}, by `make reference`"
         text = mark_generated(marker, reference.describe_module(module))

@@ -6,7 +6,7 @@ griffe reads the source without importing it, so the pages do not depend on what
 import itertools
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -15,8 +15,15 @@ import griffe
 from griffe import Alias, Attribute, Class, ExprCall, Function, Object
 
 from scripts.reference import signatures
-from scripts.reference.docstrings import convert_docstring, format_entry
-from scripts.reference.internal import INTERNAL_MEMBERS, INTERNAL_NAMES
+from scripts.reference.annotations import NamedType, find_types, follow_alias, is_type_alias
+from scripts.reference.docstrings import (
+    convert_docstring,
+    filter_sections,
+    format_entry,
+    list_section,
+)
+from scripts.reference.internal import INTERNAL_CONSTRUCTORS, INTERNAL_MEMBERS, INTERNAL_NAMES
+from scripts.reference.unexported import Unexported
 
 # A page has its module's names in the order of `__all__`, but these come first.
 FIRST_NAMES = ("Live", "broadcasts")
@@ -32,7 +39,46 @@ class Entry:
     module: str
     name: str
     definition: Object
+    unexported: Unexported | None = None
     members: list["Entry"] = field(default_factory=list)
+
+    @property
+    def hidden(self) -> list[str]:
+        """The names of its internal members and arguments."""
+        return [] if self.unexported else INTERNAL_MEMBERS.get(self.name, "").split()
+
+    @property
+    def fields(self) -> list[str]:
+        """The names of its fields, if it is a struct or a named tuple."""
+        if not isinstance(self.definition, Class):
+            return []
+        return [attribute.name for attribute in signatures.list_fields(self.definition)]
+
+    @property
+    def has_signature(self) -> bool:
+        """False for a constructor that only Tidegate calls, and for a private alias's value."""
+        if self.unexported is None:
+            return self.name not in INTERNAL_CONSTRUCTORS
+        if is_type_alias(self.definition):
+            return not self.name.startswith("_")
+        return bool(self.unexported.import_from or self.fields)
+
+    @property
+    def docstring(self) -> str:
+        """The docstring, without the items about what the entry leaves out."""
+
+        def is_shown(section: str, name: str) -> bool:
+            if section == "Attributes":
+                return self.shows_member(name)
+            return self.has_signature and name not in self.hidden
+
+        docstring = read_docstring(find_private_class(self.definition) or self.definition)
+        return filter_sections(docstring, is_shown)
+
+    def shows_member(self, name: str) -> bool:
+        if self.unexported:
+            return name in self.unexported.members.split() or name in self.fields
+        return name not in self.hidden
 
     @property
     def heading(self) -> str:
@@ -59,10 +105,6 @@ def list_public_modules(index: Path) -> list[str]:
     return re.findall(r"^\| \[?`([\w.]+)`", index.read_text("utf-8"), re.MULTILINE)
 
 
-def follow_alias(member: Object | Alias) -> Object:
-    return member.final_target if isinstance(member, Alias) else member
-
-
 def read_docstring(definition: Object) -> str:
     """Return the docstring. A method without one has that of the method that it overrides."""
     candidates = [definition]
@@ -85,14 +127,52 @@ def find_private_class(definition: Object) -> Object | None:
     return None
 
 
+def select_closest(namesakes: list[Entry], module: str) -> list[Entry]:
+    """Select the class on a module's own page, or else the only exported one."""
+    if local := [entry for entry in namesakes if entry.module == module]:
+        return local
+    exported = [entry for entry in namesakes if entry.unexported is None]
+    return exported if len(exported) == 1 else []
+
+
+def format_signature(entry: Entry) -> str:
+    definition = entry.definition
+    name = entry.name.rpartition(".")[2]
+    if not entry.has_signature:
+        return ""
+    if isinstance(definition, Class):
+        return signatures.format_class(definition, name, entry.hidden)
+    if isinstance(definition, Function):
+        return signatures.format_function(definition, name, entry.hidden)
+    if isinstance(definition, Attribute):
+        return signatures.format_attribute(definition)
+    raise TypeError(f"The API reference cannot describe {definition.path}.")
+
+
+def describe_origin(entry: Entry) -> str:
+    """Say how users get a type. The top of the page already lists what its module exports."""
+    if entry.unexported is None:
+        return "" if entry.has_signature else "Tidegate creates the instances of this class."
+    if entry.unexported.import_from:
+        return f"Import it from `{entry.unexported.import_from}`."
+    is_protocol = isinstance(entry.definition, Class) and any(
+        str(base).startswith("Protocol") for base in entry.definition.bases
+    )
+    if is_protocol or is_type_alias(entry.definition):
+        return "This name only describes a type in signatures, so you do not import it."
+    return "You only receive instances from Tidegate, so you do not import this class."
+
+
 class Reference:
     """The pages of a package's public modules, which link to each other."""
 
-    def __init__(self, source: Path, modules: list[str]) -> None:
+    def __init__(
+        self, source: Path, modules: list[str], unexported: Mapping[str, list[Unexported]]
+    ) -> None:
         package = griffe.load(modules[0], search_paths=[source], allow_inspection=False)
         self._collection = package.modules_collection
         self._exports = {module: dict(self._find_exports(module)) for module in modules}
-        # The exported names, by name and by the path of their definition.
+        # The entries, by name and by the path of their definition.
         self._entries: dict[tuple[str, str], Entry] = {}
         for module, exports in self._exports.items():
             for name, definition in exports.items():
@@ -103,6 +183,13 @@ class Reference:
                 earlier = self._entries.get(key)
                 if earlier is None or (is_around and not earlier.module.startswith(f"{module}.")):
                     self._entries[key] = Entry(module, name, definition)
+        for module in modules:
+            for item in unexported.get(module, []):
+                definition = package[item.path]
+                entry = Entry(module, definition.name, definition, item)
+                if unknown := set(item.members.split()) - set(definition.all_members):
+                    raise ValueError(f"{definition.path} has no members named {sorted(unknown)}.")
+                self._entries[entry.name, definition.path] = entry
         for entry in self._entries.values():
             for name, member in self._find_members(entry).items():
                 if is_method(member):
@@ -133,8 +220,7 @@ class Reference:
                 is_redefined = ancestor is cls and (is_method(member) or member.docstring)
                 if name in inherited and not is_redefined:
                     continue
-                is_internal = name in INTERNAL_MEMBERS.get(entry.name, "").split()
-                if not is_internal:
+                if entry.shows_member(name):
                     members.setdefault(name, member)
         return members
 
@@ -147,7 +233,7 @@ class Reference:
             if entry.name == class_name and entry.definition.is_class
         ]
         if len(classes) > 1:
-            classes = [entry for entry in classes if entry.module == module]
+            classes = select_closest(classes, module)
         for cls in classes:
             for entry in [cls, *cls.members]:
                 if entry.name == name:
@@ -172,16 +258,62 @@ class Reference:
             elif isinstance(definition, Class):
                 yield from self._name_bases(definition, module)
 
-    def _describe_attributes(self, entry: Entry, signature: str, text: str) -> str:
-        """List the attributes that have a docstring, or that neither signature nor text shows."""
-        items = []
+    def _find_attributes(self, entry: Entry) -> dict[str, Attribute]:
+        """Return the attributes, except those that only store an argument of the constructor."""
+        signature = ""
+        if isinstance(entry.definition, Class):
+            signature = signatures.format_class(entry.definition, entry.name, [])
+        documented = list_section(entry.docstring, "Attributes")
+        arguments = list_section(entry.docstring, "Args")
+        attributes = {}
         for name, member in self._find_members(entry).items():
             if is_method(member) or not isinstance(member, Attribute):
                 continue
-            docstring = read_docstring(member)
-            is_in_signature = re.search(rf"\b{name}: ", signature)
-            is_in_text = re.search(rf"^- (`\w+`, )*`{name}`", text, re.MULTILINE)
-            if docstring or not (is_in_signature or is_in_text):
+            is_argument = name in arguments or re.search(rf"\b{name}: ", signature)
+            if name in documented or read_docstring(member) or not is_argument:
+                attributes[name] = member
+        return attributes
+
+    def _find_types(self, entry: Entry) -> Iterator[NamedType]:
+        """Yield the package's types in an entry's signature and attributes."""
+        if entry.has_signature and not find_private_class(entry.definition):
+            yield from find_types(entry.definition, entry.hidden)
+        for attribute in self._find_attributes(entry).values():
+            yield from find_types(attribute, [])
+
+    def find_gaps(self) -> list[str]:
+        """Return a message for each type that has no entry, and each attribute that has no text."""
+        gaps = []
+        for top in self._entries.values():
+            for entry in [top, *top.members]:
+                for _, definition in self._find_types(entry):
+                    if self._find_entry(definition) is None:
+                        gaps.append(
+                            f"{entry.name} names {definition.path}, which has no entry. "
+                            "Add that type to scripts/reference/unexported.py."
+                        )
+            documented = list_section(top.docstring, "Attributes")
+            for name, attribute in self._find_attributes(top).items():
+                if name not in documented and not read_docstring(attribute):
+                    gaps.append(f"{top.name}.{name} has no text. Give that attribute a docstring.")
+        return list(dict.fromkeys(gaps))
+
+    def _link_types(self, entry: Entry) -> str:
+        """Link the types of a signature, because its code block cannot contain links."""
+        links = []
+        for name, definition in self._find_types(entry):
+            target = self._entries[definition.name, definition.path]
+            is_own_class = target is entry or entry in target.members
+            if not is_own_class:
+                links.append(target.link_from(entry.module, name))
+        return f"Types: {', '.join(dict.fromkeys(links))}." if links else ""
+
+    def _describe_attributes(self, entry: Entry, signature: str, text: str) -> str:
+        """List the attributes that have a docstring of their own."""
+        items = []
+        for name, member in self._find_attributes(entry).items():
+            if docstring := read_docstring(member):
+                is_in_signature = re.search(rf"\b{name}: ", signature)
                 label = f"`{name if is_in_signature else signatures.format_attribute(member)}`"
                 items.append(format_entry(label, self._convert(docstring, entry.module)))
         if not items:
@@ -190,25 +322,18 @@ class Reference:
         return "\n".join([title, "", *items])
 
     def _describe_entry(self, entry: Entry, level: str) -> Iterator[str]:
-        definition = entry.definition
-        name = entry.name.rpartition(".")[2]
-        docstring = read_docstring(find_private_class(definition) or definition)
+        signature = format_signature(entry)
         bases = ""
-        if isinstance(definition, Class):
-            signature = signatures.format_class(definition, name)
-            bases = ", ".join(dict.fromkeys(self._name_bases(definition, entry.module)))
-        elif isinstance(definition, Function):
-            signature = signatures.format_function(definition, name)
-        elif isinstance(definition, Attribute):
-            signature = signatures.format_attribute(definition)
-        else:
-            raise TypeError(f"The API reference cannot describe {definition.path}.")
-        text = self._convert(docstring, entry.module)
+        if isinstance(entry.definition, Class):
+            bases = ", ".join(dict.fromkeys(self._name_bases(entry.definition, entry.module)))
+        text = self._convert(entry.docstring, entry.module)
         yield f"{level} {entry.heading}"
         if signature:
             yield f"```py\n{signature}\n```"
+        yield self._link_types(entry)
         if bases:
             yield f"Inherits from {bases}."
+        yield describe_origin(entry)
         yield text
         yield self._describe_attributes(entry, signature, text)
         for member in entry.members:
@@ -216,7 +341,8 @@ class Reference:
 
     def describe_module(self, module: str) -> str:
         exports = [self._entries[name, item.path] for name, item in self._exports[module].items()]
-        own = [entry for entry in exports if entry.module == module]
+        unexported = [entry for entry in self._entries.values() if entry.unexported]
+        own = [entry for entry in [*exports, *unexported] if entry.module == module]
         anchors = Counter(item.anchor for entry in own for item in [entry, *entry.members])
         if repeated := [anchor for anchor, count in anchors.items() if count > 1]:
             raise ValueError(f"Several names of {module} would share the anchors {repeated}.")
@@ -225,6 +351,8 @@ class Reference:
         parts = [f"# `{module}`", self._convert("\n\n".join(introduction), module)]
         links = ", ".join(entry.link_from(module, entry.name) for entry in exports)
         parts.append(f"This [public module](../reference/api.md) exports {links}.")
+        if others := [entry.link_from(module, entry.name) for entry in own if entry.unexported]:
+            parts.append(f"The page also describes {', '.join(others)}.")
         for entry in own:
             parts += self._describe_entry(entry, "##")
         return "\n\n".join(filter(None, parts))

@@ -72,6 +72,30 @@ def convert_section(section: str, body: str, link_name: LinkName) -> str:
     return "\n".join([title, "", *items])
 
 
+def list_section(docstring: str, section: str) -> list[str]:
+    """Return the names that a section, such as "Args", describes."""
+    names = []
+    for block in BLOCK.finditer(docstring):
+        if block["section"] == section:
+            for label in re.findall(r"(?m)^    (\S[^:]*):", block["entries"]):
+                names += [name.strip() for name in label.split(",")]
+    return names
+
+
+def filter_sections(docstring: str, is_shown: Callable[[str, str], bool]) -> str:
+    """Keep the items for which `is_shown(section, name)` is true, and drop empty sections."""
+
+    def filter_block(block: re.Match[str]) -> str:
+        section = block["section"]
+        if section not in {"Args", "Attributes", "Raises"}:
+            return block[0]
+        items = re.split(r"\n+(?=    \S)", block["entries"])
+        shown = [item for item in items if is_shown(section, item.partition(":")[0].strip())]
+        return "\n".join([f"{section}:", *shown]) if shown else ""
+
+    return re.sub(r"\n{3,}", "\n\n", BLOCK.sub(filter_block, docstring))
+
+
 def convert_docstring(docstring: str, link_name: LinkName) -> str:
     parts = []
     position = 0

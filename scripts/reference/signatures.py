@@ -48,11 +48,19 @@ def format_variable(name: str, annotation: str | Expr | None, default: str | Non
     return text if default is None else f"{text} = {default}"
 
 
+def omit_internal(parameters: list[Parameter], hidden: list[str]) -> list[Parameter]:
+    """Leave out the optional parameters that are private or `hidden`."""
+    shown = []
+    for parameter in parameters:
+        is_internal = parameter.name.startswith("_") or parameter.name in hidden
+        if not is_internal or parameter.default is None:
+            shown.append(parameter)
+    return shown
+
+
 def format_parameters(parameters: list[Parameter], owner: Function) -> list[str]:
     texts: list[str] = []
     for parameter in parameters:
-        if parameter.name.startswith("_") and parameter.default is not None:
-            continue
         has_star = any(text.startswith("*") for text in texts)
         if parameter.kind is ParameterKind.keyword_only and not has_star:
             texts.append("*")
@@ -74,10 +82,10 @@ def format_call(head: str, parameters: list[str], tail: str = "") -> str:
     return "\n".join([f"{head}(", *(f"    {text}," for text in parameters), f"){tail}"])
 
 
-def format_function(function: Function, name: str) -> str:
+def format_function(function: Function, name: str, hidden: list[str]) -> str:
     decorators = [item.callable_path.rpartition(".")[2] for item in function.decorators]
     lines = [f"@{decorator}" for decorator in decorators if decorator in SHOWN_DECORATORS]
-    parameters = list(function.parameters)
+    parameters = omit_internal(list(function.parameters), hidden)
     if isinstance(function.parent, Class) and "staticmethod" not in decorators:
         del parameters[0]  # self or cls
     keyword = "async def" if "async" in function.labels else "def"
@@ -111,14 +119,20 @@ def list_fields(cls: Class) -> list[Attribute]:
     return list(fields.values())
 
 
-def format_class(cls: Class, name: str) -> str:
-    """Format the call that creates an instance."""
+def find_constructor(cls: Class) -> Function | None:
     for ancestor in [cls, *cls.mro()]:
         constructor = ancestor.members.get("__init__")
         if isinstance(constructor, Function):
-            parameters = list(constructor.parameters)[1:]
-            return format_call(name, format_parameters(parameters, constructor))
-    fields = [format_attribute(field) for field in list_fields(cls)]
+            return constructor
+    return None
+
+
+def format_class(cls: Class, name: str, hidden: list[str]) -> str:
+    """Format the call that creates an instance."""
+    if constructor := find_constructor(cls):
+        parameters = omit_internal(list(constructor.parameters)[1:], hidden)
+        return format_call(name, format_parameters(parameters, constructor))
+    fields = [format_attribute(field) for field in list_fields(cls) if field.name not in hidden]
     if not fields:
         return ""
     if cls.keywords.get("kw_only") == "True":
