@@ -175,6 +175,11 @@ fuzz: venv
 chaos: venv-brokers ## check the guarantee from commit to client under faults (ARGS=--help)
 	$(PY) -m tests.chaos.run $(ARGS)
 
+.PHONY: soak
+soak: venv-brokers ## check that nothing leaks under 90 minutes of load (ARGS=--help)
+	@scripts/bootstrap.sh compiler backends
+	$(PY) -m tests.soak.run $(ARGS)
+
 .PHONY: same-behaviour
 same-behaviour: venv ## check that the gateway and runs behave exactly as in BASE=COMMIT
 	$(PY) -m tests.chaos.same_behaviour $(BASE) $(ARGS)
