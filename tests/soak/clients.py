@@ -11,6 +11,7 @@ from tests.soak.connections import NETWORK_ERRORS, Connection
 from tests.soak.shortened import HISTORY_TTL
 
 ABSENCE = 1.5 * HISTORY_TTL  # seconds, so that an absent client misses expired events
+ENDED_BY_RESTART = "runs that a restart ended"
 TIMEOUT = 180  # seconds without progress
 
 
@@ -50,7 +51,7 @@ class Reader:
             return self._receive_event(data.get("data", data)["n"])
         elif kind == "run_failed":
             return self._receive_failure(json.loads(frame["data"]).get("code"))
-        elif kind == "run_finished" and not self.may_skip:
+        elif kind in ("run_finished", "session_closed") and not self.may_skip:
             self.is_finished = True
             return "gaps"  # or the reader would have finished at the last event
         return None
@@ -60,7 +61,7 @@ class Reader:
             return "interrupted streams"
         self.is_finished = True
         if code in ("producer_lost", "shutdown", "timeout"):
-            return "runs that a restart ended"
+            return ENDED_BY_RESTART
         if code == "history_lost" and self.may_have_expired:
             return "expired runs"
         return "failed runs"
@@ -89,6 +90,7 @@ class Clients:
         self._tally = tally
         self._vanished = set()  # the tasks that hold the sockets of vanished clients
         self.absence = ABSENCE
+        self.restarted_at = 0.0  # when the last restart ended; infinite during one
 
     async def close(self):
         for task in self._vanished:
@@ -138,6 +140,10 @@ class Clients:
                 await write(n)
                 await asyncio.sleep(1 if reader.stays else 0.4)
 
+    async def start_and_follow(self, path, reader):
+        await self.call("POST", path)
+        await self.follow(path, reader)
+
     async def follow(self, path, reader, headers=None):
         """Read all of a reader's events, resuming as often as it takes."""
         try:
@@ -160,8 +166,8 @@ class Clients:
         try:
             status = await connection.request("GET", path, headers)
             self._tally["resumes" if reader.cursor else "streams"] += 1
-            if status == 404 and reader.may_have_expired:
-                self._tally["expired runs"] += 1
+            if status == 404:
+                self._tally["expired runs" if reader.may_have_expired else "gaps"] += 1
                 reader.is_finished = True
                 return 0
             if status != 200:
@@ -181,7 +187,10 @@ class Clients:
         async with aclosing(connection.read_frames()) as frames:
             async for frame in frames:
                 seen = reader.seen
-                if outcome := reader.receive(frame):
+                outcome = reader.receive(frame)
+                if outcome == ENDED_BY_RESTART and self.restarted_at < reader.created:
+                    outcome = "failed runs"
+                if outcome:
                     self._tally[outcome] += 1
                 if reader.is_finished:
                     return False

@@ -6,13 +6,12 @@ from statistics import median
 from tests.soak.programs.work import is_invalid
 
 FAULTS = [
-    *("gaps", "duplicates", "failed runs", "failed visits"),
+    *("gaps", "duplicates", "failed runs", "failed visits", "skipped visits"),
     *("lost jobs", "repeated transactions", "crashes"),
 ]
 MIN_SAMPLES = 9
-# A task, thread or descriptor has no tolerance. A few objects come with each rare code path.
-RESOURCES = {"tasks", "threads", "descriptors"}
-TOLERATED_OBJECTS = 25
+RESOURCES = ("tasks", "threads", "descriptors")
+TOLERATED_OBJECTS = 25  # a few come with each rare code path
 
 
 def find_rising(censuses):
@@ -29,9 +28,24 @@ def find_rising(censuses):
         first = counts[:third]
         middle = counts[third:-third]
         last = counts[-third:]
-        tolerance = 0 if name in RESOURCES else TOLERATED_OBJECTS
+        tolerance = 0 if name.startswith(RESOURCES) else TOLERATED_OBJECTS
         if median(first) < median(middle) < median(last) and min(last) > max(first) + tolerance:
             faults.append(f"the {name} rose from {counts[0]:,} to {counts[-1]:,}")
+    return faults
+
+
+def find_unreleased(before, after):
+    """Compare the censuses before the load and after the rest, which no visit disturbs."""
+    faults = []
+    for name, count in sorted(after.items()):
+        if name == "descriptors of clients":
+            limit = 1  # the listening socket
+        elif name.startswith("tasks"):
+            limit = max(before.get(name, 0), 1)  # a periodic job may be running
+        else:
+            continue  # pools of threads and connections grow under load
+        if count > limit:
+            faults.append(f"{count} {name} are left, and at most {limit} may be")
     return faults
 
 
@@ -53,4 +67,7 @@ def count_jobs(orders, calls, handlers):
 
 
 def find_counted_faults(tally):
-    return [f"{tally[name]:,} {name}" for name in FAULTS if tally[name]]
+    faults = [f"{tally[name]:,} {name}" for name in FAULTS if tally[name]]
+    if tally["other resyncs"] > tally["resumes"] / 100:  # resyncs would hide every gap
+        faults.append(f"{tally['other resyncs']:,} resyncs within the history's time")
+    return faults

@@ -27,23 +27,17 @@ FIXED = {
     r"consumers of tidegate:events:order\.paid": 4,
     r"(groups|consumers) of tidegate:events:order\.audited": 1,
     r"messages of KV_tidegate_cluster": 2,
-    r"messages of KV_tidegate_attempts": 16,
+    r"messages of KV_tidegate_attempts": 16,  # written at the start
     r"messages of tidegate_channels": 1,
     r"consumers of tidegate_events": 3,
 }
 LIVE_CLAIMS = 9
 
 
-def list_limits(tally, rate, *, writers_prune):
-    """Return the most that may be left, by a pattern for the names of a store's counts.
-
-    With ``writers_prune``, events go through SQLite's log, which only a later write shortens.
-    """
+def list_limits(scenario, tally, rate):
+    """Return the most that may be left, by a pattern for the names of a store's counts."""
     visits_per_day = rate * DAY
     limits = FIXED | {
-        r"rows of tidegate_outbox": tally["dead letters"],
-        r"entries of tidegate:events:(:dead|tidegate-dlq\.order\.paid)": tally["dead letters"],
-        r"messages of tidegate_dead": tally["dead letters"],
         r"rows of tidegate_outbox_claim": LIVE_CLAIMS + 2 * tally["kills"],
         # The limit of a stream's length is approximate.
         r"entries of tidegate:events:order\.paid|messages of tidegate_events": 2 * STREAM_LENGTH,
@@ -51,7 +45,9 @@ def list_limits(tally, rate, *, writers_prune):
         r"entries of tidegate:\{cluster\}:v1:revocation(s|-times)": int(0.2 * visits_per_day) + 20,
         r"entries of tidegate:\{cluster\}:v1:revocation-log": 1000,
     }
-    if writers_prune:  # a day's events, and two of the pruning's steps
+    for name in scenario.dead_letters:
+        limits[re.escape(name)] = tally["dead letters"]
+    if scenario.writers_prune:  # a day's events, and two of the pruning's steps
         limits["rows of tidegate_outbox_history"] = int(2 * visits_per_day + DAY) + 128
     return limits
 

@@ -43,6 +43,7 @@ class Node:
     def _spawn(self, options):
         environment = os.environ | {
             "PYTHONPATH": os.pathsep.join([str(self._package), str(SOURCE.parent)]),
+            "PYTHONMALLOC": "malloc",  # Python's own allocator would keep a census's memory
             "TMPDIR": str(self._folder),  # where the history file of MariaDB goes
         }
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -93,6 +94,9 @@ class Node:
         self._process.wait(TIMEOUT)
         self._process = None
         self._link.close()
+        self.close_idle_connections()
+
+    def close_idle_connections(self):
         while self.idle_connections:
             self.idle_connections.pop().close()
 

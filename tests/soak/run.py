@@ -77,7 +77,8 @@ async def main():
     arguments = parse_arguments()
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
+    for number in signal.SIGTERM, signal.SIGHUP:
+        asyncio.get_running_loop().add_signal_handler(number, asyncio.current_task().cancel)
     plan = Plan(
         load=60 * arguments.minutes, speed=arguments.speed, plants_leak=arguments.plant_leak
     )

@@ -4,6 +4,7 @@ import asyncio
 import random
 import secrets
 import time
+from typing import ClassVar
 
 import jwt
 
@@ -23,6 +24,7 @@ class Scenario:
     rate = 3.0  # visits per second
     has_second_node = True
     handlers = ()  # each records its calls in the table `done`
+    dead_letters = ()  # the stores' counts that have one for each
     writers_prune = False  # no relay deletes the delivered events
 
     def __init__(self, *, database=None, broker=None):
@@ -41,8 +43,7 @@ class SessionsScenario(Scenario):
         return {"server": "uvicorn", "app": "sessions_app"}
 
     async def visit(self, clients, name):
-        await clients.call("POST", f"/jobs/{name}")
-        await clients.follow(f"/jobs/{name}", Reader(STEPS))
+        await clients.start_and_follow(f"/jobs/{name}", Reader(STEPS))
 
 
 class ServeScenario(Scenario):
@@ -116,6 +117,7 @@ class RoomScenario(Scenario):
 
 class LiveScenario(RoomScenario):
     handlers = ("mail",)
+    dead_letters = ("rows of tidegate_outbox",)
 
     def configure(self, folder, database, broker):
         return {"server": "uvicorn", "app": "live_app", "database": database.driver_url}
@@ -124,8 +126,7 @@ class LiveScenario(RoomScenario):
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._stream(clients, name, Reader(WRITES)))
             tasks.create_task(clients.follow(f"/query/{name}", Reader(WRITES)))
-            await clients.call("POST", f"/runs/{name}")
-            await clients.follow(f"/runs/{name}", Reader(STEPS))
+            await clients.start_and_follow(f"/runs/{name}", Reader(STEPS))
 
 
 class DjangoScenario(RoomScenario):
@@ -148,10 +149,18 @@ class DjangoScenario(RoomScenario):
 class BusScenario(Scenario):
     rate = 5.0
     handlers = ("mail", "bill")
+    DEAD_LETTERS: ClassVar = {
+        "redis_stream": (
+            "entries of tidegate:events::dead",
+            "entries of tidegate:events:tidegate-dlq.order.paid",
+        ),
+        "jetstream": ("messages of tidegate_dead",),
+    }
 
     def __init__(self, *, broker, transport):
         super().__init__(database=stores.open_postgres, broker=broker)
         self._transport = transport
+        self.dead_letters = self.DEAD_LETTERS[transport]
 
     def configure(self, folder, database, broker):
         options = {"server": "uvicorn", "app": "bus_app", "transport": self._transport}

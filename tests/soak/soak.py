@@ -1,8 +1,8 @@
 """One scenario's soak: load with restarts, and then a rest in which the retentions pass."""
 
 import asyncio
-import itertools
 import json
+import math
 import random
 import secrets
 import time
@@ -56,8 +56,10 @@ class Soak:
         self._folder.mkdir()
         async with AsyncExitStack() as stack:
             await self._start(stack)
+            await self._visit_steady_node()
+            before = await self._take_census("before")
             await self._apply_load()
-            await self._rest()
+            await self._rest(before)
             self.tally["crashes"] += sum(not node.is_running for node in self._nodes)
         self.faults += judge.find_counted_faults(self.tally)
         if self._plan.checks_growth:
@@ -85,6 +87,16 @@ class Soak:
             await node.start()
         stack.push_async_callback(self._clients.close)
 
+    async def _visit_steady_node(self):
+        """Start what an application starts at its first request, such as Django's relay."""
+        clients = Clients(self._nodes[:1], self.tally)
+        clients.absence = 0
+        try:
+            await self._scenario.visit(clients, secrets.token_hex(8))
+        finally:
+            await clients.close()
+        self._nodes[0].close_idle_connections()
+
     async def _apply_load(self):
         plan = self._plan
         started = time.monotonic()
@@ -92,7 +104,7 @@ class Soak:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._take_censuses(started))
             if self._scenario.has_second_node:
-                tasks.create_task(self._restart_in_turn(started + plan.load))
+                tasks.create_task(self._restart_in_turn(started))
             # Each of its events takes a little more than a second.
             tasks.create_task(self._scenario.stay(self._clients, int(0.9 * plan.load)))
             due = started
@@ -120,20 +132,21 @@ class Soak:
         else:
             self.tally["visits"] += 1
 
-    async def _restart_in_turn(self, until):
+    async def _restart_in_turn(self, started):
         node = self._nodes[1]
-        for kills in itertools.cycle([True, False]):
-            if time.monotonic() + self._plan.restart_interval > until:
-                return
-            await asyncio.sleep(self._plan.restart_interval)
+        interval = self._plan.restart_interval
+        for number in range(1, math.ceil(self._plan.load / interval)):
+            await asyncio.sleep(started + number * interval - time.monotonic())
+            self._clients.restarted_at = math.inf
             if not node.is_running:
                 self.tally["crashes"] += 1
-            if kills:
+            if number % 2:
                 self.tally["kills"] += 1
                 node.kill()
             else:
                 await node.stop()
             await node.start()
+            self._clients.restarted_at = time.monotonic()
             self.tally["restarts"] += 1
 
     async def _take_censuses(self, started):
@@ -142,28 +155,39 @@ class Soak:
         for number in range(1, int(plan.load / plan.census_interval) + 1):
             seconds = number * plan.census_interval
             await asyncio.sleep(started + seconds - time.monotonic())
-            census = await asyncio.to_thread(self._nodes[0].take_census)
-            self._record("census", census)
+            census = await self._take_census("census")
             self._record("stores", await asyncio.to_thread(self._count_stores))
             if seconds >= plan.warm_up:
                 self.censuses.append(census)
 
-    async def _rest(self):
+    async def _rest(self, before):
+        await self._clients.close()
+        self._nodes[0].close_idle_connections()
         deadline = time.monotonic() + self._plan.rest
         while True:
             jobs = await asyncio.to_thread(self._count_jobs)
             self.kept = await asyncio.to_thread(self._count_stores)
             self._record("rest", self.kept)
-            leftovers = []
+            faults = [
+                f"dead letters are missing from the {name}"
+                for name in self._scenario.dead_letters
+                if self.kept[name] < jobs["dead letters"]
+            ]
             if self._plan.checks_growth:
-                writers_prune = self._scenario.writers_prune
-                limits = list_limits(self.tally + jobs, self._rate, writers_prune=writers_prune)
-                leftovers = find_leftovers(self.kept, limits)
-            if not (leftovers or jobs["lost jobs"]) or time.monotonic() > deadline:
+                limits = list_limits(self._scenario, self.tally + jobs, self._rate)
+                faults += find_leftovers(self.kept, limits)
+                if not faults:  # a census is costly
+                    faults = judge.find_unreleased(before, await self._take_census("after"))
+            if not (faults or jobs["lost jobs"]) or time.monotonic() > deadline:
                 break
-            await asyncio.sleep(5)
+            await asyncio.sleep(3)
         self.tally.update(jobs)
-        self.faults += leftovers
+        self.faults += faults
+
+    async def _take_census(self, kind):
+        census = await asyncio.to_thread(self._nodes[0].take_census)
+        self._record(kind, census)
+        return census
 
     def _count_stores(self):
         found = Counter()

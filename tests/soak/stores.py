@@ -12,6 +12,7 @@ from tests.support.databases import mariadb_server, postgres_server
 from tests.support.nats_servers import nats_server
 from tests.support.redis_servers import redis_server
 
+LENGTHS = {"stream": "XLEN", "hash": "HLEN", "zset": "ZCARD", "set": "SCARD", "list": "LLEN"}
 DRIVERS = {"postgresql": "postgresql+psycopg", "mysql": "mysql+pymysql", "sqlite": "sqlite"}
 
 
@@ -47,7 +48,6 @@ class Database:
 
 
 class Redis:
-    LENGTHS = {"stream": "XLEN", "hash": "HLEN", "zset": "ZCARD", "set": "SCARD", "list": "LLEN"}  # noqa: RUF012
     # Keys of one kind are counted together, without their names, ids and shards' numbers.
     VARIABLE_PART = re.compile(r"(room|user):.*|[0-9a-f]{8,}.*|(?<=[{_-])\d+")
 
@@ -61,8 +61,8 @@ class Redis:
                 name = self.VARIABLE_PART.sub("*", key)
                 found[f"keys {name}"] += 1
                 kind = client.type(key)
-                if kind in self.LENGTHS:
-                    found[f"entries of {name}"] += client.execute_command(self.LENGTHS[kind], key)
+                if kind in LENGTHS:
+                    found[f"entries of {name}"] += client.execute_command(LENGTHS[kind], key)
                 if kind == "stream" and ":history:" not in key:
                     for group in client.xinfo_groups(key):
                         found[f"groups of {name}"] += 1

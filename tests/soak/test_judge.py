@@ -11,6 +11,7 @@ from tests.soak.clients import Reader
 from tests.soak.leftovers import find_leftovers, list_limits
 from tests.soak.programs import census
 from tests.soak.programs.work import is_invalid
+from tests.soak.scenarios import SCENARIOS
 
 
 def find_rising(name, counts):
@@ -23,7 +24,7 @@ def find_rising(name, counts):
         ("threads", [8] * 10 + [9] * 11),  # a pool has grown once
         ("objects", [5000 + random.Random(n).randrange(2000) for n in range(21)]),  # visits
         ("objects", [5000 + n for n in range(21)]),  # rare code paths
-        ("tasks", [40] * 20 + [400]),  # a restart at the end
+        ("tasks of serve", [40] * 20 + [400]),  # a restart at the end
         ("memory", [10**6 * n for n in range(21)]),  # only reported, because allocators keep it
     ],
 )
@@ -34,12 +35,21 @@ def test_a_level_count_passes(name, counts):
 @pytest.mark.parametrize(
     ("name", "counts"),
     [
-        ("descriptors", [20 + n // 3 for n in range(21)]),  # one per restart
+        ("descriptors of other sockets", [20 + n // 3 for n in range(21)]),  # one per restart
         ("objects", [5000 + 90 * n + random.Random(n).randrange(500) for n in range(21)]),
     ],
 )
 def test_a_rising_count_fails(name, counts):
     assert find_rising(name, counts) == [f"the {name} rose from {counts[0]:,} to {counts[-1]:,}"]
+
+
+def test_the_rest_must_release_tasks_and_clients():
+    before = {"tasks of repeat": 5, "descriptors of clients": 1, "descriptors of other sockets": 3}
+    pooled = before | {"tasks of sweep": 1, "descriptors of other sockets": 9}
+    assert judge.find_unreleased(before, pooled) == []
+    for name in "tasks of repeat", "tasks of sweep", "descriptors of clients":
+        (fault,) = judge.find_unreleased(before, pooled | {name: pooled[name] + 1})
+        assert name in fault
 
 
 def test_the_census_sees_strings_in_a_dict_that_the_collector_ignores():
@@ -50,7 +60,7 @@ def test_the_census_sees_strings_in_a_dict_that_the_collector_ignores():
 
 
 def test_a_store_may_keep_only_what_is_listed():
-    limits = list_limits(Counter({"dead letters": 3}), 1, writers_prune=False)
+    limits = list_limits(SCENARIOS["live-sqlite"], Counter({"dead letters": 3}), 1)
     listed = Counter({"rows of tidegate_outbox_slot": 64, "rows of tidegate_outbox": 3})
     assert find_leftovers(listed, limits) == []
     for name in [*listed, "rows of tidegate_outbox_history"]:
@@ -79,9 +89,16 @@ def step(n):
         ([step(1), step(3)], ["1 gaps"]),
         ([{"event": "state_resync_required"}, step(2), step(4)], ["1 gaps"]),
         ([step(1), {"event": "run_finished"}], ["1 gaps"]),
+        ([step(1), {"event": "session_closed"}], ["1 gaps"]),
         ([step(1), step(1)], ["1 duplicates"]),
     ],
 )
 def test_a_reader_may_skip_events_only_after_a_resync(frames, faults):
     reader = Reader(5, stays=True)
-    assert judge.find_counted_faults(Counter(map(reader.receive, frames))) == faults
+    tally = Counter(map(reader.receive, frames)) + Counter(resumes=100)
+    assert judge.find_counted_faults(tally) == faults
+
+
+def test_frequent_resyncs_fail():
+    (fault,) = judge.find_counted_faults(Counter({"resumes": 100, "other resyncs": 2}))
+    assert "2 resyncs" in fault

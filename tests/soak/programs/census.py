@@ -7,6 +7,7 @@ import json
 import os
 import re
 import secrets
+import signal
 import socket
 import sys
 import threading
@@ -22,28 +23,28 @@ LARGE = 100  # entries, from which a container is listed even if it is not Tideg
 planted = []
 
 
-def start_answering(descriptor):
-    threading.Thread(target=answer, args=[descriptor], daemon=True).start()
+def start_answering(descriptor, port):
+    threading.Thread(target=answer, args=[descriptor, port], daemon=True).start()
 
 
-def answer(descriptor):
+def answer(descriptor, port):
     with socket.socket(fileno=descriptor) as link, suppress(ConnectionError):
         while request := link.recv(1):
             if request == LEAK:
                 planted.append(secrets.token_hex(8))
             else:
-                link.sendall(json.dumps(take_census()).encode() + b"\n")
-    os._exit(1)  # the driver has gone
+                link.sendall(json.dumps(take_census(port)).encode() + b"\n")
+    os.killpg(0, signal.SIGKILL)  # the driver has gone, and gunicorn would replace a worker
 
 
-def take_census():
+def take_census(port):
     ctypes.CDLL(None).malloc_trim(0)  # or the memory would include what the last census needed
     status = Path("/proc/self/status").read_text()
     found = Counter(
         memory=int(re.search(r"VmRSS:\s+(\d+)", status)[1]) * 1024,
         threads=int(re.search(r"Threads:\s+(\d+)", status)[1]),
-        descriptors=len(list(Path("/proc/self/fd").iterdir())),
     )
+    found.update(f"descriptors of {kind}" for kind in list_descriptors(port))
     objects = find_objects()
     found["objects"] = len(objects)
     kinds = Counter(map(type, objects))
@@ -64,11 +65,32 @@ def take_census():
         elif kind in own_kinds:
             count_entries(kind.__name__, list_attributes(item))
         elif kind is asyncio.Task and not item.done():
-            found["tasks"] += 1
+            found[f"tasks of {item.get_coro().__qualname__}"] += 1
     for name, module in list(sys.modules.items()):
         if name.startswith("tidegate"):
             count_entries(name, list(vars(module).items()))
     return +found
+
+
+def list_descriptors(port):
+    """Return each descriptor's kind, so that the clients' sockets do not hide a rise of others."""
+    kinds = []
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):  # it has just been closed
+            kind = str(link.readlink()).partition(":")[0]
+            if kind == "socket":
+                kinds.append("clients" if is_client(int(link.name), port) else "other sockets")
+            else:
+                kinds.append("files and pipes")
+    return kinds
+
+
+def is_client(descriptor, port):
+    """Ask libc, because a `socket` object would own the descriptor, and may change its mode."""
+    address = ctypes.create_string_buffer(128)
+    ctypes.CDLL(None).getsockname(descriptor, address, ctypes.byref(ctypes.c_uint(128)))
+    family = int.from_bytes(address[:2], sys.byteorder)
+    return family == socket.AF_INET and int.from_bytes(address[2:4]) == port
 
 
 def find_objects():

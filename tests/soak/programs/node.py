@@ -17,7 +17,7 @@ def create_app(options):
 def run_serve(options):
     from tidegate.cli import main
 
-    census.start_answering(options["census"])
+    census.start_answering(options["census"], options["port"])
     sys.argv = ["tidegate", "serve", "--config", "tidegate.toml", "--port", str(options["port"])]
     main()
 
@@ -26,7 +26,7 @@ def run_uvicorn(options):
     import uvicorn
 
     logging.basicConfig(format=LOG_FORMAT)
-    census.start_answering(options["census"])
+    census.start_answering(options["census"], options["port"])
     uvicorn.run(create_app(options), port=options["port"], log_level="warning")
 
 
@@ -41,7 +41,7 @@ def run_gunicorn(options):
             self.cfg.set("control_socket_disable", True)
 
         def load(self):  # in the only worker
-            census.start_answering(options["census"])
+            census.start_answering(options["census"], options["port"])
             return create_app(options)
 
     logging.basicConfig(format=LOG_FORMAT)
