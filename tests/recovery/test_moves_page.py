@@ -272,14 +272,14 @@ def test_restore_with_a_separate_broker(start_broker, moment, shell, sqlite_url,
         assert asyncio.run(work_until("waiting", create_worker(broker.url))) == ["waiting"]
 
 
-def create_outbox_bus(database_url, redis_url):
+def create_outbox_bus(database_url, redis_url, **options):
     events = {
         "database": {"url": database_url},
         "redis": {"url": redis_url},
         "transports": {"outbox": {"enabled": True}, "redis_stream": {"enabled": True}},
         "routing": [{"pattern": "order.*", "transports": ["outbox", "redis_stream"]}],
     }
-    return EventBus.from_config({"events": events})
+    return EventBus.from_config({"events": events}, **options)
 
 
 async def test_only_a_replay_redoes_a_redis_workers_lost_writes(shell, sqlite_url, redis_url):
@@ -301,7 +301,7 @@ async def test_only_a_replay_redoes_a_redis_workers_lost_writes(shell, sqlite_ur
     assert await work("without a replay") == ["without a replay"]
 
     shell(RESTORE_SQLITE)
-    shell(REPLAY, DATABASE_URL=sqlite_url, SINCE=since.isoformat())
+    shell(REPLAY, DATABASE_URL=sqlite_url, SINCE=f"{since:%Y-%m-%dT%H:%MZ}")
     assert await work("after a replay") == ["waiting", "after a replay"]
 
 
@@ -367,6 +367,35 @@ async def test_a_copy_runs_no_job_of_production(way, shell, sqlite_url, postgres
         assert parse_counts(shell(CHECK_COPY, STAGING_URL=staging)) == {}
         assert await send_mail(staging) == ["new"]
         assert await send_mail(production) == ["retried", "new"]
+
+
+async def test_a_restore_sends_an_event_again_that_was_in_the_outbox(shell, sqlite_url, redis_url):
+    async def work(last):
+        return await work_until(last, create_outbox_bus(sqlite_url, redis_url), publishes=True)
+
+    await create_outbox_bus(sqlite_url, redis_url).create_tables()
+    await work("handled")
+    async with create_outbox_bus(sqlite_url, redis_url, relay=False) as publisher:
+        await publisher.publish(RawEvent("order.paid", "unsent"), key="7")
+    shell("sqlite3 app.db '.backup backup.db'")
+    assert await work("lost") == ["unsent", "lost"]
+    await work("later")  # or the relay would recognize the event in Redis's last batch
+
+    shell(RESTORE_SQLITE)
+    assert await work("after the restore") == ["unsent", "after the restore"]
+
+
+@pytest.mark.backends
+async def test_a_mariadb_copy_stops_at_existing_tables(shell, mariadb, write_options):
+    production = mariadb.create_database()
+    await fill_outbox(production, "retried")
+    name = write_options("production.cnf", production)
+    write_options("staging.cnf", production)
+    with pytest.raises(AssertionError, match="already exists"):
+        # A terminal goes on after a failed command.
+        commands = f"set +e +o pipefail\n{COPY_MARIADB}"
+        shell(commands, DATABASE=name, STAGING_DATABASE=name, STAGING_URL=production)
+    assert await send_mail(production) == ["retried", "new"]
 
 
 @pytest.mark.backends
@@ -489,7 +518,11 @@ def test_pages_resync_and_jobs_continue_on_another_mariadb(
         new_url = old_url.replace(f":{mariadb.port}/", f":{server.port}/")
         write_options("new.cnf", new_url)
         server.execute(f"CREATE DATABASE {name}")
+        mariadb.execute(f"CREATE FUNCTION {name}.tax() RETURNS INT RETURN 19")
+        mariadb.execute(f"CREATE EVENT {name}.nightly ON SCHEDULE EVERY 1 DAY DO SELECT 1")
         shell(MOVE_MARIADB, DATABASE=name)
+        server.execute(f"SELECT {name}.tax()")
+        server.execute(f"SHOW CREATE EVENT {name}.nightly")
 
         assert asyncio.run(send_mail(new_url)) == ["retried", "new"]
         with Shop(new_url).serve() as shop:
