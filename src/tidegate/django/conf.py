@@ -35,9 +35,9 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
     Without it, a process behind a pooler or proxy polls. It may be the database's own URL.
     """
     max_age: Annotated[float, msgspec.Meta(gt=0)] = MAX_AGE
-    """The seconds until a stream reconnects and its login is checked again.
+    """The seconds (±10%) until a stream reconnects and its login is checked again.
 
-    A live query is also evaluated after this time without an event. A page's signature for its
+    A live query is also evaluated within this time without an event. A page's signature for its
     channels lasts twice as long.
     """
     options: dict[str, Any] = {}

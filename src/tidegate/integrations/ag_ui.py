@@ -141,9 +141,9 @@ async def connect(
 ) -> Response:
     """Serve ``connectAgent``: replay the thread's latest run, and then stream each later one.
 
-    The response ends between two runs, after ``max_age`` or when this node shuts down. It is a 403
-    if `user` is ``None``, because visitors can share a thread id. For ``max_age`` and the other
-    `options`, see `ai_sdk.follow`.
+    The response ends between two runs, after ``max_age`` (±10%) or when this node shuts down. It is
+    a 403 if `user` is ``None``, because visitors can share a thread id. For ``max_age`` and the
+    other `options`, see `ai_sdk.follow`.
     """
     if user is None:
         return error_response(403, "login_required", "only a user's thread can be followed; log in")

@@ -237,9 +237,9 @@ async def follow(
     A message has the ``runId``, ``previousRunId`` and ``messageId`` of an answer. A ``ping`` event
     is sent every 15 s.
 
-    The response ends after the option ``max_age``, so that the client is authorized again. It
-    defaults to the application's ``max_age``, or else to 300 s. ``None`` means no limit. The other
-    `options` go to `EventStream`.
+    The response ends after the option ``max_age`` (±10%), so that the client is authorized again.
+    It defaults to the application's ``max_age``, or else to 300 s. ``None`` means no limit. The
+    other `options` go to `EventStream`.
     """
     protocol = FollowProtocol(_announce, ping=b"event: ping\ndata: {}\n\n")
     return await runs.stream_following(request, chat_id, user=user, protocol=protocol, **options)

@@ -86,13 +86,14 @@ class Live:
             ``do_connect``.
         listen_url: a direct or session-mode URL of the same PostgreSQL database. Without it, a
             process behind a pooler or proxy polls. It may be the database's own URL.
-        max_age: the seconds until a stream reconnects and is authorized again, and until a live
-            query is evaluated without an event.
+        max_age: the seconds (±10%) until a stream reconnects and is authorized again. A live query
+            is also evaluated within this time without an event.
         max_connections: the limit on Tidegate's own connections, per process and database; at
             least 3. By default it is 4, plus one for each further target of ``routes``, plus one
             if a route runs handlers in this process.
         wsgi_push: stream under gunicorn, uWSGI and ``flask run``, where clients otherwise poll. A
-            stream holds no worker. It is authorized every ``max_age`` seconds, not at every poll.
+            stream holds no worker. It is authorized when it reconnects after ``max_age``, not at
+            every poll.
         wsgi_max_streams: the streams that one process pushes to, or ``None`` for no limit. Further
             clients poll. ``"auto"`` means 25, or no limit with presence or a namespace without
             history.
