@@ -16,7 +16,7 @@ API_PAGES = re.findall(r"^\| \[`[\w.]+`\]\((\S+)\.md\)", API_INDEX, re.MULTILINE
 NAVIGATION = {
     # The book comes first, in the reading order of index.md.
     "The book": """
-        choosing how-it-works start/install start/fastapi start/django start/flask
+        start/fastapi start/django start/flask how-it-works choosing start/install
         guides/watching guides/live-pages guides/browser-client
         guides/sessions guides/gateway guides/events guides/outbox
         guides/testing guides/production reference/guarantees
