@@ -386,15 +386,17 @@ async def test_a_restore_sends_an_event_again_that_was_in_the_outbox(shell, sqli
 
 
 @pytest.mark.backends
-async def test_a_mariadb_copy_stops_at_existing_tables(shell, mariadb, write_options):
+@pytest.mark.parametrize("error", ["already exists", "Unknown database"])
+async def test_a_failed_mariadb_copy_drops_nothing(error, shell, mariadb, write_options):
     production = mariadb.create_database()
     await fill_outbox(production, "retried")
     name = write_options("production.cnf", production)
     write_options("staging.cnf", production)
-    with pytest.raises(AssertionError, match="already exists"):
+    source = name if error == "already exists" else "mistyped"
+    with pytest.raises(AssertionError, match=error):
         # A terminal goes on after a failed command.
         commands = f"set +e +o pipefail\n{COPY_MARIADB}"
-        shell(commands, DATABASE=name, STAGING_DATABASE=name, STAGING_URL=production)
+        shell(commands, DATABASE=source, STAGING_DATABASE=name, STAGING_URL=production)
     assert await send_mail(production) == ["retried", "new"]
 
 

@@ -89,7 +89,10 @@ class StreamSource(Protocol):
 
 @runtime_checkable
 class WireSource(Protocol):
-    """A source that subscribes clients itself, such as a gateway subscription."""
+    """A source that subscribes clients itself, such as a gateway subscription.
+
+    Tidegate's own types implement it, and you only pass them on.
+    """
 
     @property
     def drain(self) -> Drain | None:

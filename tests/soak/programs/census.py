@@ -65,7 +65,8 @@ def take_census(port):
         elif kind in own_kinds:
             count_entries(kind.__name__, list_attributes(item))
         elif kind is asyncio.Task and not item.done():
-            found[f"tasks of {item.get_coro().__qualname__}"] += 1
+            # The task that closes an abandoned async generator has no named coroutine.
+            found[f"tasks of {getattr(item.get_coro(), '__qualname__', 'a generator')}"] += 1
     for name, module in list(sys.modules.items()):
         if name.startswith("tidegate"):
             count_entries(name, list(vars(module).items()))
