@@ -51,7 +51,9 @@ class Simulation:
 
     async def _main(self):
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, context: self.problems.append(str(context)))
+        # The history budget holds a channel's loop, so a loop that held `self` would leak it.
+        problems = self.problems
+        loop.set_exception_handler(lambda _, context: problems.append(str(context)))
         stack = AsyncExitStack()
         try:
             async with wait_for_threads():
