@@ -50,12 +50,14 @@ def print_result(name, soak):
 
 
 def print_table(soaks):
-    write("\n| Scenario | Visits | Events | Jobs | Restarts | Memory growth, MiB |")
-    write("| --- | ---: | ---: | ---: | ---: | ---: |")
+    write("\n| Scenario | Visits | Events | Jobs | Restarts | Memory growth, MiB | Object growth |")
+    write("| --- | ---: | ---: | ---: | ---: | ---: | ---: |")
     for name, soak in soaks.items():
         if len(soak.censuses) >= judge.MIN_SAMPLES:
             cells = [f"{soak.tally[what]:,}" for what in ("visits", "events", "jobs", "restarts")]
-            write(f"| {name} | {' | '.join(cells)} | {soak.measure_growth() / 2**20:.1f} |")
+            cells.append(f"{soak.measure_growth('memory') / 2**20:+.1f}")
+            cells.append(f"{soak.measure_growth('objects'):+,.0f}")
+            write(f"| {name} | {' | '.join(cells)} |")
 
 
 def parse_arguments():

@@ -65,11 +65,11 @@ class Soak:
         if self._plan.checks_growth:
             self.faults += judge.find_rising(self.censuses)
 
-    def measure_growth(self):
-        """Return the bytes of resident memory between the first and the last third's medians."""
-        memory = [census["memory"] for census in self.censuses]
-        third = len(memory) // 3
-        return median(memory[-third:]) - median(memory[:third])
+    def measure_growth(self, name):
+        """Return a count's change between the medians of the first and the last third."""
+        counts = [census[name] for census in self.censuses]
+        third = len(counts) // 3
+        return median(counts[-third:]) - median(counts[:third])
 
     async def _start(self, stack):
         async def open_store(function):
