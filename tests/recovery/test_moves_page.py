@@ -393,9 +393,8 @@ async def test_a_failed_mariadb_copy_drops_nothing(error, shell, mariadb, write_
     name = write_options("production.cnf", production)
     write_options("staging.cnf", production)
     source = name if error == "already exists" else "mistyped"
+    commands = f"set +e +o pipefail\n{COPY_MARIADB}"  # a terminal goes on after a failed command
     with pytest.raises(AssertionError, match=error):
-        # A terminal goes on after a failed command.
-        commands = f"set +e +o pipefail\n{COPY_MARIADB}"
         shell(commands, DATABASE=source, STAGING_DATABASE=name, STAGING_URL=production)
     assert await send_mail(production) == ["retried", "new"]
 
