@@ -7,7 +7,8 @@ import sqlalchemy as sa
 from fastapi import FastAPI
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from tests.soak.programs.work import OUTBOX, RETRY, STREAM_LENGTH, Audited, Paid, fail_sometimes
+from tests.soak.programs.events import Audited, Paid
+from tests.soak.programs.work import OUTBOX, RETRY, STREAM_LENGTH, fail_sometimes
 from tests.soak.shortened import DAY
 from tidegate import EventBus
 

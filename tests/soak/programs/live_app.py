@@ -7,7 +7,8 @@ import sqlalchemy as sa
 from fastapi import FastAPI, Request, Response
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from tests.soak.programs.work import OUTBOX, RETRY, Audited, Paid, count_steps, fail_sometimes
+from tests.soak.programs.events import Audited, Paid
+from tests.soak.programs.work import OUTBOX, RETRY, count_steps, fail_sometimes
 from tests.soak.shortened import HISTORY_TTL
 from tidegate import Live, Namespace, bind
 from tidegate.gateway import Grant

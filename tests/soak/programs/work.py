@@ -1,31 +1,16 @@
-"""The events, jobs and options that the applications share."""
+"""The jobs and options that the applications share."""
 
 import asyncio
 import random
 import zlib
-from dataclasses import dataclass
 
 from tests.soak.shortened import DAY
-from tidegate import event
 from tidegate.events import Permanent, Retry
 
 STEPS = 4
 STREAM_LENGTH = 200  # the handled events that Redis or NATS keeps
 OUTBOX = {"completed_ttl": DAY, "cleanup_interval": 10, "unclaimed_ttl": DAY, "max_retries": 3}
 RETRY = Retry(attempts=7, base=0.2, cap=2)
-
-
-@event("order.paid", key="key")
-@dataclass
-class Paid:
-    id: str
-    key: str
-
-
-@event("order.audited")
-@dataclass
-class Audited:
-    id: str
 
 
 def is_invalid(order_id):
