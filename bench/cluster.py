@@ -17,6 +17,7 @@ import uvloop
 from redis.asyncio import Redis
 
 from bench.harness import Benchmark, Goal, Options, Report, Summary, Table, read_resident_kib
+from bench.mounted import serve_mounted
 from tests.support.nats_servers import nats_server
 from tests.support.postgres_servers import postgres_broker
 from tests.support.redis_servers import RedisServer, redis_server
@@ -295,15 +296,17 @@ async def _send_wave(clients: Sequence[_Client], node: ServedProcess) -> float:
 
 
 async def measure_nodes(
-    url: str, gateway: Gateway, count: int, *, shared: bool
+    url: str, gateway: Gateway, count: int, *, shared: bool, mounted: bool = False
 ) -> dict[str, float]:
     """Measure latency, memory per stream, and the time to resume after a node is killed."""
     scenario = "100 shared channels" if shared else OWN_CHANNELS
     clients = [_Client(f"shared:{n % 100}" if shared else f"user:{n}") for n in range(count)]
-    arguments = ("--dev", "--broker", url)
+    nodes = [
+        serve_mounted(url) if mounted else serve_process("--dev", "--broker", url) for _ in range(2)
+    ]
     with ExitStack() as stack:
         doomed, survivor = await asyncio.gather(
-            *(asyncio.to_thread(stack.enter_context, serve_process(*arguments)) for _ in range(2))
+            *(asyncio.to_thread(stack.enter_context, node) for node in nodes)
         )
         figures = await _measure_latency(gateway, survivor, count // 10) if shared else {}
         await _connect_all(clients[:200], doomed, 50)
@@ -366,9 +369,9 @@ def run_failover(options: Options) -> Report:
         "longest delay of an open stream in ms",
     ]
 
-    async def measure(url: str) -> list[float]:
+    async def measure(url: str, *, mounted: bool) -> list[float]:
         async with Gateway(url) as gateway:
-            figures = await measure_nodes(url, gateway, count, shared=False)
+            figures = await measure_nodes(url, gateway, count, shared=False, mounted=mounted)
         return [figures[f"{column}, {OWN_CHANNELS}"] for column in columns]
 
     rows = []
@@ -376,11 +379,15 @@ def run_failover(options: Options) -> Report:
     times = {}
     for broker, start_server in servers.items():
         with start_server() as server:
-            seconds, refusals, delay = uvloop.run(measure(server.url))
+            seconds, refusals, delay = uvloop.run(measure(server.url, mounted=False))
         times[broker] = seconds
         rows.append((broker, seconds, refusals, delay))
         goals.append(Goal(f"refusals, {broker}", refusals, 0))
         goals.append(Goal(f"delay against the wave's time, {broker}", delay / 1000 / seconds, 0.05))
+    for broker, start_server in servers.items():
+        with start_server() as server:
+            seconds, refusals, delay = uvloop.run(measure(server.url, mounted=True))
+        rows.append((f"{broker}, mounted gateway", seconds, refusals, delay))
     for broker, limit in ("PostgreSQL", 1.3), ("NATS", 1.8):
         goals.append(Goal(f"time against Redis, {broker}", times[broker] / times["Redis"], limit))
     title = f"Clients return within {WAVE_SECONDS} s, {OWN_CHANNELS}, {MISSED} missed events"

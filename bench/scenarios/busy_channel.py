@@ -7,17 +7,17 @@ away for three seconds, as an ``EventSource`` is. Each must get every event once
 from __future__ import annotations
 
 import math
-import sys
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import httpx
 
 from bench.harness import Benchmark, Options, Report, Table, read_cpu_seconds
+from bench.mounted import serve_mounted
 from bench.scenarios.storm import CHANNEL, Storm, judge
 from tests.integration.slow_link import Publisher
 from tests.support.redis_servers import redis_server
-from tests.support.servers import serve_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,6 +26,11 @@ BATCH = 10
 BATCH_SECONDS = 0.1
 AWAY_SECONDS = 3.0
 TIMEOUT = 60.0
+SERVERS = {
+    "Gateway": (),
+    "Gateway, uvicorn's default backlog": ("--backlog", "2048"),
+    "Live under FastAPI": ("--live",),
+}
 
 
 class BusyChannel:
@@ -71,13 +76,13 @@ class BusyChannel:
         return all(c.complete and (c.last >= oldest or c.wrong) for c in self.readers.clients)
 
 
-def _measure(options: Options) -> Report:
+def _reconnect(options: Options, flags: tuple[str, ...], report: Report) -> list[float]:
+    """Return the figures of one server's row."""
     count = options.size(3000, 100)
     seconds = options.size(5, 1)
-    command = [sys.executable, "-m", "tests.integration.counted_gateway"]
     with (
         redis_server() as redis,
-        serve_command(*command, "--broker", redis.url) as url,
+        serve_mounted(redis.url, *flags) as url,
         httpx.Client(base_url=str(url), trust_env=False, timeout=TIMEOUT) as client,
     ):
         publisher = Publisher(client, CHANNEL, pad=20)
@@ -102,13 +107,21 @@ def _measure(options: Options) -> Report:
             second.turn()
         resyncs = sum(client.get("/figures").json()["node"]["resyncs"].values())
         second.close()
-    columns = ["readers", "CPU before, %", "until all are current, s", "CPU after, %", "resyncs"]
-    report = Report([Table("One reconnect", columns, [[count, before, recovery, after, resyncs]])])
-    report.limit("until all are current", recovery, 20)
-    report.limit("resyncs", resyncs, 0, "frames")
     if not resyncs:  # a resync is no fault, but it skips events
         judge(second, publisher, report)
-    return report
+    return [before, recovery, after, resyncs]
+
+
+def _measure(options: Options) -> Report:
+    report = Report()
+    rows = []
+    for server, flags in SERVERS.items():
+        before, recovery, after, resyncs = _reconnect(options, flags, report)
+        rows.append((server, before, recovery, after, resyncs))
+        report.limit(f"until all are current, {server}", recovery, 20)
+        report.limit(f"resyncs, {server}", resyncs, 0, "frames")
+    columns = ["server", "CPU before, %", "until all are current, s", "CPU after, %", "resyncs"]
+    return replace(report, tables=[Table("One reconnect", columns, rows)])
 
 
 BENCHMARK = Benchmark("busy_channel", "3,000 readers of a busy channel reconnecting", _measure)
