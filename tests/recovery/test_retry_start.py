@@ -328,3 +328,16 @@ async def test_a_redis_in_a_script_is_unavailable_and_a_denied_command_is_a_sett
 def test_live_refuses_the_option():
     with pytest.raises((ConfigError, TypeError), match="retry_start"):
         Live(sa.create_engine("sqlite://"), retry_start=True)
+
+
+def test_live_works_with_a_spy_on_the_gateways_constructor(monkeypatch, tmp_path):
+    original = Gateway.__init__
+    created = []
+
+    def spy(self, *args, **kwargs):
+        created.append(self)
+        original(self, *args, **kwargs)
+
+    monkeypatch.setattr(Gateway, "__init__", spy)
+    live = Live(sa.create_engine(f"sqlite:///{tmp_path / 'app.db'}"))
+    assert live.gateway in created

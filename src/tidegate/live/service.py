@@ -440,7 +440,7 @@ class LiveService:
 def _take_outbox_settings(options: dict[str, Any]) -> dict[str, Any]:
     """Remove the outbox's settings from ``options``, and check them and the remaining names."""
     known = {*OUTBOX_SETTINGS, *inspect.signature(Gateway).parameters}
-    known.remove("retry_start")  # the service retries its own start
+    known.discard("retry_start")  # the service retries its own start
     known |= {"runs", "queries", "max_connections", "listen_url", *WSGI_SETTINGS}
     for name in sorted(options.keys() - known):
         similar = difflib.get_close_matches(str(name).lower(), known, 1)
