@@ -2,6 +2,9 @@
 
 The channel has 100 events per second on Redis, and the default history of 1,000. The readers are
 away for three seconds, as an ``EventSource`` is. Each must get every event once and in order.
+
+`Live` ends a stream as it opens if too many events have come since its request to check them for a
+removal. Such a reader tries again after the server's ``retry``. No other stream may end.
 """
 
 from __future__ import annotations
@@ -33,12 +36,35 @@ SERVERS = {
 }
 
 
+class Retries:
+    """Reconnects the readers whose streams ended before their first event."""
+
+    def __init__(self, readers: Storm) -> None:
+        self.count = 0
+        self._readers = readers
+        ((self._last, _),) = readers.held
+        self._due: dict[int, float] = {}  # by the reader's number
+
+    def turn(self) -> None:
+        """Reconnect those that have waited as long as the server asked."""
+        now = time.monotonic()
+        for number, client in enumerate(self._readers.clients):
+            has_received = client.complete or client.wrong or client.last != self._last
+            if not client.ended or has_received or client.retry is None:
+                continue
+            if self._due.setdefault(number, now + client.retry) <= now:
+                del self._due[number]
+                self._readers.reconnect(number)
+                self.count += 1
+
+
 class BusyChannel:
     """Publishes at a steady rate while it serves the current readers."""
 
     def __init__(self, publisher: Publisher, pid: int) -> None:
         self.publisher = publisher
         self.readers: Storm | None = None
+        self.retries: Retries | None = None
         self._pid = pid
         self._due = time.monotonic()
 
@@ -53,6 +79,8 @@ class BusyChannel:
                     time.sleep(0.01)
                 else:
                     self.readers.turn()
+            if self.retries is not None:
+                self.retries.turn()
         return time.monotonic() - began
 
     def _count_missed_batches(self) -> int:
@@ -99,6 +127,9 @@ def _reconnect(options: Options, flags: tuple[str, ...], report: Report) -> list
         channel.readers = None
         channel.run_for(AWAY_SECONDS)
         channel.readers = second
+        retries = Retries(second)
+        if "--live" in flags:
+            channel.retries = retries
         second.start()
         recovery = channel.run_until(channel.is_current)
         after = channel.run_for(seconds)
@@ -109,18 +140,19 @@ def _reconnect(options: Options, flags: tuple[str, ...], report: Report) -> list
         second.close()
     if not resyncs:  # a resync is no fault, but it skips events
         judge(second, publisher, report)
-    return [before, recovery, after, resyncs]
+    return [before, recovery, after, retries.count, resyncs]
 
 
 def _measure(options: Options) -> Report:
     report = Report()
     rows = []
     for server, flags in SERVERS.items():
-        before, recovery, after, resyncs = _reconnect(options, flags, report)
-        rows.append((server, before, recovery, after, resyncs))
+        before, recovery, after, retries, resyncs = _reconnect(options, flags, report)
+        rows.append((server, before, recovery, after, retries, resyncs))
         report.limit(f"until all are current, {server}", recovery, 20)
         report.limit(f"resyncs, {server}", resyncs, 0, "frames")
-    columns = ["server", "CPU before, %", "until all are current, s", "CPU after, %", "resyncs"]
+    columns = ["server", "CPU before, %", "until all are current, s", "CPU after, %"]
+    columns += ["retries", "resyncs"]
     return replace(report, tables=[Table("One reconnect", columns, rows)])
 
 

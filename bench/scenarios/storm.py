@@ -27,6 +27,7 @@ LIVE = 20
 TIMEOUT = 300.0
 
 _NUMBER = re.compile(rb'"data":\{"n":(\d+)')
+_RETRY = re.compile(rb"\nretry: (\d+)\n")
 
 
 class Client:
@@ -38,9 +39,20 @@ class Client:
         head: the status line and headers have come, and say 200.
         complete: ``replay_complete`` has come.
         ended: the stream has ended.
+        retry: the seconds after which the server wants it to reconnect, if it has said so.
     """
 
-    __slots__ = ("_rest", "complete", "ended", "head", "last", "request", "socket", "wrong")
+    __slots__ = (
+        "_rest",
+        "complete",
+        "ended",
+        "head",
+        "last",
+        "request",
+        "retry",
+        "socket",
+        "wrong",
+    )
 
     def __init__(self, address: tuple[str, int], cursor: str, last: int) -> None:
         self.socket = socket.socket()
@@ -54,6 +66,7 @@ class Client:
         self.last = last
         self.wrong: list[int] = []
         self.head = self.complete = self.ended = False
+        self.retry: float | None = None
 
     def read(self) -> None:
         """Take what has come."""
@@ -75,6 +88,8 @@ class Client:
                 self.last = number
             else:
                 self.wrong.append(number)
+        if not self.complete and (retry := _RETRY.search(frames)):
+            self.retry = int(retry[1]) / 1000
         self.complete = self.complete or b"event: replay_complete\n" in frames
 
 
@@ -102,11 +117,18 @@ class Storm:
 
     def start(self) -> None:
         """Connect them all."""
-        for number in range(self._count):
-            last, cursor = self.held[number % len(self.held)]
-            client = Client(self._address, cursor, last)
-            self._selector.register(client.socket, selectors.EVENT_WRITE, client)
-            self.clients.append(client)
+        self.clients = [self._connect(number) for number in range(self._count)]
+
+    def reconnect(self, number: int) -> None:
+        """Replace a client whose stream has ended before its first event."""
+        self.clients[number].socket.close()
+        self.clients[number] = self._connect(number)
+
+    def _connect(self, number: int) -> Client:
+        last, cursor = self.held[number % len(self.held)]
+        client = Client(self._address, cursor, last)
+        self._selector.register(client.socket, selectors.EVENT_WRITE, client)
+        return client
 
     def turn(self) -> None:
         """Serve those that have something to do; ``served`` are those that were."""
