@@ -4,7 +4,7 @@ The channel has 100 events per second on Redis, and the default history of 1,000
 away for three seconds, as an ``EventSource`` is. Each must get every event once and in order.
 
 `Live` ends a stream as it opens if too many events have come since its request to check them for a
-removal. Such a reader tries again after the server's ``retry``. No other stream may end.
+removal. Such a reader tries once more, after the server's ``retry``. No other stream may end.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Retries:
     """Reconnects the readers whose streams ended before their first event."""
 
     def __init__(self, readers: Storm) -> None:
-        self.count = 0
+        self.retried: set[int] = set()  # the readers' numbers
         self._readers = readers
         ((self._last, _),) = readers.held
         self._due: dict[int, float] = {}  # by the reader's number
@@ -50,12 +50,14 @@ class Retries:
         now = time.monotonic()
         for number, client in enumerate(self._readers.clients):
             has_received = client.complete or client.wrong or client.last != self._last
-            if not client.ended or has_received or client.retry is None:
+            if not client.ended or client.refused or has_received:
+                continue
+            if client.retry is None or number in self.retried:
                 continue
             if self._due.setdefault(number, now + client.retry) <= now:
                 del self._due[number]
                 self._readers.reconnect(number)
-                self.count += 1
+                self.retried.add(number)
 
 
 class BusyChannel:
@@ -140,7 +142,7 @@ def _reconnect(options: Options, flags: tuple[str, ...], report: Report) -> list
         second.close()
     if not resyncs:  # a resync is no fault, but it skips events
         judge(second, publisher, report)
-    return [before, recovery, after, retries.count, resyncs]
+    return [before, recovery, after, len(retries.retried), resyncs]
 
 
 def _measure(options: Options) -> Report:

@@ -27,6 +27,7 @@ LIVE = 20
 TIMEOUT = 300.0
 
 _NUMBER = re.compile(rb'"data":\{"n":(\d+)')
+_ID = re.compile(rb"\nid: (.+)\n")
 _RETRY = re.compile(rb"\nretry: (\d+)\n")
 
 
@@ -40,14 +41,18 @@ class Client:
         complete: ``replay_complete`` has come.
         ended: the stream has ended.
         retry: the seconds after which the server wants it to reconnect, if it has said so.
+        refused: ``stream_error`` has come instead of a replay.
+        cursor: the one it came with, or a later one that came before ``replay_complete``.
     """
 
     __slots__ = (
         "_rest",
         "complete",
+        "cursor",
         "ended",
         "head",
         "last",
+        "refused",
         "request",
         "retry",
         "socket",
@@ -65,7 +70,8 @@ class Client:
         self._rest = b""
         self.last = last
         self.wrong: list[int] = []
-        self.head = self.complete = self.ended = False
+        self.head = self.complete = self.ended = self.refused = False
+        self.cursor = cursor
         self.retry: float | None = None
 
     def read(self) -> None:
@@ -88,8 +94,12 @@ class Client:
                 self.last = number
             else:
                 self.wrong.append(number)
-        if not self.complete and (retry := _RETRY.search(frames)):
-            self.retry = int(retry[1]) / 1000
+        if not self.complete:
+            self.refused = self.refused or b"event: stream_error\n" in frames
+            if retry := _RETRY.search(frames):
+                self.retry = int(retry[1]) / 1000
+            if ids := _ID.findall(frames):
+                self.cursor = ids[-1].decode()
         self.complete = self.complete or b"event: replay_complete\n" in frames
 
 
@@ -117,15 +127,17 @@ class Storm:
 
     def start(self) -> None:
         """Connect them all."""
-        self.clients = [self._connect(number) for number in range(self._count)]
+        for number in range(self._count):
+            last, cursor = self.held[number % len(self.held)]
+            self.clients.append(self._connect(cursor, last))
 
     def reconnect(self, number: int) -> None:
         """Replace a client whose stream has ended before its first event."""
-        self.clients[number].socket.close()
-        self.clients[number] = self._connect(number)
+        ended = self.clients[number]
+        ended.socket.close()
+        self.clients[number] = self._connect(ended.cursor, ended.last)
 
-    def _connect(self, number: int) -> Client:
-        last, cursor = self.held[number % len(self.held)]
+    def _connect(self, cursor: str, last: int) -> Client:
         client = Client(self._address, cursor, last)
         self._selector.register(client.socket, selectors.EVENT_WRITE, client)
         return client
