@@ -7,6 +7,7 @@ import socket
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
+import psycopg
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
@@ -254,6 +255,34 @@ async def test_a_lost_connection_costs_no_attempt_unless_it_recurs(url, redis_ur
             expected = ("handled",) if losses == 1 else ("dead",)
             await eventually(lambda: expected in outcomes()["events_consumed"], 60)
     assert len(calls) == min(losses + 1, 4)
+
+
+@postgres_only
+@pytest.mark.parametrize(("source", "outcome"), [("server", "dead"), ("driver", "handled")])
+async def test_a_socket_that_psycopg_finds_closed_costs_no_attempt(url, redis_url, source, outcome):
+    """After a reset, poll() can report an error before libpq reads it. The timing is simulated."""
+    calls = []
+
+    def fail_while_waiting(cursor, *_):
+        cursor.connection.pgconn.send_query(b"SELECT 1")
+        raise psycopg.OperationalError("connection socket closed")
+
+    def handler(_, tx):
+        calls.append(None)
+        if len(calls) == 1:
+            if source == "driver":
+                sa.event.listen(tx.get_bind(), "do_execute", fail_while_waiting, once=True)
+            tx.execute(sa.text("DO $$ BEGIN RAISE 'connection socket closed'; END $$"))
+        tx.execute(sa.text(INSERT))
+
+    bus = make_worker(url, redis_url)
+    bus.subscribe("item", handler, group="g", retry=Retry(attempts=1))
+    async with bus:
+        await bus.publish(item(1))
+        readings = bus.transports["redis_stream"].readings
+        await eventually(lambda: {("handled",), ("dead",)} & set(readings()["events_consumed"]), 60)
+        assert (outcome,) in readings()["events_consumed"]
+    assert len(calls) == (2 if source == "driver" else 1)
 
 
 @postgres_only

@@ -163,6 +163,9 @@ def _on_error(context: Any) -> None:
         if watch.silent or is_read_only(error):
             context.is_disconnect = True
             watch.watchdog.replace_all()
+        elif error.args == ("connection socket closed",):
+            # psycopg can see a reset before libpq does, and then calls the connection healthy.
+            context.is_disconnect = True
         elif watch.ticks and isinstance(error, asyncio.CancelledError):
             watch.watchdog.replace_all()  # the caller's timeout was shorter than the watchdog's
         watch.end(error)
