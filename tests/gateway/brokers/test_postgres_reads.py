@@ -269,10 +269,14 @@ async def test_reads_wait_for_a_connection_if_the_server_refuses_another(
             raise
 
     monkeypatch.setattr(Session, "borrow", record)
-    # The lock takes one connection, and the listener another.
-    postgres.execute(f"ALTER ROLE {url.rpartition('/')[2]} CONNECTION LIMIT 3")
     async with running(url, timeout=60) as broker:
+        # The listener takes the pool's connection, so give the pool another one before the limit
+        # applies. PostgreSQL may refuse both of two clients that race for its last slot.
+        await broker.subscribe(["first"])
+        await eventually(lambda: broker._running.shared.listener._accepting)
+        await broker.history("first")
         async with transaction(url, "LOCK tidegate_broker_channel"):
+            postgres.execute(f"ALTER ROLE {url.rpartition('/')[2]} CONNECTION LIMIT 0")
             reads = [asyncio.create_task(read_head(broker, f"a:{n}")) for n in range(20)]
             reads.append(asyncio.create_task(publish(broker, ["b"])))
             await eventually(lambda: refusals)
