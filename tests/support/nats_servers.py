@@ -162,6 +162,7 @@ class NatsCluster(NatsServer):
         for server in self.servers:
             server.start()
         self.find_leader("ready")
+        self.api("INFO")  # only the meta leader responds, which can be elected later
 
     def kill(self):
         for server in self.servers:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.nats_servers import nats_cluster, nats_server
 from tidegate.gateway.brokers.nats import NatsBroker, history
-from tidegate.testing import BrokerFaults, check_broker
+from tidegate.testing import BrokerFaults, RecordingSink, check_broker
 
 pytestmark = pytest.mark.anyio
 
@@ -41,6 +41,13 @@ class NatsFaults(BrokerFaults):
         await self.trim(channel, 0)
 
 
+async def create_stream(url):
+    """A new stream's first election can tie, and then outlasts a broker's default timeout."""
+    broker = NatsBroker(url, timeout=60)
+    await broker.start(RecordingSink())
+    await broker.stop()
+
+
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     "deploy",
@@ -54,6 +61,8 @@ async def test_contract(deploy, reads, monkeypatch):
     if reads == "linked":  # the contract's streams are so small that reads hardly follow links
         monkeypatch.setattr(history, "_LINK_COST", 1)
     with deploy() as nats:
+        if deploy is nats_cluster:
+            await create_stream(nats.url)
         report = await check_broker(
             lambda: NatsBroker(nats.url), faults=NatsFaults(nats), patience=30
         )
