@@ -131,6 +131,28 @@ class Counts:
     async def await_renewal(self):
         await self._page.wait_for_event("response", is_renewal, timeout=TIMEOUT_MS)
 
+    async def lock_account(self):
+        """Have the three streams refused together.
+
+        Their reconnects can be 4 s apart, but the recipe shares a renewal for only 3 s.
+        """
+        arrivals, is_locked = asyncio.Semaphore(0), asyncio.Event()
+
+        async def hold(route):
+            arrivals.release()
+            await is_locked.wait()
+            await route.continue_()
+
+        await self._page.route("**/api/live**", hold)
+        try:
+            for _ in range(3):
+                await asyncio.wait_for(arrivals.acquire(), TIMEOUT_MS / 1000)
+            await asyncio.sleep(3.5)  # until the latest renewal is no longer shared
+            self.renewals.clear()
+            self._api.post("/user/0")
+        finally:
+            is_locked.set()
+
     async def check_one_renewal_per_expiry(self, first):
         issued = [first, *[await response.json() for response in self.renewals]]
         options = {"verify_signature": False}
@@ -181,9 +203,7 @@ async def test_expiries_a_restart_and_a_locked_account(page, page_origin, tmp_pa
         await counts.check_one_renewal_per_expiry(first)
 
         await counts.await_renewal()
-        await asyncio.sleep(3.5)  # the recipe shares that renewal for 3 s
-        counts.renewals.clear()
-        api.post("/user/0")
+        await counts.lock_account()
         await counts.shows("error,error,error")
         # The followers close after a minute of refusals, and reopen after the next login.
         are_closed = "hooks.every(({ status }) => status === 'closed')"
