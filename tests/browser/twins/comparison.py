@@ -75,6 +75,8 @@ async def compare_with_twin(browser, postgres, tmp_path, setup):
     assert plain.seen["messages"] == ["Saved."]
     assert plain.seen["status after the logout"] == 403
     assert plain.seen["the process exited"]
+    if setup.server == "uwsgi":
+        assert "WARNING site the process has run its exit hook" in plain.seen["warnings"]
 
     differences = list_differences(plain, live)
     assert not differences, "\n".join(differences)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shlex
 import sqlite3
 import subprocess
 import sys
@@ -25,7 +26,8 @@ SERVERS = {
     "gunicorn": GUNICORN + " --threads 4",
     "uvicorn_worker": GUNICORN + " -k uvicorn_worker.UvicornWorker",
     "uvicorn": "uvicorn {app} --port {port} --limit-max-requests {limit} --no-access-log",
-    "uwsgi": "--module {app} --http-socket 127.0.0.1:{port} --master --threads 4 --die-on-term "
+    "uwsgi": "--module {app} --http-socket 127.0.0.1:{port} --master --threads 4 "
+    "--hook-master-start 'unix_signal:15 gracefully_kill_them_all' "
     "--max-requests {limit} --min-worker-lifetime 1 --worker-reload-mercy 600 --reload-mercy 600 "
     "--need-app --disable-logging",
 }
@@ -87,7 +89,7 @@ class Site:
         program = [sys.executable, "-m"]
         if self.setup.server == "uwsgi":
             program = [str(Path(sys.executable).with_name("uwsgi")), "--virtualenv", sys.prefix]
-        command = ["env", "-C", str(self.folder), *program, *server.split()]
+        command = ["env", "-C", str(self.folder), *program, *shlex.split(server)]
         return stack.enter_context(serve_command(*command, port=port, alive="/pid", env=env))
 
     def query(self, sql):

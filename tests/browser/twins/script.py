@@ -165,9 +165,6 @@ class Script:
         await self._visit(self._tab, "/")
         pid = int((await self._client.get("/pid")).text)
         if site.setup.stop == "signal":
-            if site.setup.server == "uwsgi":
-                # It skips the exit hooks of a worker that is still finishing a request.
-                await asyncio.sleep(QUIET_SECONDS)
             site.server.process.terminate()
         else:
             with suppress(httpx.TransportError):  # it has stopped listening
