@@ -82,8 +82,9 @@ class Api:
         migrate = [sys.executable, "-m", "django", "migrate", "--verbosity=0"]
         subprocess.run(migrate, env=os.environ | self._env, cwd=ROOT, timeout=120, check=True)
 
-    def serve(self):
-        return serve_command(*self._command, port=self._port, env=self._env)
+    def serve(self, token_seconds=8):
+        env = self._env | {"TOKEN_SECONDS": str(token_seconds)}
+        return serve_command(*self._command, port=self._port, env=env)
 
     def post(self, path, **data):
         response = httpx.post(self.url + path, json=data, timeout=60, trust_env=False)
@@ -109,7 +110,13 @@ class Counts:
         self._script = bundle_page(api.url)
         self._groups = 0
         self.renewals = []
-        page.on("response", lambda found: is_renewal(found) and self.renewals.append(found))
+        self._latest_statuses = {}  # by path
+        page.on("response", self._note_response)
+
+    def _note_response(self, response):
+        self._latest_statuses[httpx.URL(response.url).path] = response.status
+        if is_renewal(response):
+            self.renewals.append(response)
 
     async def open(self, origin):
         """Log in, and return the first tokens."""
@@ -136,17 +143,21 @@ class Counts:
 
         Their reconnects can be 4 s apart, but the recipe shares a renewal for only 3 s.
         """
-        arrivals, is_locked = asyncio.Semaphore(0), asyncio.Event()
+        held_paths, all_held, is_locked = set(), asyncio.Event(), asyncio.Event()
 
         async def hold(route):
-            arrivals.release()
-            await is_locked.wait()
+            path = httpx.URL(route.request.url).path
+            # A stream that was just refused must open first, or it would not renew again.
+            if self._latest_statuses[path] == 200:
+                held_paths.add(path)
+                if len(held_paths) == 3:
+                    all_held.set()
+                await is_locked.wait()
             await route.continue_()
 
         await self._page.route("**/api/live**", hold)
         try:
-            for _ in range(3):
-                await asyncio.wait_for(arrivals.acquire(), TIMEOUT_MS / 1000)
+            await asyncio.wait_for(all_held.wait(), TIMEOUT_MS / 1000)
             await asyncio.sleep(3.5)  # until the latest renewal is no longer shared
             self.renewals.clear()
             self._api.post("/user/0")
@@ -198,7 +209,9 @@ async def test_expiries_a_restart_and_a_locked_account(page, page_origin, tmp_pa
         for _ in range(2):
             await counts.await_renewal()
             await counts.check_live()
-    with api.serve():
+    # The client renews only once until a stream opens, so the new token must outlast the start
+    # of the workers on a busy machine.
+    with api.serve(token_seconds=40):
         await counts.check_live()
         await counts.check_one_renewal_per_expiry(first)
 

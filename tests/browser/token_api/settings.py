@@ -21,5 +21,8 @@ REST_FRAMEWORK = {
     "DEFAULT_AUTHENTICATION_CLASSES": ["rest_framework_simplejwt.authentication.JWTAuthentication"],
     "DEFAULT_PERMISSION_CLASSES": ["rest_framework.permissions.IsAuthenticated"],
 }
-SIMPLE_JWT = {"ACCESS_TOKEN_LIFETIME": timedelta(seconds=8), "ROTATE_REFRESH_TOKENS": True}
+SIMPLE_JWT = {
+    "ACCESS_TOKEN_LIFETIME": timedelta(seconds=int(os.environ.get("TOKEN_SECONDS", "8"))),
+    "ROTATE_REFRESH_TOKENS": True,
+}
 TIDEGATE = {"MAX_AGE": 2, "POLL_INTERVAL": 0.5, "WSGI_PUSH": "PUSH" in os.environ}
