@@ -156,12 +156,23 @@ async def test_a_reconnect_clears_only_an_error_of_the_connection(page, site):
       const load = () => (loads++ ? new Promise(() => {}) : first());
       setOptions({ url: `/live?${fails}`, load });
     }"""
+    held, is_holding = [], False
+
+    async def hold(route):
+        if is_holding:
+            held.append(route)
+        else:
+            await route.continue_()
+
+    # `unroute` would leave the handler of a held retry waiting forever.
+    await page.route("**/live?*", hold)
     for fails, expected in (False, "0 undefined open"), (True, "undefined load_failed open"):
-        held = []
-        await page.route("**/live?*", lambda route, _, held=held: held.append(route))
+        is_holding = True
         await page.evaluate(start, fails)
         await expect(output).to_have_text(expected.replace("open", "connecting"))
-        await held[-1].fulfill(status=503, headers={"Retry-After": "0"})
+        await held.pop().fulfill(status=503, headers={"Retry-After": "0"})
         await expect(output).to_contain_text("http_error reconnecting")
-        await page.unroute("**/live?*")
+        is_holding = False
+        while held:
+            await held.pop().continue_()
         await expect(output).to_have_text(expected, timeout=TIMEOUT_MS)
