@@ -8,6 +8,7 @@ from playwright.async_api import expect
 
 from tests.browser.todo_site import serve_todos
 from tests.support.manual import ROOT
+from tests.support.servers import eventually
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -156,7 +157,8 @@ async def test_a_reconnect_clears_only_an_error_of_the_connection(page, site):
       const load = () => (loads++ ? new Promise(() => {}) : first());
       setOptions({ url: `/live?${fails}`, load });
     }"""
-    held, is_holding = [], False
+    held = []
+    is_holding = False
 
     async def hold(route):
         if is_holding:
@@ -170,6 +172,7 @@ async def test_a_reconnect_clears_only_an_error_of_the_connection(page, site):
         is_holding = True
         await page.evaluate(start, fails)
         await expect(output).to_have_text(expected.replace("open", "connecting"))
+        await eventually(lambda: held)
         await held.pop().fulfill(status=503, headers={"Retry-After": "0"})
         await expect(output).to_contain_text("http_error reconnecting")
         is_holding = False
