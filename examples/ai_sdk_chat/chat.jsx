@@ -35,6 +35,12 @@ function Page() {
     refresh();
   }
 
+  // Cancel a pending resume first. Its end would mark the chat as idle during the request.
+  async function send(form) {
+    await chat.stop();
+    chat.sendMessage({ text: form.get("text") });
+  }
+
   return (
     <>
       <h1>Resumable chat</h1>
@@ -51,7 +57,7 @@ function Page() {
           {chat.error.message} <button onClick={() => chat.regenerate()}>Retry</button>
         </p>
       )}
-      <form action={(form) => void chat.sendMessage({ text: form.get("text") })}>
+      <form action={send}>
         <input name="text" aria-label="Message" autoComplete="off" required />
         <button disabled={busy}>Send</button>
         <button type="button" disabled={!busy} onClick={stop}>

@@ -74,6 +74,21 @@ async def send(tab, text):
     await click(tab, "Send")
 
 
+async def wait_for_refreshes(tabs):
+    """Wait until follow.js is idle, because until then another tab's question can show late."""
+    is_idle = """async () => {
+        const list = () => performance.getEntriesByType("resource")
+            .map(({ name }) => new URL(name).pathname)
+            .filter((path) => ["/api/chat/1", "/api/chat/1/stream"].includes(path)).join();
+        const before = list();
+        await new Promise((resolve) => setTimeout(resolve, 500));
+        return before === list() && before.endsWith("/stream,/api/chat/1");
+    }"""
+    async with asyncio.timeout(90):
+        while not all(await asyncio.gather(*(tab.evaluate(is_idle) for tab in tabs))):
+            pass
+
+
 async def expect_texts(tabs, texts):
     for tab in tabs:
         await expect(tab.locator(".user, .assistant")).to_have_text(texts, **SLOW)
@@ -114,6 +129,7 @@ async def test_use_chat_in_two_tabs(page, site, folder):
     texts = ["one", "You said: one"]
     await expect_saved(site, tabs, texts)
 
+    await wait_for_refreshes(tabs)
     await send(b, "hold stop")
     texts += ["hold stop", "Before"]
     await expect_texts(tabs, texts)
@@ -140,6 +156,7 @@ async def test_use_chat_in_two_tabs(page, site, folder):
     texts += ["delete b", 'delete_file({"name":"b"}) The tool says: deleted b']
     await expect_saved(site, tabs, texts)
 
+    await wait_for_refreshes(tabs)
     await send(a, "hold deploy")
     await expect_texts(tabs, [*texts, "hold deploy", "Before"])
     site.process.send_signal(signal.SIGHUP)
@@ -151,6 +168,36 @@ async def test_use_chat_in_two_tabs(page, site, folder):
     await expect_saved(site, tabs, [*texts, "two", "You said: two"])
     assert (folder / "calls").read_text() == "a\nb\n"
     assert questions == [200] * 9
+
+
+async def test_a_failed_question_survives_a_pending_resume(page, site):
+    await page.goto(f"{site}/?chat=1")
+    await send(page, "one")
+    texts = ["one", "You said: one"]
+    await expect_saved(site, [page], texts)
+
+    resumes, posts = [], []
+
+    async def hold_first(held, route):
+        if held:
+            await route.continue_()
+        else:
+            held.append(route)
+
+    await page.goto("about:blank")
+    await page.route("**/stream?*", lambda route: hold_first(resumes, route))
+    await page.route("**/api/chat", lambda route: hold_first(posts, route))
+    await page.goto(f"{site}/?chat=1")
+    await eventually(lambda: resumes)
+    async with page.expect_response("**/api/chat/1", **SLOW):
+        await send(page, "two")
+        await eventually(lambda: posts)
+        await resumes[0].fulfill(status=204)
+    await asyncio.sleep(0.5)  # The page must not apply what it has loaded.
+    await posts[0].fulfill(status=502, body="Bad Gateway")
+
+    await click(page, "Retry")
+    await expect_saved(site, [page], [*texts, "two", "You said: two"])
 
 
 async def test_ag_ui_in_two_tabs(site, folder):
@@ -202,6 +249,7 @@ async def test_a_following_tab_shows_the_answers_of_celery_tasks(page, folder, r
             texts = ["queued", "You said: queued"]
             await expect_saved(site, tabs, texts)
 
+            await wait_for_refreshes(tabs)
             await send(a, "hold killed")
             await expect_texts(tabs, [*texts, "hold killed", "Before"])
             os.kill(find_producer(), signal.SIGKILL)
@@ -209,6 +257,7 @@ async def test_a_following_tab_shows_the_answers_of_celery_tasks(page, folder, r
             texts += ["hold killed", "Before and after"]
             await expect_saved(site, tabs, texts)
 
+            await wait_for_refreshes(tabs)
             await send(b, "hold terminated")
             await expect_texts(tabs, [*texts, "hold terminated", "Before"])
             producer = find_producer()
