@@ -102,7 +102,11 @@ class Oracle:
         may_be_ahead = reader.moved_in_round and reason == "history_rewound"
         must_resume = client in self.offline and not may_be_ahead
         if self.loss is Loss.NONE or (must_resume and not self._may_replace(channel)):
-            raise Violation(f"needless resync: client {client}, {channel}: {reason} at {place}")
+            raise Violation(
+                f"needless resync: client {client}, {channel}: {reason} at {place}, after event "
+                f"{reader.last} of {len(self.numbers[channel])}, with the rejected events "
+                f"{sorted(self._gaps[channel])[-10:]}"
+            )
         self.resyncs[f"{reason} ({'direct' if direct else 'relayed'})"] += 1
         reader.after_resync = reader.resynced_in_round = True
         reader.skipped.clear()
