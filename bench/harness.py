@@ -16,12 +16,11 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-T = TypeVar("T")
 Figures = dict[str, float]
 
 
@@ -122,7 +121,7 @@ class Benchmark:
     run: Callable[[Options], Report]
 
 
-def interleave(
+def interleave[T](
     cases: Mapping[str, Callable[[], T]], *, passes: int, warm_up: bool = True
 ) -> dict[str, list[T]]:
     """Measure every case ``passes`` times, all in turn, every other pass in the opposite order.
@@ -144,7 +143,7 @@ def interleave(
     return samples
 
 
-def compare(
+def compare[T](
     options: Options,
     sides: Mapping[str, T],
     scenarios: Sequence[Callable[[T], Figures]],
@@ -171,7 +170,7 @@ def compare(
     return Report([Table(" / ".join(sides), ["", *sides, "ratio", "target"], rows)], goals)
 
 
-def in_new_process(function: Callable[..., T], *arguments: object) -> T:
+def in_new_process[T](function: Callable[..., T], *arguments: object) -> T:
     """Call `function` in a new interpreter, whose memory and global state are its own."""
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         return pool.apply_async(function, arguments).get(timeout=1000)
@@ -247,7 +246,7 @@ def _commit() -> str:
             timeout=10,
             check=False,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return "unknown"
     return done.stdout.strip() or "unknown"
 

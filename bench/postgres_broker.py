@@ -104,8 +104,10 @@ async def _measure(url: str, options: Options) -> Report:
             Table("Costs and failover", ["", "measured"], list(costs.items())),
         ],
         goals=[
-            *map(Goal, ("p50 in ms", "p99 in ms"), woken, (10, 30)),
-            *map(Goal, ("p50 in ms, polling", "p99 in ms, polling"), polled, (120, 250)),
+            *map(Goal, ("p50 in ms", "p99 in ms"), woken, (10, 30), strict=True),
+            *map(
+                Goal, ("p50 in ms, polling", "p99 in ms, polling"), polled, (120, 250), strict=True
+            ),
             Goal(memory, costs[memory], 3),
         ],
         notes=[f"fsync is on. Everything shares this machine; load {os.getloadavg()[0]:.1f}"],

@@ -7,7 +7,7 @@ import re
 import shlex
 from pathlib import Path
 
-from sphinx.application import Sphinx
+lazy from sphinx.application import Sphinx
 
 # The pages that `make reference` writes, in the order of the table of import paths.
 API_INDEX = (Path(__file__).parent / "reference/api.md").read_text("utf-8")

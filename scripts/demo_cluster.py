@@ -9,11 +9,11 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from string import Template
+lazy from collections.abc import Iterator
 
 from tests.support.databases import postgres_server
 from tests.support.redis_servers import free_port, redis_server

@@ -57,7 +57,7 @@ def test_every_exported_class_and_function_has_a_signature():
             if inspect.isfunction(value) or (inspect.isclass(value) and not is_typeddict(value)):
                 try:
                     inspect.signature(value)
-                except (NameError, ValueError):  # msgspec evaluates a struct's annotations
+                except NameError, ValueError:  # msgspec evaluates a struct's annotations
                     failed.add(name)
     assert not failed
 

@@ -15,8 +15,8 @@ outdated, missing or left over. Both fail if a public signature names a type tha
 import argparse
 import re
 import sys
-from collections.abc import Callable
 from pathlib import Path
+lazy from collections.abc import Callable
 
 from scripts.reference.api import Reference, list_public_modules
 from scripts.reference.commands import describe_commands

@@ -1,8 +1,8 @@
 """Find the package's own types in a signature."""
 
 import ast
-from collections.abc import Iterator
 from typing import NamedTuple
+lazy from collections.abc import Iterator
 
 import griffe
 from griffe import Alias, Attribute, Class, Expr, ExprCall, ExprName, Function, Object
@@ -63,7 +63,7 @@ def find_types(definition: Object, hidden: list[str]) -> Iterator[NamedType]:
                 continue
             try:
                 target = follow_alias(definition.modules_collection[name.canonical_path])
-            except (KeyError, griffe.AliasResolutionError):
+            except KeyError, griffe.AliasResolutionError:
                 continue  # a builtin, or a name of another library
             if target.is_class or is_type_alias(target):
                 yield NamedType(name.name, target)

@@ -6,10 +6,10 @@ griffe reads the source without importing it, so the pages do not depend on what
 import itertools
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
+from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import griffe
 from griffe import Alias, Attribute, Class, ExprCall, Function, Object
@@ -23,7 +23,10 @@ from scripts.reference.docstrings import (
     list_section,
 )
 from scripts.reference.internal import INTERNAL_CONSTRUCTORS, INTERNAL_MEMBERS, INTERNAL_NAMES
-from scripts.reference.unexported import Unexported
+lazy from scripts.reference.unexported import Unexported
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
 
 # A page has its module's names in the order of `__all__`, but these come first.
 FIRST_NAMES = ("Live", "broadcasts")
@@ -40,7 +43,7 @@ class Entry:
     name: str
     definition: Object
     unexported: Unexported | None = None
-    members: list["Entry"] = field(default_factory=list)
+    members: list[Entry] = field(default_factory=list)
 
     @property
     def hidden(self) -> list[str]:

@@ -1,8 +1,8 @@
 """The table of commands, from their help texts."""
 
 import re
-from collections.abc import Iterable
 from typing import Any
+lazy from collections.abc import Iterable
 
 import typer.main
 

@@ -9,9 +9,9 @@ import itertools
 import sys
 import tomllib
 from collections import defaultdict
-from collections.abc import Iterator
 from http import HTTPStatus
 from pathlib import Path
+lazy from collections.abc import Iterator
 
 from scripts.reference.markdown import format_table, unwrap
 from tidegate import errors

@@ -1,6 +1,9 @@
 """Format tables and docstrings as Markdown."""
 
-from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
 
 
 def format_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -6,7 +6,7 @@ It is copied into the release's tree, so it imports nothing from this repository
 import json
 from pathlib import Path
 
-import pytest
+lazy import pytest
 
 
 class Recorder:

@@ -11,7 +11,7 @@ import secrets
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Sequence  # noqa: TC003 - msgspec reads the annotations
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -24,9 +24,6 @@ MAX_CHECKPOINT: Final = 16_384
 
 LOG_SOURCE: Final = "log"
 """Starts the source of a reader of a SQLite database's log; see `LogStore`."""
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
@@ -51,20 +48,20 @@ class Checkpoint(msgspec.Struct, frozen=True):
         return Checkpoint(self.store, f"{self.completed}~{secrets.token_hex(8)}")
 
 
-class Append(msgspec.Struct, Generic[_Item], frozen=True):
+class Append[ItemT](msgspec.Struct, frozen=True):
     """Items for one partition.
 
     Without ``expected``, no checkpoint is compared or written, and ``partition`` is ignored: each
     item goes to its channel's partition.
     """
 
-    items: Sequence[_Item]
+    items: Sequence[ItemT]
     partition: int = 0
     expected: Checkpoint | None = None
     value: str = ""
 
 
-class CheckpointStore(ABC, Generic[_Item, _Result]):
+class CheckpointStore[ItemT, ResultT](ABC):
     """A broker or transport that keeps checkpoints. Inheriting from this class opts in."""
 
     @abstractmethod
@@ -77,7 +74,7 @@ class CheckpointStore(ABC, Generic[_Item, _Result]):
         """
 
     @abstractmethod
-    async def append(self, source: str, appends: Sequence[Append[_Item]]) -> list[list[_Result]]:
+    async def append(self, source: str, appends: Sequence[Append[ItemT]]) -> list[list[ResultT]]:
         """Store items in order, and return a result for each item of each append.
 
         - Appends are for different partitions, run concurrently and fail independently. One

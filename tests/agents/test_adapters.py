@@ -112,9 +112,11 @@ async def test_text_is_merged_after_the_first_token(runs, adapter):
     ],
 )
 async def test_only_deltas_with_equal_fields_are_merged(runs, adapter, build):
-    run = await start(runs, adapter, script(*map(build, "abcd", [1, 1, 1, 2])))
+    run = await start(runs, adapter, script(*map(build, "abcd", [1, 1, 1, 2], strict=True)))
     chunks = [event.data async for event in run.events()][-4:-1]
-    for chunk, expected in zip(chunks, map(build, ["a", "bc", "d"], [1, 1, 2]), strict=True):
+    for chunk, expected in zip(
+        chunks, map(build, ["a", "bc", "d"], [1, 1, 2], strict=True), strict=True
+    ):
         assert expected.items() <= chunk.items()
 
 

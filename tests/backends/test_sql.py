@@ -224,7 +224,9 @@ async def test_a_silenced_transaction_releases_its_locks_and_costs_no_attempt(ur
             await until_orders(url, 4)
             assert proxy.trigger is None
 
-    await asyncio.gather(*map(check, KINDS, [b"COMMIT;", b"orders", b"orders", b"COMMIT"]))
+    await asyncio.gather(
+        *map(check, KINDS[:4], [b"COMMIT;", b"orders", b"orders", b"COMMIT"], strict=True)
+    )
 
 
 @servers

@@ -156,7 +156,7 @@ class ScriptedServer:
                 peer.body += more
             self.requests.append(peer)
             self.script(peer)
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             pass  # the client has left, as clients do
         except Exception as problem:  # noqa: BLE001 - raised again by close()
             self.problems.append(problem)

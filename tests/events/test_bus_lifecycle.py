@@ -663,7 +663,7 @@ async def test_endless_follow_ups_do_not_block_stop(background):
             for number in (evt * 2 + 1, evt * 2 + 2):
                 try:
                     await bus.publish(RawEvent("a", number), background=background)
-                except (BusStopped, QueueFull):
+                except BusStopped, QueueFull:
                     refused.append(number)
                 else:
                     accepted.append(number)

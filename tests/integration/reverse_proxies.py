@@ -209,6 +209,6 @@ def _children(pid: int) -> set[str]:
 def _is_shutting_down(worker: str) -> bool:
     try:
         title = Path(f"/proc/{worker}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
     return b"is shutting down" in title

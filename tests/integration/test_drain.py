@@ -98,7 +98,7 @@ def refusal(url):
 def is_draining(url, arguments):
     try:
         return refusal(url) == "draining"
-    except (httpx.ReadError, httpx.RemoteProtocolError):
+    except httpx.ReadError, httpx.RemoteProtocolError:
         if "--workers" not in arguments:
             raise
         # A worker without streams exits at once, and uvicorn drops what it has just accepted.

@@ -291,7 +291,7 @@ class Unreliable:
                 length = int(re.search(rb"Content-Length: (\d+)", head)[1])
                 self.publish(b"data: " + await reader.readexactly(length) + b"\n\n")
                 writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return
         finally:
             writer.close()

@@ -71,7 +71,7 @@ def declare_tables(kind):
 
         class Team(Base, table=True):
             id: int = sqlmodel.Field(primary_key=True)
-            members: list["Member"] = sqlmodel.Relationship(back_populates="team")
+            members: list[Member] = sqlmodel.Relationship(back_populates="team")
 
         class Member(Base, table=True):
             id: int = sqlmodel.Field(primary_key=True)
@@ -90,7 +90,7 @@ def declare_tables(kind):
     class Team(Base):
         __tablename__ = "team"
         id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
-        members: orm.Mapped[list["Member"]] = orm.relationship(back_populates="team", **unset)
+        members: orm.Mapped[list[Member]] = orm.relationship(back_populates="team", **unset)
 
     class Member(Base):
         __tablename__ = "member"

@@ -27,7 +27,7 @@ T = TypeVar("T")
 @dataclasses.dataclass
 class Plain:
     id: int
-    name: "str"
+    name: str
 
 
 @dataclasses.dataclass
@@ -43,13 +43,13 @@ class Struct(msgspec.Struct):
 
 class Node(pydantic.BaseModel):
     id: int
-    children: list["Node"] = []
+    children: list[Node] = []
 
 
 @dataclasses.dataclass
 class Box(Generic[T]):
     item: T
-    unknown: "Missing" = None  # noqa: F821
+    unknown: Missing = None  # noqa: F821
 
 
 class Page(pydantic.BaseModel, Generic[T]):
@@ -117,8 +117,8 @@ class OpenWithExclusion(Public, extra="allow"):
 
 class Circular(pydantic.BaseModel):
     id: int
-    team: "Circular | None" = None
-    members: "list[Circular]" = []
+    team: Circular | None = None
+    members: list[Circular] = []
 
 
 @pytest.mark.parametrize(
@@ -288,7 +288,7 @@ def test_a_decorator_can_add_a_keyword(site):
 
 
 def test_an_async_functions_annotation_applies(site):
-    async def read() -> "list[Public]":
+    async def read() -> list[Public]:
         return [ROW]
 
     assert site.send(Live.query("news")(read).bind()) == [ANN]

@@ -4,7 +4,7 @@ import dataclasses
 import json
 import sys
 from types import SimpleNamespace
-from typing import Final, NotRequired, Required
+from typing import Final, NotRequired, ReadOnly, Required
 
 import msgspec
 import pydantic
@@ -14,7 +14,6 @@ import sqlalchemy as sa
 import sqlmodel
 from pydantic._internal import _decorators
 from sqlalchemy import orm
-from typing_extensions import ReadOnly
 
 from tidegate.queries.errors import ResultError
 from tidegate.queries.serialization.annotation_filter import pydantic_check

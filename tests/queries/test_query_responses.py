@@ -229,7 +229,7 @@ class Interface(Protocol):
 @dataclasses.dataclass
 class Unresolved:
     id: int
-    friends: "list[Missing]"  # noqa: F821
+    friends: list[Missing]  # noqa: F821
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ from pydantic import (
 from pydantic.alias_generators import to_camel
 from pydantic_core import core_schema
 from sqlalchemy import orm
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from tests.live.helpers import read_stream
 from tests.queries.query_clients import receive
@@ -228,7 +228,7 @@ class ValidatedItems(Plain):
     codes: Sequence[Annotated[str, AfterValidator(mask)]]
 
 
-MaskedText = TypeAliasType("MaskedText", Annotated[str, AfterValidator(mask)])
+type MaskedText = Annotated[str, AfterValidator(mask)]
 
 
 class Aliased(Plain):
@@ -380,7 +380,7 @@ class Page(BaseModel, Generic[T]):
 
 class Tree(BaseModel):
     api_key: SecretStr
-    children: "list[Tree]" = []
+    children: list[Tree] = []
 
 
 class TableBase(sqlmodel.SQLModel, registry=orm.registry()):

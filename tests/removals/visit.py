@@ -21,7 +21,7 @@ class User:
     channel: str
     team: str  # the team's channel
     is_member: bool = True
-    visit: "Visit | None" = None  # the latest
+    visit: Visit | None = None  # the latest
 
 
 @dataclass

@@ -1,21 +1,18 @@
 """Reads the signatures and annotations of an application's functions and classes.
 
-Since Python 3.14, an annotation may name a later class or a ``TYPE_CHECKING`` import without
-quotes. Reading it evaluates it, which then fails. These functions return such an annotation as a
-string, as ``from __future__ import annotations`` would. The other annotations keep their values.
+An annotation may name a later class or a ``TYPE_CHECKING`` import without quotes. Reading it
+evaluates it, which then fails. These functions return such an annotation as a string, as
+``from __future__ import annotations`` would. The other annotations keep their values.
 """
 
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format, get_annotations
 from typing import TYPE_CHECKING, Any, ForwardRef, get_args
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, get_annotations
 
 
 def read_signature(
@@ -24,19 +21,17 @@ def read_signature(
     """Like `inspect.signature`, including its errors for an object without a signature."""
     try:
         return inspect.signature(function, follow_wrapped=follow_wrapped)
-    except Exception:  # an annotation can be any expression
-        if sys.version_info >= (3, 14):
-            values, texts = (
-                inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=form)
-                for form in (Format.FORWARDREF, Format.STRING)
-            )
-            parameters = [
-                texts.parameters[name] if _is_unresolved(parameter.annotation) else parameter
-                for name, parameter in values.parameters.items()
-            ]
-            returns = texts if _is_unresolved(values.return_annotation) else values
-            return returns.replace(parameters=parameters)
-        raise
+    except Exception:  # noqa: BLE001 - an annotation can be any expression
+        values, texts = (
+            inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=form)
+            for form in (Format.FORWARDREF, Format.STRING)
+        )
+        parameters = [
+            texts.parameters[name] if _is_unresolved(parameter.annotation) else parameter
+            for name, parameter in values.parameters.items()
+        ]
+        returns = texts if _is_unresolved(values.return_annotation) else values
+        return returns.replace(parameters=parameters)
 
 
 def read_annotations(owner: Any) -> dict[str, Any]:
@@ -45,15 +40,12 @@ def read_annotations(owner: Any) -> dict[str, Any]:
         if isinstance(owner, type):
             return inspect.get_annotations(owner)
         given = getattr(owner, "__annotations__", None)
-    except Exception:  # an annotation can be any expression
-        if sys.version_info >= (3, 14):
-            values = get_annotations(owner, format=Format.FORWARDREF)
-            texts = get_annotations(owner, format=Format.STRING)
-            return {
-                name: texts[name] if _is_unresolved(value) else value
-                for name, value in values.items()
-            }
-        raise
+    except Exception:  # noqa: BLE001 - an annotation can be any expression
+        values = get_annotations(owner, format=Format.FORWARDREF)
+        texts = get_annotations(owner, format=Format.STRING)
+        return {
+            name: texts[name] if _is_unresolved(value) else value for name, value in values.items()
+        }
     return dict(given) if isinstance(given, dict) else {}
 
 

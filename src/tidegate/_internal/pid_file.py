@@ -69,7 +69,7 @@ class RunningServer:
         try:
             found = cls(int(lines[0]), lines[1], float(lines[2]), path)
             whole = found.pid > 1 and found.port > 0
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return None
         # The file's owner could name any PID, so require that they own the process too.
         return found if whole and _owner_of(found.pid) in {owner, None} else None

@@ -25,7 +25,7 @@ def encode_json(value: object) -> bytes:
     """
     try:
         return dump_json(value)
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         raise
     except RecursionError:
         raise ValueError("the value is nested too deeply or contains itself") from None
@@ -147,7 +147,7 @@ class ChannelEvent:
                 if self.originator_client_id is not None:
                     envelope["originatorClientId"] = self.originator_client_id
                 return dump_json(envelope)
-            except (KeyboardInterrupt, SystemExit):
+            except KeyboardInterrupt, SystemExit:
                 raise
             except BaseException:  # noqa: BLE001 - cycles, depth, unknown objects, a panic in Rust
                 self._wire_type = EVENT_UNSERIALIZABLE

@@ -114,9 +114,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except TidegateError as error:
         complain(str(error))
         status = 1
-    except (ReaderGone, BrokenPipeError):
+    except ReaderGone, BrokenPipeError:
         status = BROKEN_PIPE
-    except (KeyboardInterrupt, typer.Abort):
+    except KeyboardInterrupt, typer.Abort:
         status = 130
     except _ClickException as error:
         where = error.ctx.command_path if getattr(error, "ctx", None) else "tidegate"

@@ -158,6 +158,6 @@ def _pipe_of(stream: TextIO) -> int | None:
     try:
         descriptor = stream.fileno()
         is_pipe = stat.S_ISFIFO(os.fstat(descriptor).st_mode)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return descriptor if is_pipe else None

@@ -5,22 +5,20 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
-_T = TypeVar("_T")
 
-
-def run_command(work: Awaitable[_T]) -> _T:
+def run_command[T](work: Awaitable[T]) -> T:
     """Like `asyncio.run`, but the first Ctrl-C takes effect between the loop's callbacks.
 
     asyncio cancels the task from its signal handler. That can interrupt a callback that is about
     to complete the task's future, which then fails with `InvalidStateError`.
     """
 
-    async def run() -> _T:
+    async def run() -> T:
         handler = signal.getsignal(signal.SIGINT)
         loop = asyncio.get_running_loop()
         if not callable(handler) or threading.current_thread() is not threading.main_thread():

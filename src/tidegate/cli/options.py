@@ -23,7 +23,7 @@ def _check_encoding(name: str | None) -> str | None:
     try:
         if name is not None:
             b"\n".decode(name, "replace")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise CommandFailed(
             f"--encoding {name!a} is not a text encoding; use a name such as cp1252 or utf-16", 2
         ) from None

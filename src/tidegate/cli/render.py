@@ -30,7 +30,7 @@ def format_timestamp(meta: Any) -> str:
         return ""
     try:
         moment = datetime.fromtimestamp(stamp / 1000, UTC)
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         return ""
     return moment.strftime("%H:%M:%S.") + f"{moment.microsecond // 1000:03d}Z"
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from tidegate.client.chain import ChannelPosition, parse_position
 from tidegate.client.control import ChannelSnapshot
@@ -21,13 +21,11 @@ if TYPE_CHECKING:
     from tidegate.client.stream_sync import SyncClientStream
 
 
-S = TypeVar("S")
-
-Snapshot: TypeAlias = LoadedChannel | Mapping[str, Any] | None
+Snapshot = LoadedChannel | Mapping[str, Any] | None
 """The result of ``load``: a `LoadedChannel`, the snapshot route's JSON, or ``None``."""
 
 
-class ChannelView(StreamView[S]):
+class ChannelView[S](StreamView[S]):
     """Reduces channel events into a state, and reloads the state after a gap.
 
     ::

@@ -571,7 +571,7 @@ def negotiated_max_queued(max_queued: int, status: int, body: bytes) -> int | No
 def _json(body: bytes) -> object:
     try:
         return msgspec.json.decode(body)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return None
 
 

@@ -65,7 +65,7 @@ def parse_frame(frame: ServerSentEvent, cursor: Cursor | None) -> StreamEvent:
     """
     try:
         envelope = msgspec.json.decode(frame.data)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         raise MalformedFrame("the data is not JSON") from None
     if not isinstance(envelope, dict):
         raise MalformedFrame("the data is not a JSON object")

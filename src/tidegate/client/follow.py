@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import random as random_module
 import threading
-from typing import TYPE_CHECKING, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self
 
 from tidegate.client.http import describe_error
 from tidegate.client.reconnect import backoff
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from tidegate.client.stream_sync import SyncClientStream
     from tidegate.client.stream_view import StreamView
 
-
-S = TypeVar("S")
 
 LOAD_ATTEMPTS: Final = 5
 """Limit on consecutive loads that fail, or from which the stream cannot resume."""
@@ -85,7 +83,7 @@ class LoadBackoff:
         self._stale_loads = 0
 
 
-class Following(Generic[S]):
+class Following[S]:
     """Async iterator and context manager over the states of a view.
 
     It starts at the view's cursor, or else at the stream's, or else with a load. Every load yields
@@ -184,7 +182,7 @@ class Following(Generic[S]):
                 return
 
 
-class SyncFollowing(Generic[S]):
+class SyncFollowing[S]:
     """Blocking version of `Following`. One thread iterates; any thread may call `close`."""
 
     def __init__(
@@ -284,7 +282,7 @@ def _arguments(cursor: Cursor) -> tuple[str, str | None]:
     return cursor.text, cursor.epoch if cursor.plain else None
 
 
-def _apply(view: StreamView[S], event: StreamEvent, backoff: LoadBackoff) -> bool:
+def _apply[S](view: StreamView[S], event: StreamEvent, backoff: LoadBackoff) -> bool:
     """Apply an event and return whether the state changed."""
     applied = view.apply(event)
     if applied in {Applied.CHANGED, Applied.CAUGHT_UP}:

@@ -7,7 +7,7 @@ import contextlib
 import math
 import random as random_module
 import time
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -67,7 +67,6 @@ LOAD_TIMEOUT: Final = 30.0
 MAX_STATE: Final = 64 * 1024 * 1024
 """Maximum response size, in bytes."""
 
-T = TypeVar("T")
 
 DEADLINE: Final = 30.0
 """Default time limit for a publish, in seconds, including retries."""
@@ -267,7 +266,7 @@ def _parse_state(query: StateRequest, response: httpx.Response, body: bytes) -> 
             raise LoadFailed(f"{where} responded with the unrequested content encoding {encoding}")
         try:
             return msgspec.json.decode(body)
-        except (msgspec.MsgspecError, ValueError, RecursionError):
+        except msgspec.MsgspecError, ValueError, RecursionError:
             raise LoadFailed(f"{where} did not respond with JSON") from None
     code, message = refusal(response.reason_phrase, body)
     if status == 404 and code is not None and code == query.absent:
@@ -321,7 +320,7 @@ class Poster:
         if self._owns_client:
             await self._client.aclose()
 
-    async def post(
+    async def post[T](
         self,
         url: str,
         body: object,
@@ -412,7 +411,7 @@ def parse_refusal(response: httpx.Response, body: bytes, now: float) -> PublishR
     return refused
 
 
-def _read(url: str, response: httpx.Response, body: bytes, expected: type[T], limit: int) -> T:
+def _read[T](url: str, response: httpx.Response, body: bytes, expected: type[T], limit: int) -> T:
     encoding = unexpected_encoding(response)
     if len(body) > limit:
         problem = f"the body exceeds the limit of {limit} bytes"

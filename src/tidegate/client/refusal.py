@@ -38,7 +38,7 @@ def refusal(reason: str, body: bytes) -> tuple[str | None, str]:
     """
     try:
         payload = msgspec.json.decode(body)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         payload = None
     if not isinstance(payload, dict):
         payload = {}

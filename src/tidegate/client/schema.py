@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, cast, overload
 
 import msgspec
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("tidegate.client")
 
-T = TypeVar("T")
 
 _PREVIEW_CHARS: Final = 200
 
@@ -95,12 +94,12 @@ class EventSchema:
             self._add(type_, payload_class)
 
     @overload
-    def register(self, type_: str) -> Callable[[type[T]], type[T]]: ...
+    def register[T](self, type_: str) -> Callable[[type[T]], type[T]]: ...
 
     @overload
-    def register(self, type_: str, payload_class: type[T]) -> type[T]: ...
+    def register[T](self, type_: str, payload_class: type[T]) -> type[T]: ...
 
-    def register(
+    def register[T](
         self, type_: str, payload_class: type[T] | None = None
     ) -> type[T] | Callable[[type[T]], type[T]]:
         """Register an event type's payload class. Without `payload_class`, return a decorator.

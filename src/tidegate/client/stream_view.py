@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.client.control import CONTROL_PAYLOADS, SESSION_TERMINAL, STREAM_TERMINAL
 from tidegate.client.state import Applied
@@ -16,13 +16,11 @@ if TYPE_CHECKING:
     from tidegate.client.events import StreamEvent
 
 
-S = TypeVar("S")
-
 # Control frames that are never passed to `reduce`.
 _CONTROL_TYPES: Final = CONTROL_PAYLOADS.keys() - {"event_unserializable"}
 
 
-class StreamView(Generic[S]):
+class StreamView[S]:
     """Reduces a stream's events into a state, and requests a reload after a gap.
 
     Attributes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from tidegate.client.cursor import Cursor
 from tidegate.client.follow import Following, SyncFollowing
@@ -18,10 +18,7 @@ if TYPE_CHECKING:
     from tidegate.client.stream_sync import SyncClientStream
 
 
-S = TypeVar("S")
-
-
-class SessionView(StreamView[S]):
+class SessionView[S](StreamView[S]):
     """Reduces session events into a state, and reloads the state after a gap.
 
     ::

@@ -6,7 +6,7 @@ import os
 import re
 from collections import defaultdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct
 
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
     from tidegate.config.field_types import FieldType
 
-
-_Nested = TypeVar("_Nested", bound=Struct)
 
 _BROKER: Final = ("gateway", "broker")
 _DATA: Final = ("gateway", "data")
@@ -138,7 +136,9 @@ def _resolved(
     return found
 
 
-def _nested(settings: Mapping[tuple[str, ...], Setting], name: str, kind: type[_Nested]) -> _Nested:
+def _nested[NestedT: Struct](
+    settings: Mapping[tuple[str, ...], Setting], name: str, kind: type[NestedT]
+) -> NestedT:
     """Build a section and its subsections."""
     own = _section(settings, name)
     for field in kind.__struct_fields__:

@@ -121,7 +121,7 @@ def read_file(path: Path) -> dict[str, Any]:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: invalid TOML: {error}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ConfigError(f"{path}: invalid TOML: a value is too large or too deep") from None
 
 

@@ -83,7 +83,7 @@ async def supervise(settings: Settings, url: str, report: Callable[[str], None])
             report(f"{name} was killed with SIGKILL. Restarting it.")
         raise ChildProcessError(f"The demo's {name} exited with status {status}.")
 
-    jobs = [stop.wait(), *map(keep_running, settings.nodes, settings.ports)]
+    jobs = [stop.wait(), *map(keep_running, settings.nodes, settings.ports, strict=False)]
     tasks = [asyncio.create_task(job) for job in jobs]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from django.db import connections, models
 from django.db.models import signals
@@ -19,12 +19,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
 
-_Model = TypeVar("_Model", bound=type)
-
 _BATCH: Final = "tidegate_batch"
 
 
-def broadcasts(
+def broadcasts[ModelT: type](
     channel: str | Sequence[str],
     *,
     fields: Iterable[str] = (),
@@ -32,7 +30,7 @@ def broadcasts(
     ignore: Iterable[str] = (),
     bulk: bool = True,
     reauthorize: bool = False,
-) -> Callable[[_Model], _Model]:
+) -> Callable[[ModelT], ModelT]:
     """Decorate a model to publish ``NAME.created``, ``.updated`` and ``.deleted``.
 
     This covers ``save()``, ``delete()``, ``update()``, the bulk methods, upserts and related
@@ -83,7 +81,7 @@ def broadcasts(
         reauthorize=reauthorize,
     )
 
-    def decorate(model: _Model) -> _Model:
+    def decorate(model: ModelT) -> ModelT:
         if not isinstance(model, models.base.ModelBase):
             raise ConfigError(f"{model!r} is not a Django model. Put @broadcasts above one.")
         internals.check_internals()

@@ -30,7 +30,7 @@ def check_internals() -> None:
     for name, (probe, effect) in _PROBES.items():
         try:
             works = probe()
-        except (AttributeError, KeyError, TypeError):  # the probed interface has changed too
+        except AttributeError, KeyError, TypeError:  # the probed interface has changed too
             works = False
         if not works:
             warn_about_private_name("Django", name, effect)

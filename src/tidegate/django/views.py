@@ -6,7 +6,7 @@ import asyncio
 import threading
 from contextlib import ExitStack
 from importlib.resources import files
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth import SESSION_KEY
@@ -28,7 +28,6 @@ from tidegate.live.pages.session_changes import RequestKind
 if TYPE_CHECKING:
     from tidegate.gateway import Grant
 
-_View = TypeVar("_View")
 
 _MAX_CHANNELS: Final = 100
 _REPLICA_LAG_SECONDS: Final = 5
@@ -37,7 +36,7 @@ _LOGIN_WAIT_SECONDS: Final = 30.0
 _logins: Final = threading.BoundedSemaphore(4)
 
 
-def _exempt(view: _View) -> _View:
+def _exempt[ViewT](view: ViewT) -> ViewT:
     """Apply ``login_not_required`` and, for every database, ``non_atomic_requests``."""
     vars(view).update(login_required=False, _non_atomic_requests=connections)
     return view

@@ -14,7 +14,7 @@ from __future__ import annotations
 import binascii
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import Raw, Struct
@@ -30,7 +30,6 @@ __all__ = ["CONTENT_TYPE", "decode", "encode"]
 CONTENT_TYPE: Final = "application/cloudevents+json"
 """The media type of a frame."""
 
-_PayloadT = TypeVar("_PayloadT")
 
 _UNREADABLE: Final = (msgspec.MsgspecError, ValueError, IndexError, OverflowError, RecursionError)
 _NULL: Final = Raw(b"null")
@@ -40,9 +39,8 @@ _FIRST: Final = len('{"specversion":"1.0","')
 _HEADED: Final = ord("t")
 
 
-class _Headed(
+class _Headed[PayloadT](
     Struct,
-    Generic[_PayloadT],
     kw_only=True,
     omit_defaults=True,
     forbid_unknown_fields=True,
@@ -58,7 +56,7 @@ class _Headed(
     source: str
     time: datetime
     tidegatepublished: datetime
-    payload: _PayloadT
+    payload: PayloadT
     correlationid: str | None = None
     partitionkey: str | None = None
     traceparent: str | None = None

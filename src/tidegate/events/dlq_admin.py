@@ -112,7 +112,7 @@ class DeadLetterQueue:
         if letter.kind != "malformed":
             try:
                 return asdict(letter) | {"event": msgspec.json.decode(raw)}
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 pass
         return asdict(letter) | {"raw_base64": base64.b64encode(raw).decode()}
 

@@ -501,7 +501,7 @@ class _ThreadEncoder:
     def __init__(self) -> None:
         self._in_run = False  # The client has a RUN_STARTED without its end.
 
-    async def encode(self, later: AsyncGenerator[Run, None]) -> AsyncGenerator[bytes, None]:
+    async def encode(self, later: AsyncGenerator[Run]) -> AsyncGenerator[bytes]:
         async with aclosing(later):
             async for run in later:
                 replay = _ReplayRewriter(run)

@@ -245,7 +245,7 @@ async def follow(
     return await runs.stream_following(request, chat_id, user=user, protocol=protocol, **options)
 
 
-async def _announce(later: AsyncGenerator[Run, None]) -> AsyncGenerator[bytes, None]:
+async def _announce(later: AsyncGenerator[Run]) -> AsyncGenerator[bytes]:
     async with aclosing(later):
         async for run in later:
             ids = {"runId": run.id, "previousRunId": run.previous_id, "messageId": run.metadata}

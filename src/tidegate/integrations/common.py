@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from functools import lru_cache, wraps
-from typing import TYPE_CHECKING, Any, Final, ParamSpec
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from starlette.responses import Response
@@ -36,13 +36,12 @@ AnyRequest = Any
 """A Starlette or Django request."""
 
 Chunk = dict[str, Any]
-Items = AsyncGenerator[Any, None]
+Items = AsyncGenerator[Any]
 """What an adapter gives `Runs.start`: mostly ``("message", chunk)`` pairs."""
 
 Save = Callable[[str, Any], Awaitable[object]]
 """An adapter's ``on_end``. It receives the run's status and the assembled answer."""
 
-P = ParamSpec("P")
 
 _log: Final = logging.getLogger("tidegate.runs")
 
@@ -214,7 +213,7 @@ class RewrittenStream(Response):
         return b"".join(map(encode_chunk, chunks))
 
 
-def handle_unavailable(
+def handle_unavailable[**P](
     respond: Callable[P, Coroutine[Any, Any, Response]],
 ) -> Callable[P, Coroutine[Any, Any, Response]]:
     """Convert temporary failures to 503 responses, and an expired repeat of an approval to 409."""

@@ -205,7 +205,7 @@ def _merge(previous: tuple[str, Chunk], item: tuple[str, Chunk]) -> tuple[str, C
         (choice,) = first["choices"]
         (next_choice,) = second["choices"]
         delta = _merge_deltas(choice["delta"], next_choice["delta"])
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         return None
     if delta is None or choice.get("logprobs"):
         return None

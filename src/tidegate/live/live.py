@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import tidegate.live.requirements  # noqa: F401 - names the extra to install
 
@@ -62,11 +62,6 @@ if TYPE_CHECKING:
     from tidegate.live.outbox import Outbox
     from tidegate.live.service import LiveService
     from tidegate.runs import Runs
-
-
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
-_Function = TypeVar("_Function", bound="Callable[..., Any]")
 
 
 class Live:
@@ -282,13 +277,13 @@ class Live:
             warn_about_collisions(self._watches)
 
     @staticmethod
-    def query(
+    def query[**P, R](
         channel: str | Sequence[str] = (),
         *more: str,
         every: float | None = None,
         response_model: Any = None,
         response_model_by_alias: bool | None = None,
-    ) -> Callable[[Callable[_P, _R]], Query[_P, _R]]:
+    ) -> Callable[[Callable[P, R]], Query[P, R]]:
         """Decorate a function whose result all viewers with equal arguments share.
 
         The function of `channels` returns ``bind(function, ...)`` in place of a channel's name. The
@@ -372,9 +367,9 @@ class Live:
             )
         sessions.publish_event(tx, self._get_outbox(), event, reauthorize=reauthorize)
 
-    def channels(
+    def channels[FunctionT: Callable[..., Any]](
         self, app: Starlette | Router | LitestarRouter | Flask | Blueprint, path: str = "/live"
-    ) -> Callable[[_Function], _Function]:
+    ) -> Callable[[FunctionT], FunctionT]:
         """Decorate a function that returns the channels that a request may read.
 
         This adds the stream at ``GET path``, the browser's scripts below that path, and Tidegate's
@@ -430,7 +425,7 @@ class Live:
             routes.find_router(app, path)  # raises now, and not in the decorator
             add = partial(routes.add_routes, app, get_service=self._get_service)
 
-        def decorate(function: _Function) -> _Function:
+        def decorate(function: FunctionT) -> FunctionT:
             add(path, function, renew_sessions=self._renew_sessions)
             return function
 

@@ -12,7 +12,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache, partial, wraps
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 from uuid import UUID
 
 from tidegate._internal.annotations import read_signature
@@ -24,9 +24,6 @@ from tidegate.queries.wrappers import add_bind, is_cache
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence
 
-
-_P = ParamSpec("_P")
-_R_co = TypeVar("_R_co", covariant=True)
 
 _SCALARS: Final = (NoneType, int, float, Decimal, str, bytes, UUID, dt.date, dt.time, dt.timedelta)
 _MAX_ARGUMENT_CHARS: Final = 8192
@@ -82,13 +79,13 @@ class BoundQuery:
         return inspect.iscoroutinefunction(self.function)
 
 
-class Query(Protocol[_P, _R_co]):
+class Query[**P, R](Protocol):
     """A function that `query` has decorated."""
 
-    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R_co:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function as if it were not decorated."""
 
-    def bind(self, *args: _P.args, **kwargs: _P.kwargs) -> Any:
+    def bind(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """The earlier form of ``bind(function, ...)``. It can miss an object proxy above it."""
 
 
@@ -114,13 +111,13 @@ class _Origin(NamedTuple):
     declared: Callable[..., Any]
 
 
-def query(
+def query[**P, R](
     channel: str | Sequence[str] = (),
     *more: str,
     every: float | None = None,
     response_model: Any = None,
     response_model_by_alias: bool | None = None,
-) -> Callable[[Callable[_P, _R_co]], Query[_P, _R_co]]:
+) -> Callable[[Callable[P, R]], Query[P, R]]:
     """Decorate a function whose result all viewers with equal arguments share.
 
     The function may be async, and returns anything that encodes as JSON. It runs outside of any
@@ -156,7 +153,7 @@ def query(
     if response_model is not None:
         model = build_response_model(response_model, by_alias=response_model_by_alias)
 
-    def decorate(function: Callable[_P, _R_co]) -> Query[_P, _R_co]:
+    def decorate(function: Callable[P, R]) -> Query[P, R]:
         signature = read_signature(function)
         declaration = _Declaration(signature, templates, every, model, _name_declaration(function))
         for name in declaration.fields - {*declaration.signature.parameters}:
@@ -177,12 +174,12 @@ def query(
         add_bind(
             declared, partial(_bind, declaration, function), partial(_bind_wrapper, declaration)
         )
-        return cast("Query[_P, _R_co]", declared)
+        return cast("Query[P, R]", declared)
 
     return decorate
 
 
-def bind(function: Callable[_P, object], /, *args: _P.args, **kwargs: _P.kwargs) -> Any:
+def bind[**P](function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any:
     """Return a query with its arguments, which a route returns in place of a channel's name.
 
     Each argument is ``None``, a number, a string, bytes, a UUID, a date, a time, an enum, or a

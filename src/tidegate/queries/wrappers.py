@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _MISSING: Final = object()
@@ -78,7 +78,7 @@ def _create_bind(
     return bind
 
 
-def _has_wrapt_proxy(namespaces: Iterable[dict[str, Any]], bind: Callable[..., Any]) -> bool:
+def _has_wrapt_proxy(namespaces: Iterable[Mapping[str, Any]], bind: Callable[..., Any]) -> bool:
     """Look only at wrapt's objects, because reading any other's attribute could load it."""
     proxy_class = getattr(sys.modules.get("wrapt"), "FunctionWrapper", None)
     if proxy_class is None:

@@ -145,7 +145,7 @@ class Claim:
                 if await log.swap_pointer(self._channel, revision, pointer):
                     self.pointer = replace_fields(self.pointer, previous_id=pointer.previous_id)
                     return None
-            except (asyncio.CancelledError, BrokerUnavailable):
+            except asyncio.CancelledError, BrokerUnavailable:
                 # The swap may still happen, and a retry must not attach to a run with no producer.
                 self._withdraw_later()
                 raise

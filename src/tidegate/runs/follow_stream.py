@@ -6,7 +6,7 @@ import asyncio
 import random
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.errors import BrokerUnavailable
 from tidegate.runs.streams import UnsharedFeed
@@ -22,14 +22,12 @@ if TYPE_CHECKING:
     from tidegate.stream import Drain
 
 
-_Run = TypeVar("_Run")  # `Run`, whose module imports this module
-
 _BATCH_BYTES: Final = 32 * 1024
 _PING_SECONDS: Final = 15.0
 
 
 @dataclass(frozen=True, slots=True)
-class FollowProtocol(Generic[_Run]):
+class FollowProtocol[RunT]:  # RunT is `Run`, whose module imports this module
     """What one client receives while it follows a key.
 
     Attributes:
@@ -39,7 +37,7 @@ class FollowProtocol(Generic[_Run]):
         ping: a frame to send periodically, for a client that cannot see heartbeat comments.
     """
 
-    encode: Callable[[AsyncGenerator[_Run, None]], AsyncGenerator[bytes, None]]
+    encode: Callable[[AsyncGenerator[RunT]], AsyncGenerator[bytes]]
     encode_closing: Callable[[], bytes] | None = None
     ping: bytes = b""
 
@@ -54,7 +52,7 @@ class FollowSource:
     """
 
     open_follower: Callable[[], Awaitable[Follower]]
-    encode: Callable[[Follower], AsyncGenerator[bytes, None]]
+    encode: Callable[[Follower], AsyncGenerator[bytes]]
     protocol: FollowProtocol[Any]
     node: Node
     drain: Drain
@@ -80,7 +78,7 @@ class _FollowFeed(UnsharedFeed):
     def __init__(
         self,
         follower: Follower,
-        frames: AsyncGenerator[bytes, None],
+        frames: AsyncGenerator[bytes],
         protocol: FollowProtocol[Any],
         node: Node,
     ) -> None:
@@ -99,7 +97,7 @@ class _FollowFeed(UnsharedFeed):
         if protocol.ping:
             self._schedule_ping()
 
-    async def _fill(self, frames: AsyncGenerator[bytes, None]) -> None:
+    async def _fill(self, frames: AsyncGenerator[bytes]) -> None:
         with suppress(BrokerUnavailable):  # The stream ends, and its client reconnects.
             async with aclosing(frames):
                 async for frame in frames:

@@ -63,7 +63,7 @@ class Follower:
                     raise
             self._subscription.take_entry()  # The opening frame is no change.
 
-    async def iterate(self) -> AsyncGenerator[StoredRun, None]:
+    async def iterate(self) -> AsyncGenerator[StoredRun]:
         """Yield the current run and each later one, until closed. Call `join` first."""
         pointers: list[Pointer] = []
         while not self.closed:

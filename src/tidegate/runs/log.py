@@ -301,7 +301,7 @@ class RunLog:
                 return False
             after = page.publications[-1].position
 
-    async def _read_backwards(self, channel: str, limit: int) -> AsyncGenerator[Publication, None]:
+    async def _read_backwards(self, channel: str, limit: int) -> AsyncGenerator[Publication]:
         after = None
         while True:
             page = await self.gateway.node.broker.history(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from tidegate.runs.blocking import call, respond
 
@@ -16,10 +16,9 @@ if TYPE_CHECKING:
     from tidegate.runs.streams import RunProtocol
 
 # `Run`, whose module imports this one.
-_Run = TypeVar("_Run")
 
 
-class SyncRuns(Generic[_Run]):
+class SyncRuns[RunT]:
     """The methods of `Runs` as blocking calls. Each raises `BrokerUnavailable` after 10 s."""
 
     def __init__(self, runs: Any) -> None:
@@ -36,9 +35,9 @@ class SyncRuns(Generic[_Run]):
         on_end: SyncOnEnd | None = None,
         merge: Merge | None = None,
         request_ids: Iterable[str] = (),
-    ) -> _Run:
+    ) -> RunT:
         """See `Runs.start`. A plain `on_end` runs in a thread of its own."""
-        run: _Run = call(
+        run: RunT = call(
             type(self._runs).start,
             self._runs,
             key,
@@ -52,9 +51,9 @@ class SyncRuns(Generic[_Run]):
         )
         return run
 
-    def get(self, key: str, *, user: User) -> _Run | None:
+    def get(self, key: str, *, user: User) -> RunT | None:
         """See `Runs.get`."""
-        run: _Run | None = call(type(self._runs).get, self._runs, key, user=user)
+        run: RunT | None = call(type(self._runs).get, self._runs, key, user=user)
         return run
 
     def stop(self, key: str, *, user: User, request_id: str | None = None) -> bool:

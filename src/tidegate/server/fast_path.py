@@ -340,7 +340,7 @@ def read_request(data: bytes, method: bytes) -> Scope | None:
     try:
         parser.feed_data(data)
         url = httptools.parse_url(reading.url)
-    except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+    except httptools.HttpParserError, httptools.HttpParserUpgrade:
         return None
     finally:
         # Break the reference cycle with the parser.

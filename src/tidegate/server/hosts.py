@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from functools import lru_cache, wraps
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    T = TypeVar("T")
 
 _PORTS: Final = {"http": 80, "https": 443}
 _SHORT: Final = 256
 
 
-def _cached(function: Callable[..., T]) -> Callable[..., T]:
+def _cached[T](function: Callable[..., T]) -> Callable[..., T]:
     """Cache a pure function of short strings, since most requests repeat the same values.
 
     Implausibly long values are not cached.

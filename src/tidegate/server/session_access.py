@@ -92,7 +92,7 @@ async def _read_session_id(request: Request, grant: Grant) -> str:
     try:
         body = await read_body(request, _CREATE_BYTES)
         wanted = parse_create(body).session_id
-    except (BadInput, BodyError, ClientDisconnect):
+    except BadInput, BodyError, ClientDisconnect:
         # Do not reveal validation errors to an unauthorized client.
         return _ANY_SESSION
     # The body can be read only once, so keep it for the route.

@@ -32,7 +32,7 @@ def encode_raw(event_type: str, envelope: bytes) -> bytes:
         data = bytes(_decode(envelope).data)
         if data.startswith(b'"'):
             data = msgspec.json.decode(data).encode()
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         # A publisher can embed invalid JSON with msgspec.Raw.
         event_type, data = "event_unserializable", msgspec.json.encode({"type": event_type})
     data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n").replace(b"\n", b"\ndata: ")

@@ -7,7 +7,7 @@ import contextvars
 import logging
 import random
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self
 from weakref import WeakKeyDictionary, WeakSet
 
 from tidegate.channel import lifecycle
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 STATE_KEY: Final = "tidegate.drain"
 """Lifespan state key under which streams find the drain: ``yield {"tidegate.drain": drain}``."""
 
-_T = TypeVar("_T")
 _log = logging.getLogger("tidegate.stream")
 
 _CLOSE_SECONDS: Final = 1.0
@@ -314,7 +313,7 @@ class Drain:
         return not self._streams
 
 
-def _call_later(seconds: float, callback: Callable[[_T], None], argument: _T) -> None:
+def _call_later[T](seconds: float, callback: Callable[[T], None], argument: T) -> None:
     # An empty context, because the timer outlives the request that started it.
     context = contextvars.Context()
     asyncio.get_running_loop().call_later(seconds, callback, argument, context=context)

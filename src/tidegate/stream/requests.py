@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -42,7 +42,6 @@ FIRST: Final = "tidegate.headers"
 _SHOWN: Final = 80
 _TOO_DEEP: Final = f"the body is nested too deeply; the limit is {MAX_DEPTH} levels"
 
-T = TypeVar("T")
 
 BODY: Final = "tidegate.body"
 """Scope key for a request body that has already been read."""
@@ -64,7 +63,7 @@ class BadInput(Exception):
         self.error = error
 
 
-def decoded(decoder: msgspec.json.Decoder[T], body: bytes, *, any_depth: bool = False) -> T:
+def decoded[T](decoder: msgspec.json.Decoder[T], body: bytes, *, any_depth: bool = False) -> T:
     """Decode a request body, honouring a byte order mark and replacing lone surrogates.
 
     With `any_depth`, only the interpreter limits the nesting, instead of `MAX_DEPTH`.
@@ -77,7 +76,7 @@ def decoded(decoder: msgspec.json.Decoder[T], body: bytes, *, any_depth: bool = 
             value = decoder.decode(body)
         except msgspec.ValidationError:
             raise
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             body = repair_json(body)
             value = decoder.decode(body)
     except UnicodeDecodeError as error:

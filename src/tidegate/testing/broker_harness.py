@@ -7,7 +7,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from tidegate._internal.annotations import read_signature
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishRequest, PublishResult
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from tidegate.testing.clocks import ManualClock
     from tidegate.testing.faults import BrokerFaults
 
-
-_T = TypeVar("_T")
 
 Check = Callable[["BrokerHarness"], Awaitable[None]]
 """A contract check. Reports show its name and the first line of its docstring."""
@@ -64,7 +62,7 @@ class BrokerHarness:
         self.clock = clock
         self._tasks: list[asyncio.Task[Any]] = []
 
-    def spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that is cancelled when a broker of this check stops."""
         task = asyncio.create_task(work)
         self._tasks.append(task)
@@ -167,7 +165,7 @@ def takes_clock(make_broker: Callable[..., Broker]) -> bool:
     """Return whether the factory accepts a ``clock`` argument."""
     try:
         parameters = read_signature(make_broker).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return any(
         parameter.kind is parameter.VAR_KEYWORD

@@ -6,7 +6,7 @@ import asyncio
 import copy
 import random
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
 
     from tidegate.gateway.brokers.base import BrokerSink
 
-
-T = TypeVar("T")
 
 _KINDS: Final = (
     "trimmed",
@@ -439,7 +437,7 @@ class FaultyBroker:
 
     # Call failures
 
-    async def _call(self, effect: Callable[[], T]) -> T:
+    async def _call[T](self, effect: Callable[[], T]) -> T:
         await self._pause()
         self._refuse()
         result = effect()

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Self, overload
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from tidegate.events.consume.handler_subscription import HandlerSubscription
     from tidegate.events.model.envelope import Envelope
 
-
-_EventT = TypeVar("_EventT")
 
 _MAX_ATTEMPTS: Final = 100
 
@@ -117,7 +115,7 @@ class InterceptedBus:
                 await self.settled()
 
     @overload
-    def events(self, of: type[_EventT]) -> list[_EventT]: ...
+    def events[EventT](self, of: type[EventT]) -> list[EventT]: ...
     @overload
     def events(self, of: str) -> list[Any]: ...
     def events(self, of: type | str) -> list[Any]:

@@ -7,7 +7,7 @@ import contextlib
 from collections import deque
 from copy import deepcopy
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Final, Never, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Never, cast, overload
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -38,22 +38,21 @@ if TYPE_CHECKING:
     from tidegate.events.transports import Deliver, Frame, SubscriptionSpec, TransportSubscription
 
 
-_EventT = TypeVar("_EventT")
-_PublishT = TypeVar("_PublishT", bound="Callable[..., Awaitable[Any]]")
-
 _CAPABILITIES: Final = Capabilities(ordered=True, transactional=True)
 _PUBLISH_TIMEOUT: Final = 10.0
 _FLASK_QUEUE_SIZE: Final = 1_000_000
 
 
-def _wait_for_running_call_after(publish: _PublishT) -> _PublishT:
+def _wait_for_running_call_after[PublishT: Callable[..., Awaitable[Any]]](
+    publish: PublishT,
+) -> PublishT:
     @wraps(publish)
     async def publish_and_wait(self: RecordingBus, *args: Any, **options: Any) -> Any:
         results = await publish(self, *args, **options)
         await self._turns.wait_for_running_call()
         return results
 
-    return cast("_PublishT", publish_and_wait)
+    return cast("PublishT", publish_and_wait)
 
 
 class RecordingBus(EventBus):
@@ -160,7 +159,7 @@ class RecordingBus(EventBus):
         return super()._prepare(event, options, tx, deliver_at)
 
     @overload
-    def events(self, of: type[_EventT]) -> list[_EventT]: ...
+    def events[EventT](self, of: type[EventT]) -> list[EventT]: ...
     @overload
     def events(self, of: str) -> list[Any]: ...
     def events(self, of: type | str) -> list[Any]:

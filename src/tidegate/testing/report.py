@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import traceback
 from collections.abc import Mapping, Sequence  # noqa: TC003 - msgspec reads it
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
-
-_Harness = TypeVar("_Harness")
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,9 +81,9 @@ class CheckSkipped(Exception):
         self.reason = reason
 
 
-def select_checks(
-    checks: Sequence[Callable[[_Harness], Awaitable[None]]], only: Collection[str] | None
-) -> list[Callable[[_Harness], Awaitable[None]]]:
+def select_checks[HarnessT](
+    checks: Sequence[Callable[[HarnessT], Awaitable[None]]], only: Collection[str] | None
+) -> list[Callable[[HarnessT], Awaitable[None]]]:
     """Return the checks named in ``only``, or all of them for ``None``."""
     if not __debug__:
         raise RuntimeError("the checks are assertions; run Python without -O")
@@ -95,9 +93,9 @@ def select_checks(
     return [check for check in checks if only is None or check.__name__ in only]
 
 
-async def run_checks(
-    checks: Sequence[Callable[[_Harness], Awaitable[None]]],
-    make_harness: Callable[[], _Harness],
+async def run_checks[HarnessT](
+    checks: Sequence[Callable[[HarnessT], Awaitable[None]]],
+    make_harness: Callable[[], HarnessT],
     seconds: float,
 ) -> CheckReport:
     """Run each check with a new harness for at most ``seconds``. Raises `CheckFailed`."""

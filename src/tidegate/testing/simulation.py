@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import selectors
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping
 
-
-T = TypeVar("T")
 
 START: Final = 1_700_000_000.0
 """The initial Unix time of a `SimulatedClock`."""
@@ -97,7 +95,7 @@ class SimulatedClock:
         return self._start + now - self._began + self.offset
 
 
-def run_simulated(main: Coroutine[Any, Any, T]) -> T:
+def run_simulated[T](main: Coroutine[Any, Any, T]) -> T:
     """Like ``asyncio.run``, in a new `SimulatedLoop`. Leftover tasks are cancelled."""
     with asyncio.Runner(loop_factory=SimulatedLoop) as runner:
         return runner.run(main)

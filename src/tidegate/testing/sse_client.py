@@ -59,7 +59,7 @@ class SseStream:
         """The cursor to resume from; ``""`` if there is none."""
         return self._decoder.last_event_id
 
-    def __aiter__(self) -> AsyncGenerator[SseEvent, None]:
+    def __aiter__(self) -> AsyncGenerator[SseEvent]:
         return self._events
 
     async def take(self, n: int, *, timeout: float = 5.0) -> list[SseEvent]:  # noqa: ASYNC109
@@ -79,7 +79,7 @@ class SseStream:
             raise AssertionError(f"{len(taken)} of {n} events arrived {what}{shown}") from None
         return taken
 
-    async def _read(self, response: _AppResponse | _UrlResponse) -> AsyncGenerator[SseEvent, None]:
+    async def _read(self, response: _AppResponse | _UrlResponse) -> AsyncGenerator[SseEvent]:
         async for chunk in response.chunks():
             for event in self._decoder.feed(chunk):
                 yield SseEvent(event.type, _decoded(event.data), event.id)
@@ -138,7 +138,7 @@ class SseClient:
 
     async def events(
         self, path: str, *, cursor: str | None = None, headers: Mapping[str, str] = {}
-    ) -> AsyncGenerator[SseEvent, None]:
+    ) -> AsyncGenerator[SseEvent]:
         """Iterate over a stream's events; see `stream`. Close the iterator if you stop early."""
         async with self.stream(path, cursor=cursor, headers=headers) as stream:
             async for event in stream:
@@ -256,7 +256,7 @@ class _AppResponse:
         """Disconnect the client."""
         self._disconnected.set()
 
-    async def chunks(self) -> AsyncGenerator[bytes, None]:
+    async def chunks(self) -> AsyncGenerator[bytes]:
         while not (self._app_returned and self._chunks.empty()):
             if (chunk := await self._chunks.get()) is None:
                 return
@@ -317,7 +317,7 @@ class _UrlResponse:
         self.headers: Mapping[str, str] = response.headers
         self._response = response
 
-    async def chunks(self) -> AsyncGenerator[bytes, None]:
+    async def chunks(self) -> AsyncGenerator[bytes]:
         async for chunk in self._response.aiter_raw():
             yield chunk
 

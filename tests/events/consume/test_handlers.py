@@ -6,7 +6,6 @@ from typing import Annotated, Optional
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from typing_extensions import TypeAliasType
 
 from tests.events.support import UserCreated, frame
 from tidegate.errors import InvalidConfig
@@ -41,7 +40,7 @@ async def typed_envelope(event, envelope: Envelope[UserCreated]):
     return event, envelope
 
 
-async def typed_as_text(event: "Unknown", envelope: "Envelope[UserCreated]"):  # noqa: F821
+async def typed_as_text(event: Unknown, envelope: Envelope[UserCreated]):  # noqa: F821
     return event, envelope
 
 
@@ -57,7 +56,7 @@ async def after_a_default(event, limit=3, envelope: Envelope = None):
     return event, envelope
 
 
-async def only_a_type_checker_knows(event: "Unknown", envelope: "Envelope"):  # noqa: F821
+async def only_a_type_checker_knows(event: Unknown, envelope: Envelope):  # noqa: F821
     return event, envelope
 
 
@@ -77,7 +76,7 @@ async def event_called_tx_with_a_note(tx: Annotated[UserCreated, "a note"]):
     return tx
 
 
-async def event_called_tx_of_a_class_that_is_elsewhere(tx: "UserCreated", other: "Unknown" = 1):  # noqa: F821
+async def event_called_tx_of_a_class_that_is_elsewhere(tx: UserCreated, other: Unknown = 1):  # noqa: F821
     return tx
 
 
@@ -135,7 +134,7 @@ async def test_handler_arguments_follow_its_signature(handler, expected):
     assert await build_caller(handler, DaemonThreads())(ENVELOPE) == expected
 
 
-ALIAS = TypeAliasType("ALIAS", Envelope[UserCreated] | None)
+type ALIAS = Envelope[UserCreated] | None
 
 
 @pytest.mark.parametrize("other", [UserCreated, "Unknown"])

@@ -73,7 +73,7 @@ class Unhinted:
     async def within(self, envelope: Envelope[PaidElsewhere]):
         pass
 
-    async def text(self, event: "Nobody | Paid"):  # noqa: F821
+    async def text(self, event: Nobody | Paid):  # noqa: F821
         pass
 
     async def either(self, event: Paid | PaidElsewhere):

@@ -36,7 +36,7 @@ class ChosenDelay(Retry):
 @dataclass
 class Event:
     key: str | None
-    after: list["Event"] = field(repr=False)  # they must have ended before it starts
+    after: list[Event] = field(repr=False)  # they must have ended before it starts
     delays: list[float] = field(default_factory=list)  # one for each call that is still to fail
     is_slow: bool = False
     dies: bool = False

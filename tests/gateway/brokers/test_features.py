@@ -17,7 +17,7 @@ from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.brokers.urls import broker_from_url
 from tidegate.testing import LossyBroker, MessageFaults
 
-FEATURES = set(get_args(Feature))
+FEATURES = set(get_args(Feature.__value__))
 UNDECLARED = BrokerCapabilities(durable=False, shared=False)
 REDIS = "redis://127.0.0.1"  # never connected
 

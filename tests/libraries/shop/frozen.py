@@ -111,7 +111,7 @@ async def handle_and_tick():
     @event("loan.due")
     @dataclass
     class LoanDue:
-        at: "datetime"  # resolved at the first publish, under the frozen clock
+        at: datetime  # resolved at the first publish, under the frozen clock
 
     handled = asyncio.Queue()
     with freeze_time("2024-03-01 12:00") as clock:

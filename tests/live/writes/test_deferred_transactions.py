@@ -206,15 +206,13 @@ def test_frozen_relay_stops_delaying_reads(live, engine, models, monkeypatch):
     assert not waits
 
 
-if sys.version_info >= (3, 12):
-
-    def test_autocommit_set_by_a_listener(live, engine, models, tmp_path):
-        engine.dispose()
-        sa.event.listen(
-            engine,
-            "connect",
-            lambda dbapi_connection, _: setattr(dbapi_connection, "autocommit", False),
-        )
-        with engine.begin() as connection:
-            connection.execute(sa.select(models.Item)).all()
-        assert any(tmp_path.glob("*-tidegate-gate"))
+def test_autocommit_set_by_a_listener(live, engine, models, tmp_path):
+    engine.dispose()
+    sa.event.listen(
+        engine,
+        "connect",
+        lambda dbapi_connection, _: setattr(dbapi_connection, "autocommit", False),
+    )
+    with engine.begin() as connection:
+        connection.execute(sa.select(models.Item)).all()
+    assert any(tmp_path.glob("*-tidegate-gate"))

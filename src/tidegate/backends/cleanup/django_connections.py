@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from tidegate.backends.cleanup.dbapi import has_uncommitted_writes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-_T = TypeVar("_T")
 
-
-def call_with_connections(call: Callable[[], _T]) -> _T:
+def call_with_connections[T](call: Callable[[], T]) -> T:
     """Replace this thread's broken connections, call a function, and return the pooled ones."""
     if "django.db" not in sys.modules:
         return call()
@@ -27,7 +25,7 @@ def call_with_connections(call: Callable[[], _T]) -> _T:
         _return_pooled()
 
 
-async def await_with_connections(function: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
+async def await_with_connections[T](function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
     """Replace the broken connections of ``sync_to_async``'s thread, and await a function."""
     if "django.db" not in sys.modules:
         return await function(*arguments)
@@ -37,7 +35,7 @@ async def await_with_connections(function: Callable[..., Awaitable[_T]], *argume
         return await function(*arguments)
 
 
-def call_like_a_view(call: Callable[[], _T]) -> _T:
+def call_like_a_view[T](call: Callable[[], T]) -> T:
     """Also apply ``CONN_MAX_AGE``, for a thread that lives as long as the event loop."""
     try:
         return call_with_connections(call)

@@ -8,7 +8,7 @@ import threading
 from contextlib import suppress
 from functools import cached_property
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from tidegate.backends.cleanup.dbapi import has_uncommitted_writes, refresh_status
@@ -16,7 +16,6 @@ from tidegate.backends.cleanup.dbapi import has_uncommitted_writes, refresh_stat
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_T = TypeVar("_T")
 
 _READ: Final = re.compile(
     r"[\s(]*(SELECT|WITH|SHOW|SET|PRAGMA|EXPLAIN|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE
@@ -55,7 +54,7 @@ class Transactions:
         """
         return WeakKeyDictionary()
 
-    def record(self, call: Callable[[], _T]) -> _T:
+    def record[T](self, call: Callable[[], T]) -> T:
         """Call a function. If it raises, roll back the transactions that it began."""
         listen()
         _thread.transactions = self

@@ -58,7 +58,7 @@ class Checkpoints:
                 headers = _HEADERS | {EXPECTED: str(old.seq)}
                 if await self._stream.write(Outgoing(old.subject, old.data, headers)) < seq:
                     return False
-        except (Conflict, StoreFull):
+        except Conflict, StoreFull:
             return False
         return True
 

@@ -11,7 +11,7 @@ import secrets
 import time
 from collections import deque
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 import msgspec
@@ -61,9 +61,6 @@ _FULL: Final = {10002, 10023, _STREAM_FULL}  # the account, the server, the stre
 _DISABLED: Final = {10039, 10076}
 _TRANSIENT: Final = {10008, 10009, 10118, 10158, 10176, 10210}  # no leader, or a write in progress
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
-
 
 class ApiError(BrokerUnavailable):
     """JetStream responded with the error ``number``."""
@@ -111,9 +108,9 @@ def expire_after(seconds: float) -> dict[str, str]:
     return {"Nats-TTL": str(math.ceil(max(1, min(seconds, _MAX_TTL))))}
 
 
-async def map_concurrently(
-    call: Callable[[_T], Awaitable[_R]], items: Iterable[_T], limit: int = _CONCURRENCY
-) -> list[_R]:
+async def map_concurrently[T, R](
+    call: Callable[[T], Awaitable[R]], items: Iterable[T], limit: int = _CONCURRENCY
+) -> list[R]:
     """Map with bounded concurrency. After a failure, finish the running calls and raise it."""
     pending = list(items)
     results = []
@@ -426,7 +423,7 @@ class Stream:
                 self.check_generation(generation)
             try:
                 return await self._call_once(messages, deadline)
-            except (ApiError, Conflict):
+            except ApiError, Conflict:
                 raise
             except BrokerUnavailable as error:
                 # Once an outage has lasted for the timeout, calls fail without waiting.

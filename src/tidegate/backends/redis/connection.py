@@ -191,7 +191,7 @@ class PipelinedConnection(asyncio.Protocol):
             return False
         try:
             self._unsent += encode_command(command)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return False
         self._replies.append(on_reply)
         self._flush()

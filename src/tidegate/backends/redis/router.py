@@ -15,7 +15,7 @@ import re
 from collections import deque
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from redis import exceptions
 from redis.crc import key_slot
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
 
 _log = logging.getLogger("tidegate.redis")
-_T = TypeVar("_T")
 _Purpose = Literal["read", "write", "pubsub", "discovery"] | int
 """What a connection is used for. Those for blocking commands are numbered."""
 
@@ -205,13 +204,13 @@ class RedisRouter(TaskOwner):
                 return
         evaluate()
 
-    async def execute(
+    async def execute[T](
         self,
         slot: int,
         purpose: _Purpose,
-        operation: Callable[[PipelinedConnection], Awaitable[_T]],
+        operation: Callable[[PipelinedConnection], Awaitable[T]],
         listener: Listener | None = None,
-    ) -> _T:
+    ) -> T:
         """Run an operation on a slot's primary.
 
         A write is repeated only if the failure proves that it was not executed.

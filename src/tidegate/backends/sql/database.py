@@ -123,7 +123,7 @@ class Database:
         try:
             self.url = parse_url(url)
             self.dialect = DIALECTS[self.url.get_backend_name()]
-        except (sa.exc.ArgumentError, KeyError, ValueError):
+        except sa.exc.ArgumentError, KeyError, ValueError:
             raise InvalidConfig(
                 "The database URL is not valid. Use postgresql://USER:PASSWORD@HOST/NAME, "
                 "mysql://USER:PASSWORD@HOST/NAME or sqlite:///PATH."

@@ -89,7 +89,7 @@ def _describes_host(defaults: Mapping[str, str], host: str) -> bool:
     """Return whether ``PGSERVICE`` names a valid service that is not on another host."""
     try:
         service = _read_service(defaults["service"], defaults.get("servicefile"))
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return False
     return service.get("host", service.get("hostaddr", host)) == host
 

@@ -95,7 +95,7 @@ def get_watch(connection: Any) -> ConnectionWatch | None:
     """Return the watch of a borrowed `Connection` or `AsyncConnection`; SQLite has none."""
     try:
         return None if connection.invalidated or connection.closed else connection.info.get(_ACTIVE)
-    except (AttributeError, NotImplementedError):  # SQLAlchemy is still connecting
+    except AttributeError, NotImplementedError:  # SQLAlchemy is still connecting
         return None
 
 

@@ -364,7 +364,7 @@ def _identify_socket(driver: Any) -> tuple[int, int] | None:
     try:
         fd = _find_socket(driver).fileno()
         return fd, os.fstat(fd).st_ino
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         _warn_if_socket_is_hidden(driver)
         return None
 

@@ -135,7 +135,7 @@ class DeploymentChecks:
             async with asyncio.timeout(self.timeout + _REPORT_SECONDS):
                 response = await self.http.get("v1/health", timeout=None)
             report = msgspec.json.decode(response.content, type=_HealthReport)
-        except (httpx.HTTPError, OSError, msgspec.DecodeError, UnicodeError):
+        except httpx.HTTPError, OSError, msgspec.DecodeError, UnicodeError:
             return []  # the connection check explains it
         self._health = "" if report.faults else "It reports no faults."
         findings = []
@@ -156,7 +156,7 @@ class DeploymentChecks:
                 finding: Finding = await getattr(self, f"_check_{name}")()
         except CheckFailed as failed:
             finding = Finding("fail", *failed.args)
-        except (TimeoutError, httpx.TimeoutException):
+        except TimeoutError, httpx.TimeoutException:
             finding = Finding("fail", f"The expected data did not arrive in {self.timeout:g} s.")
         except (httpx.HTTPError, OSError) as error:
             finding = Finding("fail", f"{type(error).__name__}: {error}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
 events = typer.Typer(help="Inspect the event bus's routes and streams.", no_args_is_help=True)
 
-_T = TypeVar("_T")
 _Config = Annotated[
     Path | None,
     typer.Option(
@@ -88,9 +87,9 @@ def streams(config: ConfigOption = None, as_json: JsonOption = False) -> None:
         raise CommandFailed("; ".join(errors), 1)
 
 
-def run_on_storage(
-    config: Path | None, operation: Callable[[EventBus], Awaitable[_T]], *, outbox: bool = True
-) -> _T:
+def run_on_storage[T](
+    config: Path | None, operation: Callable[[EventBus], Awaitable[T]], *, outbox: bool = True
+) -> T:
     """Connect to the configured durable transports and run an operation."""
     from tidegate.events import configured, standalone  # noqa: PLC0415 - needs an extra
 
@@ -100,7 +99,7 @@ def run_on_storage(
         kind = "durable" if outbox else "stream"
         raise CommandFailed(f"No {kind} transport is enabled. Pass the application's --config.", 2)
 
-    async def run() -> _T:
+    async def run() -> T:
         async with bus:
             return await operation(bus)
 

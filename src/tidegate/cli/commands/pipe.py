@@ -327,7 +327,7 @@ def _stdin() -> int:
     """Pass on stdin unless it is a terminal, which a background process group cannot read."""
     try:
         descriptor = sys.stdin.fileno()
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return subprocess.DEVNULL  # closed, or not a file
     return subprocess.DEVNULL if os.isatty(descriptor) else descriptor
 

@@ -305,7 +305,7 @@ class Consumer:
                 return
         try:
             await (self._deliver_in_time if self._timeout else self._deliver)(frame, attempt)
-        except (KeyboardInterrupt, SystemExit, GeneratorExit):
+        except KeyboardInterrupt, SystemExit, GeneratorExit:
             raise
         except BaseException as error:
             task = asyncio.current_task()

@@ -105,7 +105,7 @@ def _functions(function: Callable[..., Any]) -> tuple[Any, Any]:
 def _read_handler_signature(handler: Handler) -> inspect.Signature:
     try:
         return read_signature(handler)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         function = inspect.unwrap(handler.func if isinstance(handler, partial) else handler)
         if not hasattr(function, "__code__") or type(function.__code__) is CodeType:
             raise

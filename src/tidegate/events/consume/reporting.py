@@ -57,7 +57,7 @@ class Reporter:
             event = RawEvent(envelope.type, Raw(frame.body))
         try:
             self._sink(error, replace(envelope, payload=event))
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             raise
         except BaseException:  # noqa: BLE001 - must not interrupt delivery
             _LOG.exception("the error sink failed on %s %s", envelope.type, envelope.id)

@@ -11,7 +11,7 @@ from concurrent.futures import wait
 from dataclasses import dataclass
 from itertools import count
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.backends.cleanup.django_connections import close_connections
 
@@ -23,7 +23,6 @@ _IDLE_SECONDS: Final = 10.0
 
 _thread_numbers: Final = count(1)
 
-_ResultT = TypeVar("_ResultT")
 _Done = Callable[[Any, BaseException | None], None]
 _Job = tuple[contextvars.Context, Callable[[], Any], _Done]
 
@@ -36,9 +35,9 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-def call_in_loop(
-    loop: asyncio.AbstractEventLoop, call: Callable[[], Awaitable[_ResultT]], timeout: float
-) -> _ResultT:
+def call_in_loop[ResultT](
+    loop: asyncio.AbstractEventLoop, call: Callable[[], Awaitable[ResultT]], timeout: float
+) -> ResultT:
     """Run a coroutine function in another thread's event loop and return its result.
 
     The call inherits this thread's context variables. It never starts after this function exits.
@@ -50,7 +49,7 @@ def call_in_loop(
     # The call starts only if the event loop takes this lock before the caller times out.
     turn = threading.Lock()
 
-    async def begin() -> _ResultT:
+    async def begin() -> ResultT:
         if not turn.acquire(blocking=False):
             raise asyncio.CancelledError
         return await call()

@@ -6,12 +6,10 @@ import asyncio
 import math
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
-
-_T = TypeVar("_T")
 
 
 def check_timeout(timeout: object) -> None:
@@ -50,17 +48,17 @@ class TimeLimit:
         # decides, so a transaction never commits after its attempt has failed.
         self._outcome = threading.Lock()
 
-    async def await_handler(self, call: Awaitable[_T]) -> _T:
+    async def await_handler[T](self, call: Awaitable[T]) -> T:
         """Cancel the call at the deadline. It then fails, even if it ignores the cancellation."""
         if self._deadline is None:  # otherwise a plain function has returned this coroutine
             self._deadline = self._loop.time() + self._seconds
         return await self._wait(call, self._deadline)
 
-    async def await_thread(self, call: Awaitable[_T]) -> _T:
+    async def await_thread[T](self, call: Awaitable[T]) -> T:
         """Stop waiting at the deadline. The thread keeps running."""
         return await self._wait(call, None)
 
-    def call_handler(self, handler: Callable[..., _T], *arguments: Any) -> _T:
+    def call_handler[T](self, handler: Callable[..., T], *arguments: Any) -> T:
         """Call a plain function, and raise `TimeoutError` if it returns too late."""
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self._start_timer)
@@ -72,7 +70,7 @@ class TimeLimit:
             raise self._build_error()
         return result
 
-    async def _wait(self, call: Awaitable[_T], deadline: float | None) -> _T:
+    async def _wait[T](self, call: Awaitable[T], deadline: float | None) -> T:
         scope = self._scope = asyncio.timeout_at(deadline)
         try:
             async with scope:

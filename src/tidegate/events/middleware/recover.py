@@ -25,7 +25,7 @@ class Recover(Middleware):
         """Call the handler."""
         try:
             await handle(delivery)
-        except (HandlerCrashed, KeyboardInterrupt, GeneratorExit):
+        except HandlerCrashed, KeyboardInterrupt, GeneratorExit:
             raise
         except asyncio.CancelledError as error:
             task = asyncio.current_task()

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from enum import Enum
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-_Class = TypeVar("_Class", bound=type)
 _Encode = Callable[[Any], bytes]
 _Decode = Callable[[bytes | msgspec.Raw], Any]
 _Plain = Callable[[Any], Any]
@@ -169,12 +168,12 @@ _BY_CLASS: Final = _ByClass()
 _BY_TYPE: Final[dict[str, Declaration]] = {}
 
 
-def event(
+def event[ClassT: type](
     type: str,  # noqa: A002 - as CloudEvents calls it
     *,
     key: str | None = None,
     channel: str | Sequence[str] = (),
-) -> Callable[[_Class], _Class]:
+) -> Callable[[ClassT], ClassT]:
     """Declare a msgspec struct, pydantic model or dataclass as an event class.
 
     The class is returned unchanged.
@@ -206,7 +205,7 @@ def event(
     check_type(type)
     channels = (channel,) if isinstance(channel, str) else tuple(channel)
 
-    def declare(cls: _Class) -> _Class:
+    def declare(cls: ClassT) -> ClassT:
         # The last declaration wins: modules get reloaded, and a consumer may have its own class.
         _BY_CLASS[cls] = _BY_TYPE[type] = Declaration(type, cls, key, channels)
         return cls

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, Generic
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct, field
 
@@ -15,14 +15,6 @@ from tidegate.errors import PayloadTooLarge
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-
-    from typing_extensions import TypeVar
-
-    PayloadT = TypeVar("PayloadT", default=Any)
-else:
-    from typing import TypeVar
-
-    PayloadT = TypeVar("PayloadT")  # defaults came with Python 3.13
 
 
 MAX_BODY_BYTES: Final = 1024 * 1024
@@ -54,9 +46,8 @@ _TRACEPARENT = re.compile(
 )
 
 
-class Envelope(
+class Envelope[PayloadT = Any](
     Struct,
-    Generic[PayloadT],
     frozen=True,
     omit_defaults=True,
     forbid_unknown_fields=True,  # `tidegate.events.codec` turns them into headers

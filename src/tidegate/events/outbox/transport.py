@@ -380,7 +380,7 @@ class OutboxTransport(PreparesRelay, Monitored):
             return None
         try:
             store = target.direct_store
-        except (BusStopped, BrokerUnavailable, RuntimeError):
+        except BusStopped, BrokerUnavailable, RuntimeError:
             return None  # it has nothing to send, or its gateway starts later
         log = self._log or Log.beside(self._database.name)
         if not isinstance(store, LogStore) or store.path != Path(log.history).resolve():

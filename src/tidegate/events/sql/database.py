@@ -11,14 +11,11 @@ import functools
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from tidegate._internal.loop_signals import create_background_loop
 from tidegate.backends.sql.database import TIMEOUT, Database
 from tidegate.backends.sql.sqlite_file import request_read_only
-
-_T = TypeVar("_T")
-_Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _CANCEL_DELAY: Final = 1.0
 
@@ -33,7 +30,7 @@ class BackgroundDatabase(Database):
     )
     _loop: asyncio.AbstractEventLoop | None = None
 
-    async def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await ``work``; for SQLite, on an event loop in another thread."""
         if self.dialect != "sqlite":
             return await work
@@ -70,17 +67,17 @@ class BackgroundDatabase(Database):
         await asyncio.shield(asyncio.wrap_future(done))
 
 
-def unit_of_work(method: _Method) -> _Method:
+def unit_of_work[MethodT: Callable[..., Coroutine[Any, Any, Any]]](method: MethodT) -> MethodT:
     """Run a method through `BackgroundDatabase.run` of its object's ``_database``."""
 
     @functools.wraps(method)
     async def run(self: Any, *args: Any, **options: Any) -> Any:
         return await self._database.run(method(self, *args, **options))
 
-    return cast("_Method", run)
+    return cast("MethodT", run)
 
 
-def read_only_work(method: _Method) -> _Method:
+def read_only_work[MethodT: Callable[..., Coroutine[Any, Any, Any]]](method: MethodT) -> MethodT:
     """Like `unit_of_work`, for a method that must not recover or change a SQLite file."""
 
     @functools.wraps(method)
@@ -88,7 +85,7 @@ def read_only_work(method: _Method) -> _Method:
         with request_read_only():
             return await self._database.run(method(self, *args, **options))
 
-    return cast("_Method", run)
+    return cast("MethodT", run)
 
 
 async def _finish_or_cancel(running: asyncio.Future[Any]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from tidegate._internal.health import Health, Monitored, Problems
 from tidegate.errors import Permanent
@@ -54,10 +54,7 @@ class GroupSubscription:
         self.consumer.close()
 
 
-_SubscriptionT = TypeVar("_SubscriptionT", bound=GroupSubscription)
-
-
-class GroupTransport(RelayTarget, Monitored, Generic[_SubscriptionT]):
+class GroupTransport[SubscriptionT: GroupSubscription](RelayTarget, Monitored):
     """A `ConsumerTransport` with one task per subscription."""
 
     capabilities = Capabilities(
@@ -71,7 +68,7 @@ class GroupTransport(RelayTarget, Monitored, Generic[_SubscriptionT]):
         self.name = name
         self.healthy = False
         self._problem = "The transport is not running."
-        self._subscriptions: dict[asyncio.Task[None], _SubscriptionT] = {}
+        self._subscriptions: dict[asyncio.Task[None], SubscriptionT] = {}
         self._consuming = False
         self._outcomes: Counter[str] = Counter()
         self._over_limit: set[str] = set()  # the streams that exceed max_len_approx

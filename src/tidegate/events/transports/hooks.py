@@ -81,7 +81,7 @@ def _match_parameters(function: Any, count: int) -> list[inspect.Parameter]:
     try:
         signature = read_signature(function)
         names = signature.bind(*[None] * count).arguments
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     return [] if inspect.iscoroutinefunction(function) else [signature.parameters[n] for n in names]
 

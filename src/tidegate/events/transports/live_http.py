@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from tidegate.client.http import DEADLINE, Poster
 from tidegate.client.target import gateway_url, redact_url
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("tidegate.events")
 
-_T = TypeVar("_T")
 
 _MAX_EVENTS: Final = 1000
 _MAX_BYTES: Final = 768 * 1024
@@ -90,7 +89,7 @@ class HttpAppender:
             for append in chunk
         ]
 
-    async def _post(self, route: str, body: object, expected: type[_T]) -> _T:
+    async def _post[T](self, route: str, body: object, expected: type[T]) -> T:
         url = gateway_url(self._url, "relay", route)
         self.absent = False
         try:

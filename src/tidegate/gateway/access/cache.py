@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
 
-T = TypeVar("T")
-
-
-class TTLCache(Generic[T]):
+class TTLCache[T]:
     """Holds up to ``size`` entries and evicts the oldest first."""
 
     def __init__(self, size: int) -> None:

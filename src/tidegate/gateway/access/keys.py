@@ -171,7 +171,7 @@ def parse_key(text: str) -> Key:
         return _build_key(load_pem_public_key(pem))
     except ConfigError:
         raise
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise ConfigError(
             "the key must be an RSA, EC or Ed25519 key in PEM format without a passphrase"
         ) from None
@@ -228,7 +228,7 @@ def parse_jwk(jwk: dict[str, Any]) -> Key | None:
         if isinstance(made, _PRIVATE):
             made = made.public_key()
         key = _build_key(made)
-    except (jwt.PyJWTError, ValueError, TypeError, KeyError, UnsupportedAlgorithm):
+    except jwt.PyJWTError, ValueError, TypeError, KeyError, UnsupportedAlgorithm:
         return None
     if named is None:
         return key
@@ -367,7 +367,7 @@ class KeySet:
 def _parse_jwks(body: bytes) -> dict[str | None, list[Key]]:
     try:
         document = msgspec.json.decode(body, type=_Jwks)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise FetchFailed("the response is not a JWKS") from None
     keys: dict[str | None, list[Key]] = {}
     for jwk in document.keys[:_MAX_KEYS]:

@@ -79,7 +79,7 @@ class Webhook:
 def _parse_claims(body: bytes) -> dict[str, Any]:
     try:
         return msgspec.json.decode(body, type=dict[str, Any])
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise FetchFailed("the response is not a JSON object of claims") from None
 
 

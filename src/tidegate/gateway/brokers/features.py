@@ -8,7 +8,7 @@ capabilities may also be of its own class, which lacks the optional fields.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, Literal
 
 from tidegate.checkpoints import CheckpointStore
 from tidegate.gateway.brokers.base import ChangeLog
@@ -19,9 +19,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("tidegate.gateway")
 
-_Value = TypeVar("_Value")
 
-Feature: TypeAlias = Literal[
+type Feature = Literal[
     "finds_channels", "measures_quiet", "has_cluster_stores", "keeps_checkpoints", "lists_changes"
 ]
 
@@ -47,17 +46,17 @@ def supports(broker: Broker, feature: Feature) -> bool:
     return getattr(broker, _METHODS[feature], None) is not None
 
 
-def read_hint(
+def read_hint[ValueT](
     broker: Broker,
     name: Literal["combines_publishes", "min_run_batch", "subscribes_in_bulk"],
-    default: _Value,
-) -> _Value:
+    default: ValueT,
+) -> ValueT:
     """Return a declared value, or else the broker's attribute of that name.
 
     Built-in brokers set the attribute. Their subclasses then keep it when they replace the
     capabilities, and wrappers do not get it by passing the capabilities on.
     """
-    declared: _Value | None = getattr(broker.capabilities, name, None)
+    declared: ValueT | None = getattr(broker.capabilities, name, None)
     return getattr(broker, name, default) if declared is None else declared
 
 

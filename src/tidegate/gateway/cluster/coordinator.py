@@ -362,7 +362,7 @@ class Coordinator(Sleeper):
                 await self._tasks.cancel_tasks()
                 if not self._asleep:
                     await self.stores.controller.leave(self._id)
-        except (TimeoutError, BrokerUnavailable):
+        except TimeoutError, BrokerUnavailable:
             _log.warning("stopping with presence updates or callbacks unfinished")
         finally:
             self._tasks.cancel()

@@ -166,7 +166,7 @@ class PresenceTracker:
                 result = callback(name)
                 if inspect.isawaitable(result):
                     await await_with_connections(lambda: result)
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise
             _log.exception("the presence callback for %a failed", name)
@@ -197,7 +197,7 @@ class PresenceTracker:
         """Return ``None`` for sessions, user groups and unknown namespaces."""
         try:
             return None if "/" in name else self._namespaces.of(checked_name(name))
-        except (InvalidChannelName, UnknownNamespace):
+        except InvalidChannelName, UnknownNamespace:
             return None
 
     def _enqueue(self, owner: str, entries: list[Membership], *, present: bool) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections import Counter
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
@@ -23,12 +23,9 @@ if TYPE_CHECKING:
 ALL_NODES: Final = INBOX_PREFIX + "*"
 """A message on this channel wakes the sleeping nodes."""
 
-_T = TypeVar("_T")
-_Target_co = TypeVar("_Target_co", covariant=True)
 
-
-class _Transaction(Protocol[_Target_co]):
-    async def __call__(self, work: Callable[[_Target_co, float], _T], /) -> _T:
+class _Transaction[TargetT](Protocol):
+    async def __call__[T](self, work: Callable[[TargetT, float], T], /) -> T:
         """Run ``work`` in one of the broker's threads. It also gets the Unix time."""
 
 

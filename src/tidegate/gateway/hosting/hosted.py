@@ -18,9 +18,7 @@ from typing import (
     Concatenate,
     Final,
     NamedTuple,
-    ParamSpec,
     Self,
-    TypeVar,
     cast,
 )
 
@@ -38,11 +36,9 @@ if TYPE_CHECKING:
     from tidegate.metrics import Metrics, Readings
 
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
-_Method = Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]]
+type _Method[**P, T] = Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]
 
-Operation = Callable[["HostedGateway"], Coroutine[Any, Any, _T]]
+type Operation[T] = Callable[[HostedGateway], Coroutine[Any, Any, T]]
 """Receives the gateway that is running, which is another object after a fork or a restart."""
 
 _LOG: Final = logging.getLogger("tidegate.live")
@@ -67,9 +63,9 @@ class RunCloser(NamedTuple):
     seconds: float
 
 
-def _forwarded(method: _Method[_P, _T], *, works_stopped: bool = False) -> _Method[_P, _T]:
+def _forwarded[**P, T](method: _Method[P, T], *, works_stopped: bool = False) -> _Method[P, T]:
     @wraps(method)
-    async def call(self: HostedGateway, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    async def call(self: HostedGateway, /, *args: P.args, **kwargs: P.kwargs) -> T:
         try:
             return await self.run(lambda gateway: method(gateway, *args, **kwargs))
         except RevocationLimitExceeded:
@@ -84,12 +80,12 @@ def _forwarded(method: _Method[_P, _T], *, works_stopped: bool = False) -> _Meth
     return call
 
 
-def _blocking(method: _Method[_P, _T]) -> Callable[Concatenate[Any, _P], _T]:
+def _blocking[**P, T](method: _Method[P, T]) -> Callable[Concatenate[Any, P], T]:
     @wraps(method)
-    def call(self: SyncGateway, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def call(self: SyncGateway, /, *args: P.args, **kwargs: P.kwargs) -> T:
         origin = find_origin()
 
-        async def operation(gateway: HostedGateway) -> _T:
+        async def operation(gateway: HostedGateway) -> T:
             context_origin.set(origin)  # in a task of its own
             return await method(gateway, *args, **kwargs)
 
@@ -179,7 +175,7 @@ class HostedGateway(Gateway):
         self.run_closers = None
         await asyncio.gather(*(closer.close() for closer in closers))
 
-    async def run(self, operation: Operation[_T]) -> _T:
+    async def run[T](self, operation: Operation[T]) -> T:
         """Await an operation in any event loop."""
         if self._is_home() or (future := self._submit(operation)) is None:
             return await operation(self)
@@ -188,7 +184,7 @@ class HostedGateway(Gateway):
         except TimeoutError:
             raise BrokerUnavailable(_TIMED_OUT) from None
 
-    def run_blocking(self, operation: Operation[_T]) -> _T:
+    def run_blocking[T](self, operation: Operation[T]) -> T:
         """Wait for an operation in a thread."""
         if self._is_home():
             raise RuntimeError(
@@ -203,7 +199,7 @@ class HostedGateway(Gateway):
             future.cancel()
             raise BrokerUnavailable(_TIMED_OUT) from None
 
-    async def run_for_all(self, operation: Operation[_T]) -> _T:
+    async def run_for_all[T](self, operation: Operation[T]) -> T:
         """Await an operation in the gateway's loop, unless it would not reach the clients."""
         if self.node.standby is not None:
             raise BrokerUnavailable(f"another process serves the clients. {self.node.standby}")
@@ -215,7 +211,7 @@ class HostedGateway(Gateway):
         except RuntimeError:
             return False
 
-    def _submit(self, operation: Operation[_T]) -> Future[_T] | None:
+    def _submit[T](self, operation: Operation[T]) -> Future[T] | None:
         if self._loop is not None and self.is_running:
             work = self.run_for_all(operation)
             return Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)

@@ -90,7 +90,7 @@ class StreamAdmission:
             requested = self.parse(request)
             grant = self.policy.grant_now(request.scope, requested.channels)
             response = None if grant is None else self.admit(request, requested, grant)
-        except (BadInput, OpeningDenied, AccessDenied):
+        except BadInput, OpeningDenied, AccessDenied:
             return None
         return response if isinstance(response, EventStream) else None
 

@@ -226,7 +226,7 @@ class Hub:
         try:
             async with asyncio.timeout(CALL_SECONDS):
                 await self._host.broker.unsubscribe(names)
-        except (BrokerUnavailable, TimeoutError):
+        except BrokerUnavailable, TimeoutError:
             _log.debug("cannot roll back a failed subscribe")
 
     # -- unsubscribing ---------------------------------------------------------------------

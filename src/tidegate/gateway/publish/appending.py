@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections import deque
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -39,11 +39,9 @@ class _InChannel(Protocol):
     def channel(self) -> str: ...
 
 
-_Item = TypeVar("_Item", bound=_InChannel)
-_Error = TypeVar("_Error")
-_Results: TypeAlias = list[PublishResult | PublishError]
+type _Results = list[PublishResult | PublishError]
 
-Errors: TypeAlias = list[list[PublishError | None]]
+Errors = list[list[PublishError | None]]
 """For each item of each append, ``None`` if it was stored."""
 
 
@@ -236,10 +234,10 @@ class BrokerAppender:
         return await send(append.items)
 
 
-async def append_in_chunks(
-    appends: Sequence[Append[_Item | PublishError]] | Sequence[Append[_Item]],
-    send: Callable[[Sequence[Append[_Item]]], Awaitable[Errors]],
-    size_of: Callable[[_Item], int],
+async def append_in_chunks[ItemT: _InChannel](
+    appends: Sequence[Append[ItemT | PublishError]] | Sequence[Append[ItemT]],
+    send: Callable[[Sequence[Append[ItemT]]], Awaitable[Errors]],
+    size_of: Callable[[ItemT], int],
     max_items: int,
     max_bytes: int,
 ) -> Errors:
@@ -251,7 +249,7 @@ async def append_in_chunks(
     unfinished = states
     while unfinished := [state for state in unfinished if state.waiting or state.only_checkpoint]:
         # The appends of the next chunk, each with the number of its items that fit.
-        taken: list[tuple[_Progress[_Item], int]] = []
+        taken: list[tuple[_Progress[ItemT], int]] = []
         items = size = 0
         for state in unfinished:
             before = items
@@ -273,10 +271,10 @@ async def append_in_chunks(
     return [state.errors for state in states]
 
 
-class _Progress(Generic[_Item]):
+class _Progress[ItemT: _InChannel]:
     """The state of one append that is sent in chunks."""
 
-    def __init__(self, append: Append[_Item | PublishError] | Append[_Item]) -> None:
+    def __init__(self, append: Append[ItemT | PublishError] | Append[ItemT]) -> None:
         self._append = append
         # The checkpoint that the next chunk must find. Each stored chunk replaces it.
         self._expected = append.expected
@@ -286,7 +284,7 @@ class _Progress(Generic[_Item]):
         self.only_checkpoint = not append.items and append.expected is not None
         self.overhead = len(append.value) + len(append.expected.value) if append.expected else 0
         self.errors: list[PublishError | None] = [None] * len(append.items)
-        self.waiting: list[tuple[int, _Item]] = []
+        self.waiting: list[tuple[int, ItemT]] = []
         for index, item in enumerate(append.items):
             if isinstance(item, PublishError):
                 self.errors[index] = self._failed.setdefault(item.channel, item)
@@ -295,7 +293,7 @@ class _Progress(Generic[_Item]):
             else:
                 self.waiting.append((index, item))
 
-    def build_chunk(self, length: int) -> Append[_Item]:
+    def build_chunk(self, length: int) -> Append[ItemT]:
         value = self._append.value
         # The final checkpoint says that every item is stored, so no other chunk may carry it.
         completes_append = not self._failed and length >= len(self.waiting)
@@ -304,7 +302,7 @@ class _Progress(Generic[_Item]):
         items = [item for _, item in self.waiting[:length]]
         return Append(items, self._append.partition, self._expected, value)
 
-    def record(self, sent: Append[_Item], errors: Sequence[PublishError | None]) -> None:
+    def record(self, sent: Append[ItemT], errors: Sequence[PublishError | None]) -> None:
         self.only_checkpoint = False
         done = self.waiting[: len(sent.items)]
         self.waiting = self.waiting[len(sent.items) :]
@@ -331,11 +329,11 @@ class _Progress(Generic[_Item]):
         self.waiting = [(index, item) for index, item in self.waiting if self.errors[index] is None]
 
 
-async def send_in_rounds(
-    items: Sequence[_Item], send: Callable[[list[_Item]], Awaitable[Sequence[_Error | None]]]
-) -> list[_Error | None]:
+async def send_in_rounds[ItemT: _InChannel, ErrorT](
+    items: Sequence[ItemT], send: Callable[[list[ItemT]], Awaitable[Sequence[ErrorT | None]]]
+) -> list[ErrorT | None]:
     """Send one item per channel at a time, for destinations that continue after a failure."""
-    errors: list[_Error | None] = [None] * len(items)
+    errors: list[ErrorT | None] = [None] * len(items)
     channels: dict[str, deque[int]] = {}
     for index, item in enumerate(items):
         channels.setdefault(item.channel, deque()).append(index)

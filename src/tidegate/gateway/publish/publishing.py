@@ -217,7 +217,7 @@ def checked_tags(tags: Mapping[str, str]) -> dict[str, str]:
     """Validate and copy tags, or raise `InvalidEvent` with code ``invalid_tags``."""
     try:
         pairs = dict(tags)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _bad_tags(f"tags must be a mapping, not {type(tags).__name__}") from None
     if len(pairs) > _MAX_TAGS:
         raise _bad_tags(f"an event can have at most {_MAX_TAGS} tags, not {len(pairs)}")
@@ -331,7 +331,7 @@ def read_publish_time(event: Publication) -> int | None:
     """
     try:
         times = msgspec.json.decode(event.payload, type=_Times)
-    except (ValueError, RecursionError):  # written by another program
+    except ValueError, RecursionError:  # written by another program
         return None
     if times.published_at is not None:
         return times.published_at

@@ -126,7 +126,7 @@ def _read_meta(event: Publication | PublishRequest) -> dict[str, Any]:
     """Decode a stored event's metadata."""
     try:
         return msgspec.json.decode(event.payload, type=_Payload).meta
-    except (ValueError, RecursionError):  # written by another program
+    except ValueError, RecursionError:  # written by another program
         return {}
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -12,9 +12,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tidegate.channel.frames import StreamErrorKind
-
-
-T = TypeVar("T")
 
 
 class StreamLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -141,11 +138,11 @@ class Limits:
             self._rate.refund()
 
 
-def _is_full(counts: dict[T, int], name: T, limit: int | None) -> bool:
+def _is_full[T](counts: dict[T, int], name: T, limit: int | None) -> bool:
     return limit is not None and counts.get(name, 0) >= limit
 
 
-def _count_down(counts: dict[T, int], name: T) -> None:
+def _count_down[T](counts: dict[T, int], name: T) -> None:
     left = counts[name] - 1
     if left:
         counts[name] = left

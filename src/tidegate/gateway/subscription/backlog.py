@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
@@ -27,10 +27,7 @@ class _Follower(Protocol):
     last_entry: Entry[Any] | None
 
 
-C = TypeVar("C", bound=_Follower)
-
-
-class Entry(msgspec.Struct, Generic[C], eq=False):
+class Entry[C: _Follower](msgspec.Struct, eq=False):
     """A queued frame.
 
     Attributes:
@@ -50,11 +47,11 @@ class Entry(msgspec.Struct, Generic[C], eq=False):
     dropped: bool = False
 
 
-class ReplayEntry(Entry[C]):
+class ReplayEntry[C: _Follower](Entry[C]):
     """A replayed event. It is excluded from latency metrics and never conflated."""
 
 
-class BatchEntry(Entry[C], kw_only=True):
+class BatchEntry[C: _Follower](Entry[C], kw_only=True):
     """Several pulled events that are dequeued together. It has no ``frame``, and is never queued.
 
     Attributes:
@@ -70,7 +67,7 @@ class BatchEntry(Entry[C], kw_only=True):
     is_replay: bool
 
 
-def split_batches(entries: Iterable[Entry[C]]) -> list[Entry[C]]:
+def split_batches[C: _Follower](entries: Iterable[Entry[C]]) -> list[Entry[C]]:
     """Replace each `BatchEntry` with the entries that dequeuing its events singly would give."""
     split: list[Entry[C]] = []
     for entry in entries:
@@ -86,7 +83,7 @@ def split_batches(entries: Iterable[Entry[C]]) -> list[Entry[C]]:
     return split
 
 
-class StreamBacklog(Watermarks, Generic[C]):
+class StreamBacklog[C: _Follower](Watermarks):
     """The queue between a stream's channels and its socket.
 
     Live events count against the limits. Control frames and an event handed to a waiting reader do

@@ -141,4 +141,6 @@ def _encode_batch(
     else:
         is_cut = len(events) == MAX_EVENTS
     ids = cursor.encode_each(index, [event.location for event in compress(events, passes)])
-    return EncodedBatch(b"".join(map(append_id, bodies, ids)), passes, len(bodies), last, is_cut)
+    return EncodedBatch(
+        b"".join(map(append_id, bodies, ids, strict=True)), passes, len(bodies), last, is_cut
+    )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from bisect import bisect_right
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -60,10 +60,7 @@ class Link(enum.Enum):
     """The event does not follow the head; a history read is needed."""
 
 
-E = TypeVar("E", bound=Linked)
-
-
-class Chain(Generic[E]):
+class Chain[E: Linked]:
     """A ring buffer of a channel's newest events, always contiguous and from one epoch.
 
     Appends and lookups are O(1). The newest event is kept even if it exceeds ``max_bytes``.

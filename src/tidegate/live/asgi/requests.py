@@ -149,7 +149,7 @@ async def _filter_cookies(scope: Scope, kind: RequestKind, cookies: list[str]) -
         return cookies
     try:
         encoded = json.dumps(session)
-    except (TypeError, ValueError):  # the session of another library
+    except TypeError, ValueError:  # the session of another library
         return cookies
     payload = b64encode(encoded.encode()).decode()
     data = json.loads(encoded)
@@ -177,7 +177,7 @@ def _read_sessions(scope: Scope) -> dict[str, dict[str, Any]]:
     for name, value in HTTPConnection(scope).cookies.items():
         try:
             data = json.loads(b64decode(_read_payload(value) or ""))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         if isinstance(data, dict):
             sessions[name] = data

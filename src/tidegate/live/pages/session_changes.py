@@ -133,7 +133,7 @@ def _compare(before: object, after: object) -> _Change:
 
 def _compare_lists(before: list[object], after: list[object]) -> _Change:
     if len(before) == len(after):
-        return max(map(_compare, before, after), default=_Change.NONE)
+        return max(map(_compare, before, after, strict=True), default=_Change.NONE)
     # The times of recent requests are bookkeeping. The ids in a shopping cart are not.
     if after and all(_classify(item) is _Change.TIME for item in before + after):
         return _Change.TIME
@@ -148,7 +148,7 @@ def _is_equal(before: object, after: object) -> bool:
     # A store that pickles can hold objects that never equal their own copies.
     try:
         return pickle.dumps(before) == pickle.dumps(after)
-    except (pickle.PicklingError, TypeError, AttributeError):
+    except pickle.PicklingError, TypeError, AttributeError:
         return False
 
 

@@ -170,7 +170,7 @@ class _RequestGuard(_Guard):
     def _create_copy(self) -> Any:
         return self._context.copy()
 
-    def _stream_in_context(self, body: Iterable[Any]) -> Generator[Any, None, None]:
+    def _stream_in_context(self, body: Iterable[Any]) -> Generator[Any]:
         self.push()
         try:
             yield None  # from here on, a close or a collection pops

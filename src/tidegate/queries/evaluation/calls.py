@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from contextvars import Context, copy_context
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from tidegate.queries.serialization.annotation_filter.filtering import encode_annotated
 from tidegate.queries.serialization.validation import encode_response
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from tidegate.queries.declaration import BoundQuery
-
-_T = TypeVar("_T")
 
 
 class Scopes(NamedTuple):
@@ -52,9 +50,9 @@ def start_evaluation(query: BoundQuery, scopes: Scopes, seconds: float) -> async
     return start_thread(partial(_run_in_thread, query, scopes, loop, seconds))
 
 
-def start_thread(work: Callable[[], _T]) -> asyncio.Future[_T]:
+def start_thread[T](work: Callable[[], T]) -> asyncio.Future[T]:
     """Return the future result of a call in a new thread. It can fail with `ThreadFailure`."""
-    future: Future[_T] = Future()
+    future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 
     def run() -> None:

@@ -145,7 +145,7 @@ def read_loaded(row: object, names: Iterable[str]) -> list[tuple[str, object]]:
                 attributes.append((name, _read_attribute(row, name)))
             except AttributeError:
                 continue
-            except (StatementForbidden, DetachedInstanceError):
+            except StatementForbidden, DetachedInstanceError:
                 attributes.append((name, UNLOADED))
             except Exception as error:  # noqa: BLE001 - from the application's property
                 attributes.append((name, error))

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Union
+from typing import TYPE_CHECKING, Any, Final, Union
 
 import msgspec
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from tidegate.queries.response_models import ResponseModel
 
 _LOG: Final = logging.getLogger("tidegate.live")
-_T = TypeVar("_T")
 _Options = dict[str, Any]
 
 _MAX_PROBLEMS: Final = 5
@@ -177,7 +176,7 @@ class Schema:
     def _build_options(self, refused_requests: list[KeyError]) -> _Options:
         return {"context": ninja.Context(refused_requests)} if self.is_ninja else {}
 
-    def _run(self, step: Callable[[_Options], _T], validated: object = None) -> _T:
+    def _run[T](self, step: Callable[[_Options], T], validated: object = None) -> T:
         """Run a step of pydantic's with its options. One that serializes passes its value."""
         refused_requests: list[KeyError] = []
         with rows.forbid_all_statements() as refused:

@@ -127,7 +127,7 @@ class Acceptor:
             while len(accepted) < _BATCH:
                 fd, address = _accepted(self._listener)
                 accepted.append((fd, address[:2]))
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+        except BlockingIOError, InterruptedError, ConnectionAbortedError:
             pass
         except OSError as error:
             self._cannot_accept(error)

@@ -118,7 +118,7 @@ class FastProtocol(DetachProtocol):
         if self.flow.read_paused and not self.transport.is_closing():
             self.transport.pause_reading()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override] # transports pass bytes
         """Route input to the fast path or uvicorn, or buffer it while a call is running."""
         if self._answering:
             self._waiting += data

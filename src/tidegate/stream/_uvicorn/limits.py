@@ -94,7 +94,7 @@ class BoundedProtocol(HttpToolsProtocol):
             self.completed += 1
             super().on_message_complete()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override] # transports pass bytes
         """Parse the data and enforce the limits on incomplete headers."""
         if self.begun != self._headed:
             self._head_size += len(data)
@@ -156,7 +156,7 @@ class BoundedProtocol(HttpToolsProtocol):
         sock = transport.get_extra_info("socket")
         try:
             reset_on_close(sock)
-        except (OSError, ValueError, AttributeError):
+        except OSError, ValueError, AttributeError:
             # Already closed (uvloop and asyncio raise different errors), or not a socket.
             _log.debug("no SO_LINGER on %r", transport)
         transport.abort()

@@ -117,7 +117,7 @@ class DetachProtocol(BoundedProtocol):
         extensions[EXTENSION] = transport
         extensions[DETACH] = detach
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override] # transports pass bytes
         """Parse client input, or discard it while a stream is open."""
         if self._held is not None:
             # Input is being discarded, so the connection cannot be reused.

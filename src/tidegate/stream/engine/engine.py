@@ -137,7 +137,7 @@ class Engine:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self._tasks: set[asyncio.Task[None]] = set()  # background tasks that no server awaits
-        self.guard: AsyncGenerator[None, None] | None = None
+        self.guard: AsyncGenerator[None] | None = None
         if not COMPILED:
             _log.debug(
                 "the C extension is not compiled; using the Python fallback for socket writes"
@@ -562,7 +562,7 @@ def engine_of_loop() -> Engine:
     return engine
 
 
-async def _closed_with_loop(engine: Callable[[], Engine | None]) -> AsyncGenerator[None, None]:
+async def _closed_with_loop(engine: Callable[[], Engine | None]) -> AsyncGenerator[None]:
     """Close the engine at loop shutdown, since the server does not track detached sockets."""
     try:
         yield

@@ -31,7 +31,7 @@ Invariants:
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from tidegate.stream.engine.framing import framed_batch, unsent_from
 from tidegate.stream.feed import find_lagging
@@ -123,8 +123,6 @@ class Member(Protocol):
         """Abort without a closing frame."""
 
 
-M = TypeVar("M", bound=Member)
-
 _STRIDE: Final = 32
 """Writes between clock checks, about 0.3 ms of work."""
 
@@ -152,7 +150,7 @@ class _Leg(NamedTuple):
     pieces: list[tuple[bytes, object]]
 
 
-class Group(Generic[M]):
+class Group[M: Member]:
     """A shared feed and the streams that receive its frames.
 
     A fan-out pass covers only the members present at its start, and later members are appended

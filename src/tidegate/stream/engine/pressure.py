@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -30,9 +30,6 @@ class Waiter(Protocol):
 
     def evict(self, reason: EvictionReason) -> None:
         """Evict the client."""
-
-
-W = TypeVar("W", bound=Waiter)
 
 
 class Pressure:
@@ -105,7 +102,7 @@ class _Evictions:
         """Do nothing: the next check finds the remaining streams."""
 
 
-def largest(waiters: Iterable[W], max_bytes: int) -> list[W]:
+def largest[W: Waiter](waiters: Iterable[W], max_bytes: int) -> list[W]:
     """Return the largest backlogs whose removal brings the total down to `max_bytes`."""
     sizes = [(waiter.waiting_bytes, waiter) for waiter in waiters]
     over = sum([size for size, _ in sizes]) - max_bytes

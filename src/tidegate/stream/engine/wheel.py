@@ -7,15 +7,13 @@ the owner ignores stale ones and reschedules as needed. This is scheme 4 of Varg
 
 from __future__ import annotations
 
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 GRAIN: Final = 1 / 16
 """Resolution in seconds. Entries fire at most this late, and never early."""
 
 
-class Wheel(Generic[T]):
+class Wheel[T]:
     """Entries bucketed by due time, in seconds on the caller's clock.
 
     Attributes:

@@ -426,7 +426,7 @@ class Worker:
                     self.health.start_call(job.id, frame.envelope)
                     await self._deliver(frame, job.attempts + 1)
                     job.state = "done"
-        except (KeyboardInterrupt, SystemExit, GeneratorExit):
+        except KeyboardInterrupt, SystemExit, GeneratorExit:
             raise
         except BaseException as error:
             task = asyncio.current_task()

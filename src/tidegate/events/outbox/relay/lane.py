@@ -280,7 +280,7 @@ class Lane:
     def _poll_after_error(self) -> Iterator[None]:
         try:
             yield
-        except (TidegateError, TimeoutError):  # the lane then meets the error, and reports it
+        except TidegateError, TimeoutError:  # the lane then meets the error, and reports it
             self.poll()
 
     def stop(self) -> None:

@@ -510,7 +510,7 @@ class Relay(activity.Sleeper):
         try:
             async with asyncio.timeout(self._context.config.events.publish_timeout):
                 destination = await self._gateways[claim].identify()
-        except (TidegateError, TimeoutError):  # the lane reports outages
+        except TidegateError, TimeoutError:  # the lane reports outages
             return False
         if destination and destination != claim.destination:
             claim.destinations.append(destination)

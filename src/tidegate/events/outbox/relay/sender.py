@@ -183,7 +183,7 @@ class Sender:
             item.event_id = item.sent_as = frame.envelope.id
 
         async def via(given: Sequence[Frame]) -> Results:
-            is_unchanged = len(given) == len(frames) and all(map(is_, given, frames))
+            is_unchanged = len(given) == len(frames) and all(map(is_, given, frames, strict=True))
             if is_unchanged:
                 owners = items
                 results = await deliver(items, given)

@@ -63,7 +63,7 @@ class StreamWatcher(TaskOwner):
             self._can_interrupt = True
             try:
                 found = await self._store.wait_for_entries(self._starts, self._read_number)
-            except (TransportUnavailable, BusStopped):
+            except TransportUnavailable, BusStopped:
                 # One key of the wrong type fails the whole read. The poll of its reader fails too,
                 # which leaves that reader without a tail, and so out of the next read.
                 self._starts.clear()
@@ -92,7 +92,7 @@ class StreamWatcher(TaskOwner):
     async def _interrupt(self, read_number: int) -> None:
         try:
             await self._store.end_wait(read_number)
-        except (TransportUnavailable, BusStopped):
+        except TransportUnavailable, BusStopped:
             await self._fall_back_to_polling()
             self._can_interrupt = True
 

@@ -9,7 +9,7 @@ import time
 from collections import OrderedDict
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -48,7 +48,6 @@ _SWEEP_INTERVAL: Final = 30.0
 _MIN_TRIM: Final = 64
 _MAX_BACKOFF: Final = 0.1
 
-_T = TypeVar("_T")
 _escape: Final = lru_cache(maxsize=1024)(escape)
 
 
@@ -140,7 +139,7 @@ class ChannelStore:
                 return state.follow(seq, now)
         return None
 
-    async def retry(self, channel: str, attempt: Callable[[int], Awaitable[_T]]) -> _T:
+    async def retry[T](self, channel: str, attempt: Callable[[int], Awaitable[T]]) -> T:
         """Call ``attempt`` with the number of conflicts so far, until there is none."""
         now = asyncio.get_running_loop().time
         deadline = now() + self.connection.timeout

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import islice
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.postgres.pool import LOCK_TIMEOUT, NOT_RUNNING, read_sqlstate
@@ -17,11 +17,8 @@ _BATCH_READS: Final = 256
 # Errors that a single request can cause: an invalid name, a name too long to index, a locked row.
 _REQUEST_ERRORS: Final = ("22", "54", LOCK_TIMEOUT)
 
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
-
-class ReadQueue(Generic[_T, _R]):
+class ReadQueue[T, R]:
     """Keeps one statement in flight. A later read waits for the next, so no result is stale.
 
     Args:
@@ -31,20 +28,20 @@ class ReadQueue(Generic[_T, _R]):
 
     def __init__(
         self,
-        fetch: Callable[[list[_T]], Awaitable[Sequence[_R]]],
-        refetch: Callable[[list[_T]], Awaitable[Sequence[_R]]] | None = None,
+        fetch: Callable[[list[T]], Awaitable[Sequence[R]]],
+        refetch: Callable[[list[T]], Awaitable[Sequence[R]]] | None = None,
     ) -> None:
         self._fetch = fetch
         self._refetch = refetch or fetch
-        self._waiting: dict[asyncio.Future[_R], _T] = {}  # one entry per caller, oldest first
+        self._waiting: dict[asyncio.Future[R], T] = {}  # one entry per caller, oldest first
         self._wakeup = asyncio.Event()
         self._closed = False
 
-    async def read(self, request: _T) -> _R:
+    async def read(self, request: T) -> R:
         """Return a request's result. The caller sets the timeout."""
         if self._closed:
             raise BrokerUnavailable(NOT_RUNNING)
-        reply: asyncio.Future[_R] = asyncio.get_running_loop().create_future()
+        reply: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         self._waiting[reply] = request
         self._wakeup.set()
         try:
@@ -68,7 +65,7 @@ class ReadQueue(Generic[_T, _R]):
         self._fail(list(self._waiting), BrokerUnavailable(NOT_RUNNING))
 
     async def _serve(
-        self, batch: list[asyncio.Future[_R]], fetch: Callable[[list[_T]], Awaitable[Sequence[_R]]]
+        self, batch: list[asyncio.Future[R]], fetch: Callable[[list[T]], Awaitable[Sequence[R]]]
     ) -> None:
         batch = [reply for reply in batch if not reply.done()]
         if not batch:
@@ -87,7 +84,7 @@ class ReadQueue(Generic[_T, _R]):
             if not reply.done():
                 reply.set_result(result)
 
-    def _fail(self, batch: list[asyncio.Future[_R]], error: Exception) -> None:
+    def _fail(self, batch: list[asyncio.Future[R]], error: Exception) -> None:
         for reply in batch:
             if not reply.done():
                 reply.set_exception(error)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.tasks import is_periodic
@@ -80,9 +80,6 @@ WITH RECURSIVE pages (i, bytes, is_old, epoch, pos, prev, attributes, payload) A
         WHERE c.name = ($1::text[])[i]
     ) page WHERE i <= cardinality($1) AND bytes < $6
 ) SELECT is_old, epoch, pos, prev, attributes, payload FROM pages WHERE i > 1 ORDER BY i"""
-
-_T = TypeVar("_T")
-_R = TypeVar("_R")
 
 
 class PageRequest(NamedTuple):
@@ -175,7 +172,7 @@ class BatchReader:
             await self._direct_pool.call("history", *request, PAGE_BYTES, columns=columns)
         )
 
-    async def _combine(self, read: Callable[[_T], Awaitable[_R]], request: _T) -> _R:
+    async def _combine[T, R](self, read: Callable[[T], Awaitable[R]], request: T) -> R:
         self._combined_reads += 1
         try:
             async with asyncio.timeout(self._pool.timeout):

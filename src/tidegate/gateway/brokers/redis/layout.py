@@ -165,6 +165,6 @@ def decode_message(message: bytes) -> tuple[str, list[Publication]] | None:
             stream_id, attributes, payload = lines[start : start + 3]
             publications.append(decode_entry(epoch, stream_id, prev, attributes, payload))
             prev = stream_id
-    except (ValueError, struct.error, msgspec.DecodeError):
+    except ValueError, struct.error, msgspec.DecodeError:
         return None
     return (epoch, publications) if version == b"1" else None

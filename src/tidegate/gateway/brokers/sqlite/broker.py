@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from tidegate.checkpoints import CheckpointStore
 from tidegate.errors import BrokerUnavailable
@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.sqlite.store import SqliteStore
 
 
-_T = TypeVar("_T")
 Outcome = tuple[PublishResult | PublishError, Publication | None]
 
 _CHANNEL_ROW_BYTES: Final = 256
@@ -372,20 +371,20 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
         if self._state != "runs":
             raise BrokerUnavailable(f"the broker {self._state}")
 
-    async def _write(
+    async def _write[T](
         self,
-        work: Callable[[SqliteStore, float], _T],
+        work: Callable[[SqliteStore, float], T],
         *,
-        finish: Callable[[_T], _T] | None = None,
+        finish: Callable[[T], T] | None = None,
         size: int = 0,
-    ) -> _T:
+    ) -> T:
         self._require_running()
-        result: _T = await self._writer.do(Job(work, finish=finish, size=size))
+        result: T = await self._writer.do(Job(work, finish=finish, size=size))
         return result
 
-    async def _read(self, work: Callable[[sqlite3.Connection, float], _T]) -> _T:
+    async def _read[T](self, work: Callable[[sqlite3.Connection, float], T]) -> T:
         self._require_running()
-        result: _T = await self._reader.do(Job(work))
+        result: T = await self._reader.do(Job(work))
         return result
 
     def _on_availability(self, up: bool) -> None:

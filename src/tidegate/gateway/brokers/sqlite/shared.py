@@ -12,7 +12,7 @@ import logging
 import math
 from collections import Counter
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from tidegate._internal.activity import Sleeper
 from tidegate._internal.tasks import Jobs
@@ -46,8 +46,6 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.sqlite.shared_store import LogEntry, SharedStore
     from tidegate.gateway.brokers.sqlite.store import SqliteStore
 
-
-_T = TypeVar("_T")
 
 _LOG: Final = logging.getLogger("tidegate.gateway")
 _EVENT_POLL: Final = 0.06
@@ -192,8 +190,8 @@ class SharedSqliteBroker(SqliteBroker, Sleeper, LogStore):
             return _EVENT_POLL
         return _SLEEP_POLL if self._write_context.asleep else _MESSAGE_POLL
 
-    async def _write_shared(self, work: Callable[[SharedStore, float], _T]) -> _T:
-        return await self._write(cast("Callable[[SqliteStore, float], _T]", work))
+    async def _write_shared[T](self, work: Callable[[SharedStore, float], T]) -> T:
+        return await self._write(cast("Callable[[SqliteStore, float], T]", work))
 
     async def _publish(
         self, batch: Sequence[PublishRequest], work: Callable[[SqliteStore, float], list[Outcome]]

@@ -46,5 +46,5 @@ def _ask_uwsgi() -> int:
     """Only the probe can reveal uWSGI's protocol, because a proxy reports the browser's."""
     try:
         return int(sys.modules["uwsgi"].connection_fd())
-    except (KeyError, AttributeError, SystemError):  # the last outside of the request's thread
+    except KeyError, AttributeError, SystemError:  # the last outside of the request's thread
         raise CannotPush("uWSGI does not offer the request's socket to this thread") from None

@@ -141,7 +141,7 @@ class _Walker:
                 self._warnings.warn_of_opaque_class(summary.opaque_name)
             if summary.models and not SCALARS.isdisjoint(map(type, items)):
                 self._check_unnamed_values(summary.models)
-        return [*map(self.select, items, list_item_shapes(len(items), shape))]
+        return [*map(self.select, items, list_item_shapes(len(items), shape), strict=False)]
 
     def _select_columns(
         self, items: Sequence[Any], names: Sequence[str], shape: Shape

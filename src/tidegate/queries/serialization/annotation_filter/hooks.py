@@ -11,14 +11,13 @@ from __future__ import annotations
 import dataclasses
 import sys
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from tidegate._internal.annotations import read_annotations
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_Function = TypeVar("_Function", bound="Callable[..., Any]")
 
 _LIBRARIES: Final = ("pydantic", "sqlmodel", "ninja")
 _DEPRECATED_KINDS: Final = ("validators", "root_validators")
@@ -49,9 +48,9 @@ _CHECKS: Final = frozenset(
 """pydantic's own types and markers that hide nothing, beside those for URLs and addresses."""
 
 
-def cache_by_class(function: _Function) -> _Function:
+def cache_by_class[FunctionT: Callable[..., Any]](function: FunctionT) -> FunctionT:
     """Cache what a function says about a class. mypy rejects a class as `lru_cache`'s argument."""
-    return cast("_Function", lru_cache(maxsize=1024)(function))
+    return cast("FunctionT", lru_cache(maxsize=1024)(function))
 
 
 @cache_by_class

@@ -30,7 +30,11 @@ def restore_keys(dumped: Any, validated: Any, source: Any) -> Any:
     source = hooks.unwrap_root(source)
     if isinstance(dumped, list):
         count = len(dumped)
-        return [*map(restore_keys, dumped, _align(validated, count), _align(source, count))]
+        return [
+            *map(
+                restore_keys, dumped, _align(validated, count), _align(source, count), strict=False
+            )
+        ]
     if isinstance(validated, Mapping):
         return _restore_mapping(dumped, validated, source)
     return _restore_fields(dumped, validated, source)
