@@ -1,25 +1,33 @@
 // Writes the TypeScript declarations of the scripts that the Python package serves.
 // With --check, fails if they are outdated.
-import { readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import { basename } from "node:path";
-import ts from "typescript";
+import { execFileSync } from "node:child_process";
+import {
+  globSync,
+  mkdtempDisposableSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  writeFileSync,
+} from "node:fs";
+import { tmpdir } from "node:os";
+import { basename, join } from "node:path";
 
 const SCRIPTS = ["index", "shared", "patch"]; // live.js exports nothing
 const FOLDER = "../src/tidegate/web/client";
 const NOTICE = "// Tidegate client, Apache-2.0. Generated from js/src by `make js`.\n";
+const RELATIVE_IMPORT = /"\.{1,2}\/(?:\w+\/)?(\w+)\.js"/g;
 
-/** Returns the declarations of the scripts and of all that they import, by module name. */
+/** Returns the declarations of the npm package's entry points and of all that they import, by module name. */
 function emitDeclarations() {
-  const { config } = ts.readConfigFile("tsconfig.json", ts.sys.readFile);
-  const { options } = ts.parseJsonConfigFileContent(config, ts.sys, ".");
-  const program = ts.createProgram(
-    SCRIPTS.map((name) => `src/${name}.ts`),
-    { ...options, noEmit: false, declaration: true, emitDeclarationOnly: true },
-  );
+  using output = mkdtempDisposableSync(join(tmpdir(), "tidegate-declarations-"));
+  const options = ["-p", "tsconfig.build.json", "--emitDeclarationOnly", "--outDir", output.path];
+  execFileSync("node_modules/.bin/tsc", options, { stdio: "inherit" });
   const declarations = new Map();
-  // The package keeps them in one folder, so the imports lose the source's folders.
-  const flatten = (text) => text.replace(/"\.{1,2}\/(?:\w+\/)?(\w+\.js)"/g, '"./$1"');
-  program.emit(undefined, (path, text) => declarations.set(basename(path, ".d.ts"), flatten(text)));
+  for (const path of globSync("**/*.d.ts", { cwd: output.path })) {
+    const text = readFileSync(join(output.path, path), "utf8");
+    // The package keeps them in one folder, so the imports lose the source's folders.
+    declarations.set(basename(path, ".d.ts"), text.replace(RELATIVE_IMPORT, '"./$1.js"'));
+  }
   return declarations;
 }
 
@@ -30,9 +38,7 @@ function selectFiles(declarations) {
   for (const name of reached) {
     const text = declarations.get(name);
     files.set(`${name}.d.ts`, NOTICE + text);
-    for (const { fileName } of ts.preProcessFile(text).importedFiles) {
-      reached.add(basename(fileName, ".js"));
-    }
+    for (const [, imported] of text.matchAll(RELATIVE_IMPORT)) reached.add(imported);
   }
   return files;
 }

@@ -97,7 +97,7 @@ test("failing loads are paced too, and a reconnect ends their backoff", async (t
   await write(100, 600);
   assert.ok(Math.min(...listGaps(page.loads)) >= 1000 && page.loads.length < 15);
   Math.random.mock.mockImplementation(() => 0.99);
-  for (const count = page.loads.length; page.loads.length === count; ) await wait(100);
+  for (const count = page.loads.length; page.loads.length === count;) await wait(100);
   page.failing = false;
   server.end();
   await wait(4200);

@@ -1,6 +1,6 @@
 // A clock and a server in memory, for behaviour that takes minutes.
 
-/** With the mock timers of Node 20, clearing a timer that has fired cancels another one. */
+/** Returns a function that advances the clock and runs the timers that are due. */
 function replaceClock(t) {
   const timers = new Set();
   const originals = [Date.now, setTimeout, clearTimeout];

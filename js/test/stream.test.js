@@ -65,7 +65,7 @@ test("backoff doubles up to 30 s and resets on open", async (t) => {
   Math.random.mock.mockImplementation(() => 0.001);
   const timers = t.mock.method(globalThis, "setTimeout");
   await connect(url)[Symbol.asyncIterator]().next();
-  const own = timers.mock.calls.filter((call) => call.stack.stack.includes("(client.js"));
+  const own = timers.mock.calls.filter((call) => call.stack.stack.includes("/web/client/index.js"));
   const delays = own.map((call) => call.arguments[1]).filter((ms) => ms < 100);
   assert.deepEqual(delays, [1, 2, 4, 8, 16, 30, 30, 1 + 1, 1 + 2]);
 });

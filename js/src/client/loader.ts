@@ -135,7 +135,7 @@ export function createLoader<T>(
   }
 
   async function loadUntilCurrent(): Promise<void> {
-    for (let failures = 0; outdated && !closed; ) {
+    for (let failures = 0; outdated && !closed;) {
       await waitForTurn();
       if (closed) break;
       outdated = false;

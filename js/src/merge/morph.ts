@@ -425,7 +425,7 @@ function arrange(span: Span, trees: Tree[], settled: Set<Tree>, first?: Node): v
 
 /** Inserts a node. One that is in the page keeps its focus and, in newer browsers, all state. */
 export function move(
-  parent: Node & { moveBefore?: Node["insertBefore"] },
+  parent: Node & { moveBefore?: ParentNode["moveBefore"] },
   node: Node,
   before: Node | null,
 ): void {
