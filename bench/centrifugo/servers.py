@@ -52,7 +52,7 @@ class Server:
             claims["tidegate"] = {"subscribe": [channel]}
         else:
             claims["channels"] = [channel]
-        return jwt.encode(claims, key, algorithm="HS256")
+        return jwt.encode(claims, jwt.Key.load(key, "HS256"))
 
     def build_request(self, channel: str, opening: bytes = b"", token: str = "") -> bytes:
         """Return a stream's request. It resumes from the `opening` frames of an earlier stream."""

@@ -87,7 +87,7 @@ def _signed_urls() -> dict[str, Urls]:
     """Return the same for a client with a token of its own, as the public would have it."""
     rights = {"subscribe": ["bench:*"], "publish": ["bench:*"]}
     claims = {"sub": "bench", "jti": "bench-1", "exp": int(time.time()) + 86_400}
-    token = jwt.encode({**claims, "tidegate": rights}, _JWT_KEY, algorithm="HS256")
+    token = jwt.encode({**claims, "tidegate": rights}, jwt.Key.load(_JWT_KEY, "HS256"))
     credentials = (f"Authorization: Bearer {token}",)
     return {
         shape: replace(urls, credentials=credentials) for shape, urls in _tidegate_urls().items()

@@ -9,7 +9,7 @@ from tests.gateway.access.support import SECRET, private_key, private_pem, publi
 def claims(done, key=SECRET, algorithm="HS256", **options):
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.count("\n") == 1
-    return jwt.decode(done.stdout.strip(), key, algorithms=[algorithm], **options)
+    return jwt.decode(done.stdout.strip(), jwt.Key.load(key, algorithm), **options)
 
 
 def test_prints_only_the_token(cli):

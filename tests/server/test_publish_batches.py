@@ -33,7 +33,7 @@ def event(channel, **fields):
 
 def bearer(*, publish, **claims):
     claims = {"exp": time.time() + 600, "tidegate": {"publish": publish}, **claims}
-    token = jwt.encode(claims, JWT_KEY)
+    token = jwt.encode(claims, jwt.Key.load(JWT_KEY, "HS256"))
     return f"Authorization: Bearer {token}"
 
 

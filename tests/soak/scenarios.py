@@ -98,7 +98,7 @@ class ServeScenario(Scenario):
         claims = {"sub": user, "jti": user, "exp": int(time.time()) + 30 * 86400}
         # The limits skip loopback clients, so name an address from the range for documentation.
         address = f"2001:db8:{random.getrandbits(16):x}:{random.getrandbits(16):x}::1"
-        token = jwt.encode(claims, self.JWT_KEY)
+        token = jwt.encode(claims, jwt.Key.load(self.JWT_KEY, "HS256"))
         return {"Authorization": f"Bearer {token}", "X-Forwarded-For": address}
 
 

@@ -22,7 +22,9 @@ def serve_secured(*args, port=None, **settings):
 
 def make_token(user="user", seconds=600, **permissions):
     claims = {"sub": user, "exp": int(time.time()) + seconds}
-    return jwt.encode(claims | {"tidegate": {"subscribe": ["**"], **permissions}}, KEY)
+    return jwt.encode(
+        claims | {"tidegate": {"subscribe": ["**"], **permissions}}, jwt.Key.load(KEY, "HS256")
+    )
 
 
 def api_client(url, token=TOKEN):

@@ -1,6 +1,5 @@
 """Keys, tokens and stub third-party servers for the access tests."""
 
-import math
 import time
 from functools import cache
 
@@ -12,7 +11,6 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     PublicFormat,
 )
-from jwt.utils import base64url_decode, base64url_encode
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
@@ -47,14 +45,7 @@ def jwk(key, **more):
         "ECPrivateKey": jwt.algorithms.ECAlgorithm,
         "Ed25519PrivateKey": jwt.algorithms.OKPAlgorithm,
     }[type(key).__name__]
-    fields = algorithm.to_jwk(key.public_key(), as_dict=True)
-    if fields["kty"] == "EC":
-        # PyJWT 2.7 omits a coordinate's leading zero bytes, which RFC 7518 requires.
-        size = math.ceil(key.key_size / 8)
-        for name in "x", "y":
-            coordinate = base64url_decode(fields[name]).rjust(size, b"\0")
-            fields[name] = base64url_encode(coordinate).decode()
-    return {**fields, **more}
+    return algorithm.to_jwk(key.public_key(), as_dict=True) | more
 
 
 def rights(*subscribe, **more):
@@ -65,7 +56,7 @@ def token(key=SECRET, algorithm="HS256", *, headers=None, **claims):
     """Return a token for ada that is valid for an hour."""
     return jwt.encode(
         {"sub": "ada", "exp": int(time.time()) + 3600, **claims},
-        key,
+        None if algorithm == "none" else jwt.Key.load(key, algorithm),
         algorithm=algorithm,
         headers=headers,
     )

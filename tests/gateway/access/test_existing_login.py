@@ -39,7 +39,8 @@ async def read_statuses(gateway, headers=None):
     ],
 )
 async def test_subscribe_applies_only_to_tokens_without_the_claim(subscribe, claims, statuses):
-    headers = None if claims is None else {"authorization": f"Bearer {jwt.encode(claims, SECRET)}"}
+    key = jwt.Key.load(SECRET, "HS256")
+    headers = None if claims is None else {"authorization": f"Bearer {jwt.encode(claims, key)}"}
     assert await read_statuses(configure(jwt_key=SECRET, subscribe=subscribe), headers) == statuses
 
 

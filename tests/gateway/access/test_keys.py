@@ -25,7 +25,7 @@ def test_key_type_determines_algorithms(kind, algorithms):
     assert public.algorithms == private.algorithms == algorithms
     assert public.signing is None
     assert private.signing is not None
-    assert public_pem(key) == public_pem(private.signing)
+    assert public_pem(key) == public_pem(private.signing.prepared)
 
 
 @pytest.mark.parametrize(
@@ -101,6 +101,12 @@ def test_encryption_or_weak_jwk_is_skipped():
     for algorithm in ("HS256", "none", "ES256", 5):
         assert parse_jwk(jwk(private_key(), alg=algorithm)) is None
     assert parse_jwk(jwk(private_key("short RSA"))) is None
+
+
+def test_secret_that_pyjwt_takes_for_a_key_is_refused():
+    assert parse_key("ssh-" + "x" * 40).signing is not None
+    with pytest.raises(ConfigError, match="cannot be a shared secret"):
+        parse_key("ssh-dss " + "x" * 40)
 
 
 async def test_fixed_key_matches_any_key_id():

@@ -54,8 +54,29 @@ async def test_signed_token_yields_a_grant(kind, algorithm):
     await tokens.aclose()
 
 
+@pytest.mark.parametrize("algorithm", ["HS256", "HS384", "HS512", "RS256", "RS384", "RS512"])
+def test_key_accepts_each_of_its_algorithms(algorithm):
+    if algorithm.startswith("HS"):
+        configured = signing = "x" * 64
+        other = "y" * 64
+    else:
+        signing = private_key()
+        configured = public_pem(signing)
+        other = private_key(number=1)
+    tokens = verifier(configured)
+    assert tokens.grant_now(token(signing, algorithm)).user == "ada"
+    assert "its signature is wrong" in refusal(tokens, token(other, algorithm)).error
+
+
+def test_key_rejects_other_algorithms_of_its_type():
+    unlisted = token(private_key(), "PS256")
+    assert "its algorithm" in refusal(verifier(public_pem(private_key())), unlisted).error
+    assert "its algorithm" in refusal(verifier("x" * 48), token("x" * 64, "HS512")).error
+
+
 def test_sign_and_verify_round_trip():
-    for text in (SECRET, private_pem(private_key("Ed25519"))):
+    pems = [private_pem(private_key(kind)) for kind in ("RSA", "SECP384R1", "Ed25519")]
+    for text in (SECRET, "x" * 64, *pems):
         key = parse_key(text)
         assert TokenVerifier(FixedKey(key)).grant_now(sign({"sub": "bob"}, key)).user == "bob"
 
@@ -147,10 +168,11 @@ def test_malformed_token_error_is_short(text):
 
 
 def test_unparsable_claims_are_rejected():
+    key = jwt.Key.load(SECRET, "HS256")
     deep = "[" * 3000 + "]" * 3000
-    text = jwt.api_jws.PyJWS().encode(f'{{"sub": {deep}}}'.encode(), SECRET, "HS256")
+    text = jwt.api_jws.PyJWS().encode(f'{{"sub": {deep}}}'.encode(), key)
     assert refusal(verifier(), text).code == "unauthorized"
-    huge = jwt.api_jws.PyJWS().encode(b'{"exp": 1' + b"0" * 400 + b"}", SECRET, "HS256")
+    huge = jwt.api_jws.PyJWS().encode(b'{"exp": 1' + b"0" * 400 + b"}", key)
     assert refusal(verifier(), huge).code == "unauthorized"
 
 

@@ -32,7 +32,7 @@ Database = Annotated[Session, Depends(get_session)]
 
 def get_user(session: Database, token: Annotated[str, Depends(OAuth2PasswordBearer("login"))]):
     try:
-        claims = jwt.decode(token, KEY, ["HS256"])
+        claims = jwt.decode(token, jwt.Key.load(KEY, "HS256"))
     except jwt.InvalidTokenError:
         raise HTTPException(403, "Could not validate credentials") from None
     return session.get(Account, uuid.UUID(claims["sub"]))
@@ -45,7 +45,7 @@ CurrentUser = Annotated[Account, Depends(get_user)]
 def login(session: Database, name: str):
     session.add(user := Account(name=name))
     session.commit()
-    return {"id": user.id, "token": jwt.encode({"sub": str(user.id)}, KEY)}
+    return {"id": user.id, "token": jwt.encode({"sub": str(user.id)}, jwt.Key.load(KEY, "HS256"))}
 
 
 @app.get("/items")

@@ -63,14 +63,14 @@ class Key:
     """A key and its allowed algorithms.
 
     Attributes:
-        verifying: PyJWT's verification key.
+        verifying: PyJWT's verification key, which accepts each of the algorithms.
         algorithms: the first is used to sign new tokens.
         signing: PyJWT's signing key, if available.
     """
 
-    verifying: Any
+    verifying: jwt.Key | jwt.PyJWK
     algorithms: tuple[str, ...]
-    signing: Any = None
+    signing: jwt.Key | None = None
 
 
 class Keys(Protocol):
@@ -160,7 +160,13 @@ def parse_key(text: str) -> Key:
                 "one with: openssl rand -hex 32"
             )
         algorithms = tuple(name for name, least in _HMAC.items() if len(secret) >= least)
-        return Key(secret, algorithms, secret)
+        try:
+            return _bind_key(secret, algorithms, secret)
+        except jwt.InvalidKeyError:
+            raise ConfigError(
+                "the key looks like an asymmetric key or a certificate, so it cannot be a shared "
+                "secret. Convert it to PEM, or generate a secret with: openssl rand -hex 32"
+            ) from None
     # Environment files often hold a PEM on one line, with escaped line breaks.
     pem = "\n".join(filter(None, map(str.strip, text.replace("\\n", "\n").splitlines()))).encode()
     # Not chained: these errors may reveal key material.
@@ -236,19 +242,31 @@ def parse_jwk(jwk: dict[str, Any]) -> Key | None:
     fits = named in key.algorithms or (
         isinstance(made, RSAPublicKey) and named in ("PS256", "PS384", "PS512")
     )
-    return Key(key.verifying, (named,)) if fits else None
+    return _bind_key(made, (named,)) if fits else None
 
 
 def _build_key(public: Any, private: Any = None) -> Key:
     if isinstance(public, RSAPublicKey):
         if public.key_size < _RSA_BITS:
             raise ConfigError(f"the RSA key has {public.key_size} bits; it needs {_RSA_BITS}")
-        return Key(public, _RSA, private)
+        return _bind_key(public, _RSA, private)
     if isinstance(public, Ed25519PublicKey | Ed448PublicKey):
-        return Key(public, ("EdDSA",), private)
+        return _bind_key(public, ("EdDSA",), private)
     if isinstance(public, EllipticCurvePublicKey) and public.curve.name in _CURVES:
-        return Key(public, (_CURVES[public.curve.name],), private)
+        return _bind_key(public, (_CURVES[public.curve.name],), private)
     raise ValueError("unsupported key type")
+
+
+def _bind_key(public: Any, algorithms: tuple[str, ...], private: Any = None) -> Key:
+    """Convert a secret, or the halves of a ``cryptography`` key, to PyJWT's keys."""
+    first = algorithms[0]
+    signing = None if private is None else jwt.Key.load(private, first)
+    if len(algorithms) == 1:
+        return Key(jwt.Key.load(public, first), algorithms, signing)
+    # A `jwt.Key` has one algorithm, so trying each would parse a token several times. A JWK that
+    # declares no algorithm accepts all those of its key type that `jwt.decode` is given.
+    fields = jwt.get_algorithm_by_name(first).to_jwk(public, as_dict=True)
+    return Key(jwt.PyJWK(fields), algorithms, signing)
 
 
 _log = logging.getLogger("tidegate.gateway")

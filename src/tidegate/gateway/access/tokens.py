@@ -155,7 +155,8 @@ class TokenVerifier:
 
 def sign(claims: Mapping[str, Any], key: Key) -> str:
     """Create a JWT. The key must be a private key or a shared secret."""
-    return jwt.encode(dict(claims), key.signing, algorithm=key.algorithms[0])
+    assert key.signing is not None  # noqa: S101 - the caller has checked
+    return jwt.encode(dict(claims), key.signing)
 
 
 def _invalid_token(problem: Exception) -> AccessDenied:

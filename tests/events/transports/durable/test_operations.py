@@ -103,7 +103,7 @@ async def test_commands(config, letters, capfd):
 
 
 def bearer(**claims):
-    token = jwt.encode({"sub": "u1", "exp": 2**32, "tidegate": claims}, KEY)
+    token = jwt.encode({"sub": "u1", "exp": 2**32, "tidegate": claims}, jwt.Key.load(KEY, "HS256"))
     return {"authorization": f"Bearer {token}"}
 
 
