@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     import httpx
+    import httpx2
 
     from tidegate.client.state import StateCallback
     from tidegate.gateway.brokers.base import Broker
@@ -66,7 +67,7 @@ class Publisher:
         max_event_bytes: the event size limit for direct publishing, as on the nodes.
         token: sent as ``Authorization: Bearer``.
         headers: extra request headers.
-        client: an httpx client to reuse; the caller closes it.
+        client: an httpx or httpx2 client to reuse; the caller closes it.
         deadline: default time limit per call, in seconds, including retries.
         retries: if false, every failure raises immediately.
         on_state: called with a `StreamState` before each retry delay.
@@ -88,7 +89,7 @@ class Publisher:
         max_event_bytes: int = MAX_EVENT_BYTES,
         token: str | None = None,
         headers: Mapping[str, str] | None = None,
-        client: httpx.AsyncClient | None = None,
+        client: httpx.AsyncClient | httpx2.AsyncClient | None = None,
         deadline: float = DEADLINE,
         retries: bool = True,
         on_state: StateCallback | None = None,

@@ -1,4 +1,8 @@
-"""HTTP helpers on top of httpx: bounded reads, state requests and POST with retries."""
+"""HTTP helpers on top of httpx: bounded reads, state requests and POST with retries.
+
+A caller's client may come from httpx2, which has the same API but its own classes. So headers and
+exceptions use the classes of `find_library`. Internal annotations name httpx for both libraries.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,9 @@ import asyncio
 import contextlib
 import math
 import random as random_module
+import sys
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -20,6 +25,8 @@ from tidegate.errors import ClientError, LoadFailed, MissingExtra, PublishRefuse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+
+    import httpx2
 
     from tidegate.client.core import StreamCore
     from tidegate.client.state import StateCallback
@@ -39,11 +46,14 @@ __all__ = [
     "MAX_RESPONSE",
     "Poster",
     "StateRequest",
+    "checked_async_client",
+    "checked_sync_client",
     "checked_url",
     "describe_error",
     "failed",
     "fetch",
     "fetch_sync",
+    "find_library",
     "httpx",
     "never_sent",
     "parse_refusal",
@@ -85,6 +95,45 @@ ATTEMPT_TIMEOUT: Final = 10.0
 """Read timeout for one attempt of an idempotent request, in seconds."""
 
 
+class _Timeouts(NamedTuple):
+    """A request's timeouts in seconds, as the tuple that both libraries accept."""
+
+    connect: float
+    read: float
+    write: float
+    pool: float
+
+
+def find_library(value: object) -> Any:
+    """Return the module of a client or an exception: httpx2 if it is from there, or else httpx."""
+    for base in type(value).__mro__:
+        if base.__module__.partition(".")[0] == "httpx2":
+            return sys.modules["httpx2"]
+    return httpx
+
+
+def checked_async_client(
+    client: httpx.AsyncClient | httpx2.AsyncClient | None,
+) -> httpx.AsyncClient | None:
+    """Return the client of an asynchronous call, or raise `TypeError` for a blocking client."""
+    if isinstance(client, find_library(client).Client):
+        raise TypeError(
+            f"client is a {type(client).__name__}, which blocks, but this call is asynchronous. "
+            "Pass an AsyncClient of httpx or httpx2."
+        )
+    return cast("httpx.AsyncClient | None", client)
+
+
+def checked_sync_client(client: httpx.Client | httpx2.Client | None) -> httpx.Client | None:
+    """Return the client of a blocking call, or raise `TypeError` for an asynchronous client."""
+    if isinstance(client, find_library(client).AsyncClient):
+        raise TypeError(
+            f"client is an {type(client).__name__}, which needs an event loop, but this call "
+            "blocks. Pass a Client of httpx or httpx2."
+        )
+    return cast("httpx.Client | None", client)
+
+
 def checked_url(url: str) -> str:
     """Return `url` if httpx can parse it; otherwise raise `ValueError`."""
     if isinstance(url, str):  # Target.read reports other types
@@ -95,20 +144,23 @@ def checked_url(url: str) -> str:
     return url
 
 
-def timeouts(read: float) -> httpx.Timeout:
+def timeouts(read: float) -> _Timeouts:
     """Build request timeouts. Raises `ValueError` unless `read`, in seconds, is positive."""
     if not read > 0:
         raise ValueError(f"a timeout must be more than 0 s, not {read}")
-    return httpx.Timeout(CONNECT_TIMEOUT, read=read)
+    return _Timeouts(
+        connect=CONNECT_TIMEOUT, read=read, write=CONNECT_TIMEOUT, pool=CONNECT_TIMEOUT
+    )
 
 
 def permanent_error(error: httpx.RequestError) -> ClientError | None:
     """Return the exception to raise for a permanent error, or ``None`` if a retry may help."""
-    if isinstance(error, httpx.TooManyRedirects):
+    library = find_library(error)
+    if isinstance(error, library.TooManyRedirects):
         return ClientError("too many redirects; check the URL and any proxy for a redirect loop")
-    if isinstance(error, httpx.UnsupportedProtocol):
+    if isinstance(error, library.UnsupportedProtocol):
         return ClientError("the server redirected to a URL that is not http or https")
-    if isinstance(error, httpx.LocalProtocolError):
+    if isinstance(error, library.LocalProtocolError):
         # The original message may quote a header that contains a secret.
         return ClientError("a request header has characters that HTTP does not allow")
     return None
@@ -132,7 +184,8 @@ def failed(core: StreamCore, error: httpx.RequestError) -> None:
 
 def never_sent(error: httpx.RequestError) -> bool:
     """Return whether `error` proves that the request never reached the server."""
-    return isinstance(error, httpx.ConnectError | httpx.ConnectTimeout | httpx.PoolTimeout)
+    library = find_library(error)
+    return isinstance(error, library.ConnectError | library.ConnectTimeout | library.PoolTimeout)
 
 
 def describe_error(error: Exception) -> str:
@@ -160,7 +213,7 @@ def send_sync(client: httpx.Client, request: httpx.Request, **options: Any) -> h
     try:
         return client.send(request, stream=True, **options)
     except UnicodeError as error:
-        raise httpx.ConnectError(str(error), request=request) from error
+        raise find_library(client).ConnectError(str(error), request=request) from error
 
 
 async def read_body(response: httpx.Response, limit: int = MAX_BODY) -> bytes:
@@ -208,7 +261,7 @@ class StateRequest:
 
 async def fetch(
     query: StateRequest,
-    client: httpx.AsyncClient | None,
+    client: httpx.AsyncClient | httpx2.AsyncClient | None,
     timeout: float,  # noqa: ASYNC109 - a read timeout, not a deadline
 ) -> Any:
     """Send the request and return its JSON, or ``None`` if no state is stored.
@@ -217,27 +270,31 @@ async def fetch(
         LoadFailed: the request was rejected or the response is invalid; do not retry.
         ClientError: connection error, 5xx, 408 or 429; a retry may succeed.
     """
-    async with contextlib.nullcontext(client) if client else httpx.AsyncClient() as http:
+    given = checked_async_client(client)
+    async with contextlib.nullcontext(given) if given else httpx.AsyncClient() as http:
         try:
             async with http.stream(
                 query.method, query.url, headers=query.headers, timeout=timeouts(timeout)
             ) as response:
                 body = await read_body(response, _limit(response))
-        except httpx.RequestError as error:
+        except find_library(http).RequestError as error:
             raise _load_error(query, error) from error
     return _parse_state(query, response, body)
 
 
-def fetch_sync(query: StateRequest, client: httpx.Client | None, timeout: float) -> Any:
+def fetch_sync(
+    query: StateRequest, client: httpx.Client | httpx2.Client | None, timeout: float
+) -> Any:
     """Blocking version of `fetch`."""
-    with contextlib.nullcontext(client) if client else httpx.Client() as http:
+    given = checked_sync_client(client)
+    with contextlib.nullcontext(given) if given else httpx.Client() as http:
         request = http.build_request(
             query.method, query.url, headers=query.headers, timeout=timeouts(timeout)
         )
         try:
             with contextlib.closing(send_sync(http, request)) as response:
                 body = read_body_sync(response, _limit(response))
-        except httpx.RequestError as error:
+        except find_library(http).RequestError as error:
             raise _load_error(query, error) from error
     return _parse_state(query, response, body)
 
@@ -289,7 +346,7 @@ class Poster:
         token: str | None = None,
         headers: Mapping[str, str] | None = None,
         own: Mapping[str, str] | None = None,
-        client: httpx.AsyncClient | None = None,
+        client: httpx.AsyncClient | httpx2.AsyncClient | None = None,
         retries: bool = True,
         on_state: StateCallback | None = None,
         random: Callable[[], float] = random_module.random,
@@ -304,10 +361,11 @@ class Poster:
             **(own or {}),
         }
         self._headers = merge_headers(headers or {}, ours)
-        if client is None:
+        given = checked_async_client(client)
+        if given is None:
             self._client = httpx.AsyncClient(limits=httpx.Limits(keepalive_expiry=KEEPALIVE))
         else:
-            self._client = client
+            self._client = given
         self._owns_client = client is None
         self._retries = retries
         self._on_state = on_state
@@ -365,7 +423,7 @@ class Poster:
                 raise ClientError(
                     f"{redact_url(url)} did not respond within {deadline} s"
                 ) from None
-            except httpx.RequestError as error:
+            except find_library(self._client).RequestError as error:
                 final = permanent_error(error)
                 failure: ClientError | PublishRefused = final or ClientError(
                     f"{redact_url(url)} did not respond: {describe_error(error)}"

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     import httpx
+    import httpx2
 
 
 _ABSENT: Final = "snapshot_not_found"
@@ -72,7 +73,7 @@ async def load_session(
     *,
     token: str | None = None,
     headers: Mapping[str, str] | None = None,
-    client: httpx.AsyncClient | None = None,
+    client: httpx.AsyncClient | httpx2.AsyncClient | None = None,
     timeout: float = LOAD_TIMEOUT,  # noqa: ASYNC109 - a read timeout, not a deadline
 ) -> Loaded:
     """Load a session's state with ``POST …/session/ID/load``.
@@ -81,7 +82,7 @@ async def load_session(
         url: ``http://HOST/session/ID``, or the URL of one of its routes.
         token: sent as ``Authorization: Bearer``.
         headers: extra request headers.
-        client: an httpx client to reuse; the caller closes it.
+        client: an httpx or httpx2 client to reuse; the caller closes it.
         timeout: the read timeout in seconds.
 
     Raises:
@@ -98,7 +99,7 @@ def load_session_sync(
     *,
     token: str | None = None,
     headers: Mapping[str, str] | None = None,
-    client: httpx.Client | None = None,
+    client: httpx.Client | httpx2.Client | None = None,
     timeout: float = LOAD_TIMEOUT,
 ) -> Loaded:
     """Blocking version of `load_session`."""
@@ -167,7 +168,7 @@ async def load_channel(
     *,
     token: str | None = None,
     headers: Mapping[str, str] | None = None,
-    client: httpx.AsyncClient | None = None,
+    client: httpx.AsyncClient | httpx2.AsyncClient | None = None,
     timeout: float = LOAD_TIMEOUT,  # noqa: ASYNC109 - a read timeout, not a deadline
 ) -> LoadedChannel:
     """Load a channel's snapshot with ``GET …/v1/channels/{channel}/snapshot``.
@@ -177,7 +178,7 @@ async def load_channel(
         channel: the channel's name.
         token: sent as ``Authorization: Bearer``.
         headers: extra request headers.
-        client: an httpx client to reuse; the caller closes it.
+        client: an httpx or httpx2 client to reuse; the caller closes it.
         timeout: the read timeout in seconds.
 
     Raises:
@@ -195,7 +196,7 @@ def load_channel_sync(
     *,
     token: str | None = None,
     headers: Mapping[str, str] | None = None,
-    client: httpx.Client | None = None,
+    client: httpx.Client | httpx2.Client | None = None,
     timeout: float = LOAD_TIMEOUT,
 ) -> LoadedChannel:
     """Blocking version of `load_channel`."""

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     import httpx
+    import httpx2
 
     from tidegate.client.state import StateCallback
 
@@ -59,7 +60,7 @@ class SessionPublisher:
         client_id: the events' ``originator_client_id``; 1 to 128 characters from
             ``A-Z a-z 0-9 . _ : -``.
         headers: extra request headers.
-        client: an httpx client to reuse; the caller closes it.
+        client: an httpx or httpx2 client to reuse; the caller closes it.
         retries: if false, every failure raises immediately.
         on_state: called with a `StreamState` before each retry delay.
         random: returns a number in [0, 1), for jitter.
@@ -76,7 +77,7 @@ class SessionPublisher:
         token: str | None = None,
         client_id: str | None = None,
         headers: Mapping[str, str] | None = None,
-        client: httpx.AsyncClient | None = None,
+        client: httpx.AsyncClient | httpx2.AsyncClient | None = None,
         retries: bool = True,
         on_state: StateCallback | None = None,
         random: Callable[[], float] = random_module.random,

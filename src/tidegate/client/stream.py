@@ -9,7 +9,16 @@ import random as random_module
 from typing import TYPE_CHECKING, Final, Self
 
 from tidegate.client.core import BaseStream, Step, StreamCore
-from tidegate.client.http import checked_url, describe_error, failed, httpx, read_body, timeouts
+from tidegate.client.http import (
+    checked_async_client,
+    checked_url,
+    describe_error,
+    failed,
+    find_library,
+    httpx,
+    read_body,
+    timeouts,
+)
 from tidegate.client.reconnect import DEFAULT_RETRY, Verdict
 from tidegate.client.target import Selection
 from tidegate.errors import ChainBroken, ConcurrentConsumers
@@ -18,6 +27,8 @@ from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
     from types import TracebackType
+
+    import httpx2
 
     from tidegate.client.events import StreamEvent
     from tidegate.client.state import StateCallback
@@ -45,7 +56,7 @@ def connect(
     epoch: str | None = None,
     max_queued: int | None = None,
     headers: Mapping[str, str] | None = None,
-    client: httpx.AsyncClient | None = None,
+    client: httpx.AsyncClient | httpx2.AsyncClient | None = None,
     stall_timeout: float = STALL_TIMEOUT,
     retry: float = DEFAULT_RETRY,
     max_attempts: int | None = None,
@@ -100,7 +111,7 @@ def connect(
         max_queued: the server-side backlog limit, in events. If ``/capabilities`` does not
             advertise support, it is omitted with a warning.
         headers: extra request headers, such as ``Tidegate-Client-Id``.
-        client: an httpx client to reuse; the caller closes it.
+        client: an httpx or httpx2 client to reuse; the caller closes it.
         stall_timeout: reconnect after this many seconds without data or heartbeats.
         retry: reconnection delay in seconds, until the server sends its own.
         max_attempts: raise `StreamUnavailable` after this many consecutive failures.
@@ -131,7 +142,9 @@ def connect(
         on_state=on_state,
         random=random,
     )
-    return ClientStream(core, get_token=get_token, client=client, stall_timeout=stall_timeout)
+    return ClientStream(
+        core, get_token=get_token, client=checked_async_client(client), stall_timeout=stall_timeout
+    )
 
 
 class ClientStream(BaseStream):
@@ -160,6 +173,7 @@ class ClientStream(BaseStream):
         self._get_token = get_token
         self._client = client
         self._owns_client = client is None
+        self._request_error: type[httpx.RequestError] = find_library(client).RequestError
         self._timeouts = timeouts(stall_timeout)
         self._response: httpx.Response | None = None
         self._chunks: AsyncIterator[bytes] | None = None
@@ -283,14 +297,14 @@ class ClientStream(BaseStream):
                 client.build_request(
                     request.method,
                     request.url,
-                    headers=httpx.Headers(request.headers, encoding="utf-8"),
+                    headers=find_library(client).Headers(request.headers, encoding="utf-8"),
                     content=request.body,
                     timeout=self._timeouts,
                 ),
                 stream=True,
                 follow_redirects=True,
             )
-        except httpx.RequestError as error:
+        except self._request_error as error:
             failed(core, error)
             return
         async with contextlib.AsyncExitStack() as stack:
@@ -298,7 +312,7 @@ class ClientStream(BaseStream):
             if preflight:
                 try:
                     body = await read_body(response)
-                except httpx.RequestError as error:
+                except self._request_error as error:
                     failed(core, error)
                     return
                 core.got_capabilities(response.status_code, response.headers, body)
@@ -306,7 +320,7 @@ class ClientStream(BaseStream):
             verdict = core.answered(response.status_code, response.headers)
             if verdict is Verdict.REFUSED:
                 body = b""
-                with contextlib.suppress(httpx.RequestError):
+                with contextlib.suppress(self._request_error):
                     body = await read_body(response)
                 raise core.refused(response.reason_phrase, body)
             if verdict is Verdict.OPEN:
@@ -322,7 +336,7 @@ class ClientStream(BaseStream):
                 core.ended()
             else:
                 core.feed(chunk)
-        except httpx.RequestError as error:
+        except self._request_error as error:
             core.failed(describe_error(error))
         finally:
             if core.step is not Step.READ:
@@ -345,5 +359,5 @@ class ClientStream(BaseStream):
         self._response = None
         self._chunks = None
         if response is not None:
-            with contextlib.suppress(httpx.RequestError):
+            with contextlib.suppress(self._request_error):
                 await response.aclose()

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, Final, Self
 
 from tidegate.client.core import BaseStream, Step, StreamCore
 from tidegate.client.http import (
+    checked_sync_client,
     checked_url,
     describe_error,
     failed,
+    find_library,
     httpx,
     read_body_sync,
     send_sync,
@@ -27,6 +29,8 @@ from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
     from types import TracebackType
+
+    import httpx2
 
     from tidegate.client.events import StreamEvent
     from tidegate.client.state import StateCallback
@@ -51,7 +55,7 @@ def connect_sync(
     epoch: str | None = None,
     max_queued: int | None = None,
     headers: Mapping[str, str] | None = None,
-    client: httpx.Client | None = None,
+    client: httpx.Client | httpx2.Client | None = None,
     stall_timeout: float = STALL_TIMEOUT,
     retry: float = DEFAULT_RETRY,
     max_attempts: int | None = None,
@@ -68,9 +72,9 @@ def connect_sync(
             for event in stream:
                 print(event.id, event.type, event.data)
 
-    The arguments and errors are the same, except that `get_token` is synchronous and `client` is an
-    ``httpx.Client``. Entering retries until `max_attempts` is reached or another thread calls
-    `SyncClientStream.close`.
+    The arguments and errors are the same, except that `get_token` is synchronous and `client` is a
+    ``Client`` of httpx or httpx2. Entering retries until `max_attempts` is reached or another
+    thread calls `SyncClientStream.close`.
     """
     selection = Selection.given(channels, tags, tail, from_beginning)
     core = StreamCore(
@@ -89,7 +93,9 @@ def connect_sync(
         on_state=on_state,
         random=random,
     )
-    return SyncClientStream(core, get_token=get_token, client=client, stall_timeout=stall_timeout)
+    return SyncClientStream(
+        core, get_token=get_token, client=checked_sync_client(client), stall_timeout=stall_timeout
+    )
 
 
 class SyncClientStream(BaseStream):
@@ -110,6 +116,7 @@ class SyncClientStream(BaseStream):
         self._get_token = get_token
         self._client = client
         self._owns_client = client is None
+        self._request_error: type[httpx.RequestError] = find_library(client).RequestError
         self._timeouts = timeouts(stall_timeout)
         self._response: httpx.Response | None = None
         self._chunks: Iterator[bytes] | None = None
@@ -253,13 +260,13 @@ class SyncClientStream(BaseStream):
                 client.build_request(
                     request.method,
                     request.url,
-                    headers=httpx.Headers(request.headers, encoding="utf-8"),
+                    headers=find_library(client).Headers(request.headers, encoding="utf-8"),
                     content=request.body,
                     timeout=self._timeouts,
                 ),
                 follow_redirects=True,
             )
-        except httpx.RequestError as error:
+        except self._request_error as error:
             failed(core, error)
             return
         with contextlib.ExitStack() as stack:
@@ -267,7 +274,7 @@ class SyncClientStream(BaseStream):
             if preflight:
                 try:
                     body = read_body_sync(response)
-                except httpx.RequestError as error:
+                except self._request_error as error:
                     failed(core, error)
                     return
                 core.got_capabilities(response.status_code, response.headers, body)
@@ -275,7 +282,7 @@ class SyncClientStream(BaseStream):
             verdict = core.answered(response.status_code, response.headers)
             if verdict is Verdict.REFUSED:
                 body = b""
-                with contextlib.suppress(httpx.RequestError):
+                with contextlib.suppress(self._request_error):
                     body = read_body_sync(response)
                 raise core.refused(response.reason_phrase, body)
             if verdict is Verdict.OPEN:
@@ -291,7 +298,7 @@ class SyncClientStream(BaseStream):
                 core.ended()
             else:
                 core.feed(chunk)
-        except httpx.RequestError as error:
+        except self._request_error as error:
             if not self._closing.is_set():
                 core.failed(describe_error(error))
         finally:
@@ -303,5 +310,5 @@ class SyncClientStream(BaseStream):
         self._response = None
         self._chunks = None
         if response is not None:
-            with contextlib.suppress(httpx.RequestError):
+            with contextlib.suppress(self._request_error):
                 response.close()
