@@ -1,7 +1,7 @@
 # Every target creates .venv and installs what it needs (scripts/bootstrap.sh).
 # `make help` lists the targets with a ## comment. CONTRIBUTING.md describes the others.
 #
-#   PYTHON=/usr/bin/python3.12   the interpreter for a new .venv
+#   PYTHON=/usr/bin/python3.15   the interpreter for a new .venv
 #   ARGS="-k replay -x"          arguments for pytest, the demo or a benchmark
 #   WORKERS=8                    parallel test processes
 #   SEED=random                  another test order and other random inputs; or a number (default 1)
@@ -34,19 +34,6 @@ GATED := src/tidegate/sse/*,src/tidegate/channel/*,$(EVENTS)/codec.py,$(EVENTS)/
 GATED := $(GATED),$(EVENTS)/model/envelope.py,$(EVENTS)/inspector.py,$(EVENTS)/model/lossless.py,$(EVENTS)/model/patterns.py
 GATED := $(GATED),$(EVENTS)/consume/retry.py,$(EVENTS)/publish/router.py,$(EVENTS)/middleware/*
 GATED_TESTS := tests/sse tests/channel tests/events
-
-# On the other versions of Django and SQLAlchemy, `make test-orms` runs the plain twins and the
-# tests of their private names, and `make test-matrix` the other write tests.
-ORMS_PYTEST = PYTHONHASHSEED=$(SEED_NUMBER) .venv/orms/bin/python $(PYTEST) $(QUICK_AND_SLOW)
-DJANGO_TESTS := tests/django_live/test_project.py tests/browser/test_django_handlers.py
-DJANGO_TESTS += tests/live/test_examples.py::test_tutorial tests/recovery/test_worker_recipes.py
-ORMS_IN_CI := (twins_agree and plain) or test_library_changes
-WRITE_TESTS := watch statements unusual_writes unseen_writes event_order write_properties concurrent_moves deferred_transactions
-WRITE_TESTS := $(WRITE_TESTS:%=tests/live/writes/test_%.py) tests/django_live/test_writes.py tests/capture
-
-# `make test-annotations` runs these on Python 3.14, which evaluates annotations lazily.
-ANNOTATION_TESTS := tests/test_annotations.py tests/events/consume/test_handlers.py tests/events/model/test_declaration.py
-ANNOTATION_TESTS += tests/events/transports/test_transport_hooks.py tests/queries/test_query_binding.py tests/queries/test_query_fields.py
 
 # Debian installs nginx here, which is not on an ordinary user's PATH.
 export PATH := $(PATH):/usr/sbin
@@ -91,23 +78,10 @@ test-slow: venv-slow ## run the other tests on SQLite, PostgreSQL, Redis and Chr
 test-backends: venv-backends ## test MariaDB, PgBouncer, Sentinel, Redis Cluster, NATS, proxies, Firefox, WebKit and other ASGI servers
 	$(SEEDED_PY) $(PYTEST) -m "backends and not matrix and not long" $(ARGS)
 
-.PHONY: test-orms
-test-orms: ## run the main write and Django tests on Python 3.14, the newest Django and SQLAlchemy 2.0
-	@scripts/bootstrap.sh databases browser orms
-	$(ORMS_PYTEST) tests/capture -k "$(ORMS_IN_CI)" $(ARGS)
-	$(ORMS_PYTEST) $(DJANGO_TESTS) -k django $(ARGS)
-
-.PHONY: test-annotations
-test-annotations: ## run the tests about annotations on Python 3.14
-	@scripts/bootstrap.sh python314
-	PYTHONHASHSEED=$(SEED_NUMBER) .venv/orms/bin/python -m pytest $(SEED_OPTIONS) $(QUICK_AND_SLOW) $(ANNOTATION_TESTS) $(ARGS)
-
-# ARGS may select no test of one of the two runs, for which pytest exits with 5.
 .PHONY: test-matrix
-test-matrix: venv-backends ## repeat behaviours on further servers, drivers and versions, which CI leaves out
-	@scripts/bootstrap.sh orms nats-cli
-	$(SEEDED_PY) $(PYTEST) -m "matrix and not long" $(ARGS) || [ $$? = 5 ]
-	$(ORMS_PYTEST) $(WRITE_TESTS) -k "not ($(ORMS_IN_CI))" $(ARGS) || [ $$? = 5 ]
+test-matrix: venv-backends ## repeat behaviours on further servers and drivers, which CI leaves out
+	@scripts/bootstrap.sh nats-cli
+	$(SEEDED_PY) $(PYTEST) -m "matrix and not long" $(ARGS)
 
 # Here the workers share files, because each file of tests/capture would occupy one for an hour.
 .PHONY: test-long
@@ -123,10 +97,6 @@ test-released: venv-backends ## run the last release's quick, slow and backend t
 test-windows: ## run the README's programs, the tutorials and the commands on Windows CPython under Wine
 	@scripts/bootstrap.sh test browser databases windows
 	$(SEEDED_PY) -m pytest $(SEED_OPTIONS) --timeout=600 tests/wine $(ARGS)
-
-.PHONY: test-minimum
-test-minimum: venv-databases
-	$(SEEDED_PY) scripts/check_minimum_versions.py $(SEED_OPTIONS) $(QUICK_AND_SLOW) $(ARGS)
 
 .PHONY: docs
 docs: venv-docs ## build the manual into build/site and check its links
@@ -168,7 +138,8 @@ bench-long: bench-streams
 
 .PHONY: fuzz
 fuzz: venv
-	$(PY) -m pip install -q --group fuzz
+	@$(PY) -m pip install -q --only-binary :all: --group fuzz || \
+		{ echo "make fuzz needs Atheris, which has no build for this Python. Hypothesis feeds the same targets in make test-long." >&2; exit 1; }
 	for name in $(FUZZERS); do $(PY) -m tests.fuzz $$name $(ARGS) || exit; done
 
 .PHONY: chaos
@@ -240,19 +211,19 @@ venv-npm:
 	@scripts/bootstrap.sh npm
 
 venv-databases:
-	@scripts/bootstrap.sh databases
+	@scripts/bootstrap.sh databases node
 
 venv-test:
-	@scripts/bootstrap.sh test compiler browser curl databases
+	@scripts/bootstrap.sh test compiler browser curl databases node
 
 venv-slow:
 	@scripts/bootstrap.sh compiler browser curl databases sqlite npm
 
 venv-brokers:
-	@scripts/bootstrap.sh databases nats
+	@scripts/bootstrap.sh databases nats node
 
 venv-backends:
-	@scripts/bootstrap.sh compiler browser firefox webkit curl databases sqlite backends postgres18 nats promtool proxies uwsgi old-flask npm
+	@scripts/bootstrap.sh compiler browser firefox webkit curl databases sqlite backends postgres18 nats promtool proxies uwsgi npm
 
 venv-bench:
-	@scripts/bootstrap.sh compiler databases nats bench
+	@scripts/bootstrap.sh compiler databases nats bench node

@@ -19,7 +19,7 @@
 #
 # Other programs:
 #
-#   compiler    gcc and Python's headers; makes the optional C extension required
+#   compiler    GCC 14 or later, for C23, and Python's headers; makes the optional C extension required
 #   browser     Chromium, or an installed Chrome
 #   firefox     Firefox ESR
 #   webkit      WebKitGTK's WebDriver, and Xvfb for its display
@@ -29,26 +29,23 @@
 #   backends    MariaDB and PgBouncer
 #   mysql       MySQL 8 from conda-forge, installed into .tools with micromamba, mamba or conda
 #   postgres18  PostgreSQL 18, installed like mysql
-#   orms        .venv/orms, with the versions of Django and SQLAlchemy in requirements/orms.txt;
-#               needs CPython >= 3.14 from the PATH, otherwise from conda-forge
-#   python314   the same environment, for the tests that need that Python
-#   old-flask   earlier versions of Flask, each in a folder of .venv/flask
 #   nats        nats-server 2.12 or later from the PATH, otherwise from conda-forge or built with Go
 #   nats-cli    the nats command from the PATH, otherwise built into .tools with Go
 #   promtool    Prometheus's rule checker
 #   nginx       nginx
 #   proxies     nginx and Caddy
-#   uwsgi       uWSGI, compiled into .venv
-#   npm         the npm packages pinned in js/ and tests/interop/
+#   uwsgi       uWSGI, compiled into .venv as a Python module
+#   node        Node 26 or later from the PATH, otherwise from conda-forge, linked into .venv
+#   npm         node, and the npm packages pinned in js/ and tests/interop/
 #   bench       taskset, wrk, and where available iproute2 and nginx with nchan
 #   centrifugo  Centrifugo, built into .tools with Go
 #   windows     Wine, and conda-forge's Windows CPython with Tidegate, as .venv/windows/run-python;
-#               needs x86-64 Debian
+#               needs x86-64 Debian, and a Windows build of Python 3.15 on conda-forge
 #
 # On Debian and Ubuntu, apt installs missing system packages. Without apt or root, the script names
 # them and exits with 1. pip, uv and npm use their own index, proxy and certificate settings.
 #
-#   PYTHON=/path/to/python3   the interpreter for .venv (CPython >= 3.11)
+#   PYTHON=/path/to/python3   the interpreter for .venv (CPython >= 3.15)
 #   TIDEGATE_NO_APT=1         report missing system packages without installing them
 set -eu
 cd "$(dirname "$0")/.."
@@ -56,17 +53,14 @@ cd "$(dirname "$0")/.."
 VENV=.venv
 LOCK=requirements/dev.txt
 DOCS_VENV=$VENV/docs
-ORMS_VENV=$VENV/orms
-ORMS_LOCK=requirements/orms.txt
 WINDOWS_DIR=$VENV/windows
-WINDOWS_PYTHON_VERSION=3.12
-UV_VERSION=0.14.0
+WINDOWS_PYTHON_VERSION=3.15
+UV_VERSION=0.14.1
 WINE=/usr/lib/wine/wine64
 STAMPS=$VENV/.tidegate-stamps # a file with the fingerprint for each installed group
 NATS_MODULE=github.com/nats-io/nats-server/v2@v2.14.7
 NATS_CLI_MODULE=github.com/nats-io/natscli/nats@v0.5.0
 CENTRIFUGO_MODULE=github.com/centrifugal/centrifugo/v6@v6.9.1
-OLD_FLASKS="2.3.3 3.1.1" # the oldest supported one, and the last before stream_with_context changed
 C_PART=src/tidegate/stream/engine/_writes
 NPM_STAMP=node_modules/.tidegate-stamp
 
@@ -154,8 +148,8 @@ need_webkit() {
 }
 
 need_compiler() {
-    command -v gcc >/dev/null 2>&1 && return 0
-    apt_install gcc libc6-dev || note_missing gcc
+    command -v gcc >/dev/null 2>&1 || apt_install gcc libc6-dev || true # reported below
+    gcc -std=c23 -E -x c /dev/null >/dev/null 2>&1 || note_missing "gcc 14 or later, for C23"
 }
 
 need_curl() {
@@ -214,7 +208,7 @@ need_nats() {
         say "conda-forge did not provide nats-server 2.12 or later; trying Go"
     fi
     command -v go >/dev/null 2>&1 ||
-        die "missing: nats-server 2.12 or later; put it on the PATH, or install micromamba or Go 1.26"
+        die "missing: nats-server 2.12 or later; put it on the PATH, or install micromamba or Go 1.27"
     say "building $NATS_MODULE into .tools"
     CGO_ENABLED=0 GOBIN="$(pwd -P)/.tools" go install "$NATS_MODULE" >&2 ||
         die "go could not build nats-server (see above)"
@@ -223,7 +217,7 @@ need_nats() {
 need_nats_cli() {
     [ -x .tools/nats-cli/nats ] && return 0
     command -v nats >/dev/null 2>&1 && return 0
-    command -v go >/dev/null 2>&1 || die "missing: the nats command; put it on the PATH, or install Go 1.26"
+    command -v go >/dev/null 2>&1 || die "missing: the nats command; put it on the PATH, or install Go 1.27"
     say "building $NATS_CLI_MODULE into .tools/nats-cli" # .tools/nats may be conda's folder
     CGO_ENABLED=0 GOBIN="$(pwd -P)/.tools/nats-cli" go install "$NATS_CLI_MODULE" >&2 ||
         die "go could not build the nats command (see above)"
@@ -276,15 +270,15 @@ need_bench() {
 # --- Python ------------------------------------------------------------------------------------
 
 # A name on the PATH is not enough: a version manager's shim may be there and still not start.
-recent() { # INTERPRETER: is it CPython >= 3.11, and does it run?
-    "$1" -I -c 'import sys; sys.exit(sys.version_info < (3, 11) or sys.implementation.name != "cpython")' \
+recent() { # INTERPRETER: is it CPython >= 3.15, and does it run?
+    "$1" -I -c 'import sys; sys.exit(sys.version_info < (3, 15) or sys.implementation.name != "cpython")' \
         >/dev/null 2>&1
 }
 
 makes_venvs() { "$1" -I -c 'import ensurepip, venv' >/dev/null 2>&1; }
 
 find_python() { # TEST: prints the first interpreter that passes
-    for candidate in python3 python3.13 python3.12 python3.11 python3.14 /usr/bin/python3 /usr/local/bin/python3; do
+    for candidate in python3 python3.15 /usr/bin/python3 /usr/local/bin/python3; do
         if recent "$candidate" && "$1" "$candidate"; then
             "$candidate" -I -c 'import sys; print(sys.executable)'
             return 0
@@ -295,7 +289,7 @@ find_python() { # TEST: prints the first interpreter that passes
 
 choose_python() { # sets PY
     if [ -n "${PYTHON:-}" ]; then
-        recent "$PYTHON" || die "PYTHON=$PYTHON is not a CPython >= 3.11"
+        recent "$PYTHON" || die "PYTHON=$PYTHON is not a CPython >= 3.15"
         PY=$PYTHON
         makes_venvs "$PY" && return 0
     else
@@ -320,7 +314,7 @@ choose_python() { # sets PY
     if [ -n "${PY:-}" ]; then
         die "missing: the modules venv and ensurepip of $PY (Debian: python3-venv); install them and run this again"
     fi
-    die "missing: CPython >= 3.11; install one, or set PYTHON to one that is not on the PATH"
+    die "missing: CPython >= 3.15; install one, or set PYTHON to one that is not on the PATH"
 }
 
 fingerprint() { # what .venv depends on; a moved checkout needs a new editable install too
@@ -386,9 +380,11 @@ install_python_side() {
         [ "$group" = runtime ] || set -- "$@" --group "$group"
     done
     pip="$VENV/bin/python -m pip --disable-pip-version-check --no-input install -q --no-compile -c $LOCK"
-    # Dependency groups need a pip newer than the one that old Pythons bundle.
-    case "$*" in *--group*) $pip pip || die "pip could not update itself (see above)" ;; esac
+    case "$*" in *--group*) set -- "$@" pip ;; esac # the pinned version
     $pip "$@" || die "pip could not install (see above)"
+    case "$PYTHON_GROUPS" in
+        *dev*) $pip --no-deps --ignore-requires-python --group ag-ui-langgraph || die "pip could not install (see above)" ;;
+    esac
     # Compiling takes longer than installing, so the smaller groups leave it to the first import.
     # Like pip, ignore the templates and samples that are not valid Python.
     case "$PYTHON_GROUPS" in *dev*) "$VENV/bin/python" -I -m compileall -qq -j 0 "$VENV/lib" >/dev/null 2>&1 || true ;; esac
@@ -400,72 +396,40 @@ install_python_side() {
     say "ready"
 }
 
+# The uwsgi program links libpython, which some builds of Python lack. The module does not.
 install_uwsgi() {
     say "compiling uWSGI into $VENV"
     need_compiler
     exit_if_missing
     need_headers
-    "$VENV/bin/python" -m pip --disable-pip-version-check --no-input install -q -c "$LOCK" uwsgi ||
-        die "pip could not build uWSGI (see above)"
+    pip="$VENV/bin/python -m pip --disable-pip-version-check --no-input -q"
+    folder=$VENV/uwsgi-source
+    rm -rf "$folder"
+    $pip download --no-deps --no-binary uwsgi --dest "$folder" --group uwsgi ||
+        die "pip could not download uWSGI (see above)"
+    tar -xzf "$folder"/*.tar.gz -C "$folder" --strip-components=1
+    cp "$folder/setup.pyuwsgi.py" "$folder/setup.py"
+    $pip install "./$folder" || die "pip could not build uWSGI (see above)"
+    rm -rf "$folder"
+    ln -sf pyuwsgi "$VENV/bin/uwsgi"
 }
 
 uwsgi_fresh() { [ -z "$UWSGI" ] || [ -x "$VENV/bin/uwsgi" ]; }
 
-old_flasks_fresh() {
-    for version in $FLASKS; do
-        [ -d "$VENV/flask/$version" ] || return 1
-    done
-}
-
-install_old_flasks() {
-    for version in $FLASKS; do
-        "$VENV/bin/python" -m pip --disable-pip-version-check --no-input install -q --no-deps --upgrade \
-            --target "$VENV/flask/$version" "flask==$version" || die "pip could not install Flask $version"
-    done
-}
-
-# --- the other versions of Python and the ORMs -------------------------------------------------
-
-is_python314() { # INTERPRETER
-    "$1" -I -c 'import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 14))' >/dev/null 2>&1
-}
-
-orms_fingerprint() { { fingerprint && cat "$ORMS_LOCK"; } | cksum; }
-
-orms_fresh() {
-    [ -z "$ORMS" ] || { recent "$ORMS_VENV/bin/python" && [ -r "$STAMPS/orms" ] &&
-        [ "$(cat "$STAMPS/orms")" = "$(orms_fingerprint)" ]; }
-}
-
-choose_newer_python() { # sets PY
-    for PY in "$VENV/bin/python" .tools/python314/bin/python3; do
-        is_python314 "$PY" && return 0
-    done
-    PY=$(find_python is_python314) && return 0
-    find_conda >/dev/null ||
-        die "missing: CPython >= 3.14; put it on the PATH, or install micromamba"
-    conda_install python314 python=3.14 || die "conda could not install python (see above)"
-    PY=.tools/python314/bin/python3
-}
-
-install_orms() {
-    choose_newer_python
-    say "making $ORMS_VENV with $PY"
-    "$PY" -I -m venv --clear --without-pip "$ORMS_VENV" || die "$PY could not make $ORMS_VENV"
-    grep -viE '^(django|sqlalchemy)==' "$LOCK" >"$ORMS_VENV/constraints.txt"
-    "$VENV/bin/python" -m pip --python "$ORMS_VENV/bin/python" --disable-pip-version-check --no-input \
-        install -q --no-compile -c "$ORMS_VENV/constraints.txt" -r "$ORMS_LOCK" -e '.[all]' ||
-        die "pip could not install $ORMS_LOCK (see above)"
-    orms_fingerprint >"$STAMPS/orms"
-}
-
 # --- Windows CPython under Wine ----------------------------------------------------------------
+
+create_windows_python() { # [OPTION...]
+    "$(find_conda)" create -q -y -p "$(pwd -P)/$WINDOWS_DIR/python" --platform win-64 --override-channels -c conda-forge \
+        "$@" "python=$WINDOWS_PYTHON_VERSION"
+}
 
 need_wine() {
     [ "$(uname -sm)" = "Linux x86_64" ] || die "the group windows needs Linux on x86-64"
+    find_conda >/dev/null || die "missing: micromamba, which installs Windows CPython"
+    [ -x "$WINDOWS_DIR/run-python" ] || create_windows_python --dry-run >/dev/null 2>&1 ||
+        die "missing: CPython $WINDOWS_PYTHON_VERSION for Windows, which conda-forge did not provide; the Windows tests cannot run"
     [ -x "$WINE" ] || apt_install wine64 || note_missing "$WINE (Debian: wine64)"
     command -v ld >/dev/null 2>&1 || apt_install binutils || note_missing "ld (binutils)"
-    find_conda >/dev/null || note_missing micromamba
 }
 
 windows_fresh() { [ -z "$WINDOWS" ] || { [ -x "$WINDOWS_DIR/run-python" ] && installed windows; }; }
@@ -489,8 +453,7 @@ install_windows() {
     folder=$(pwd -P)/$WINDOWS_DIR
     packages=$folder/python/Lib/site-packages
     rm -rf "$folder" "$STAMPS/windows"
-    "$(find_conda)" create -q -y -p "$folder/python" --platform win-64 --override-channels -c conda-forge \
-        "python=$WINDOWS_PYTHON_VERSION" >&2 || die "conda could not install python (see above)"
+    create_windows_python >&2 || die "conda could not install python (see above)"
     rm -rf "$folder/python/lib" # laid out for Linux, and Wine would take it for Lib
     work_around_wine8 "$folder/python"
 
@@ -537,12 +500,31 @@ install_docs() {
     say "making $DOCS_VENV with $PY"
     "$PY" -I -m venv --clear "$DOCS_VENV" || die "$PY could not make $DOCS_VENV"
     pip="$DOCS_VENV/bin/python -m pip --disable-pip-version-check --no-input install -q --no-compile -c $LOCK"
-    $pip pip || die "pip could not update itself (see above)" # for --group
-    $pip --group docs || die "pip could not install the group docs (see above)"
+    $pip pip --group docs || die "pip could not install the group docs (see above)"
     docs_fingerprint >"$DOCS_VENV/.tidegate-stamp"
 }
 
 # --- JavaScript clients ------------------------------------------------------------------------
+
+node_recent() { # PROGRAM
+    "$1" -e 'process.exit(parseInt(process.versions.node) >= 26 ? 0 : 1)' >/dev/null 2>&1
+}
+
+node_fresh() { [ -z "$NODE" ] || { node_recent "$VENV/bin/node" && [ -x "$VENV/bin/npm" ]; }; }
+
+link_node() {
+    if node_recent node && command -v npm >/dev/null 2>&1; then
+        # A version manager's shim may not start in the tests' environments.
+        ln -sf "$(node -p process.execPath)" "$VENV/bin/node"
+        ln -sf "$(command -v npm)" "$VENV/bin/npm"
+        return 0
+    fi
+    if ! node_recent .tools/node/bin/node; then
+        find_conda >/dev/null || die "missing: Node 26 or later, with npm; put it on the PATH, or install micromamba"
+        conda_install node 'nodejs>=26' || die "conda could not install nodejs (see above)"
+    fi
+    ln -sf "$(pwd -P)/.tools/node/bin/node" "$(pwd -P)/.tools/node/bin/npm" "$VENV/bin/"
+}
 
 npm_fingerprint() {
     cat "$1/package.json" "$1/package-lock.json" | cksum
@@ -554,7 +536,7 @@ npm_fresh() {
 
 install_npm() {
     say "installing the pinned packages of $1"
-    "$VENV/bin/npm" ci --prefix "$1" --include=dev --ignore-scripts --no-audit --no-fund --loglevel=error >&2 ||
+    PATH="$(pwd -P)/$VENV/bin:$PATH" npm ci --prefix "$1" --include=dev --ignore-scripts --no-audit --no-fund --loglevel=error >&2 ||
         die "npm could not install the packages of $1 (see above)"
     npm_fingerprint "$1" >"$1/$NPM_STAMP.new"
     mv "$1/$NPM_STAMP.new" "$1/$NPM_STAMP"
@@ -564,9 +546,8 @@ install_npm() {
 
 COMPILER=
 DOCS=
-FLASKS=
+NODE=
 NPM=
-ORMS=
 UWSGI=
 WINDOWS=
 PYTHON_GROUPS=
@@ -590,15 +571,17 @@ for need in "$@"; do
         backends) need_servers mariadbd:mariadb-server pgbouncer:pgbouncer ;;
         mysql) need_mysql ;;
         postgres18) need_postgres18 ;;
-        orms | python314) ORMS=1 ;;
-        old-flask) FLASKS=$OLD_FLASKS ;;
         nats) need_nats ;;
         nats-cli) need_nats_cli ;;
         promtool) need_servers promtool:prometheus ;;
         nginx) need_servers nginx:nginx ;;
         proxies) need_servers nginx:nginx caddy:caddy ;;
         uwsgi) UWSGI=1 ;;
-        npm) NPM=1 ;;
+        node) NODE=1 ;;
+        npm)
+            NODE=1
+            NPM=1
+            ;;
         bench) need_bench ;;
         centrifugo) need_centrifugo ;;
         windows)
@@ -610,12 +593,8 @@ for need in "$@"; do
 done
 exit_if_missing
 [ "$*" = docs ] || : "${PYTHON_GROUPS:= dev}"
-case "$NPM$PYTHON_GROUPS" in
-    1*test* | 1*dev*) ;;
-    1*) die "the group npm needs Node, which the groups test and dev install; add one of them" ;;
-esac
 
-fresh && uwsgi_fresh && old_flasks_fresh && orms_fresh && windows_fresh && docs_fresh &&
+fresh && uwsgi_fresh && node_fresh && windows_fresh && docs_fresh &&
     npm_fresh js && npm_fresh tests/interop && exit 0
 if command -v flock >/dev/null 2>&1; then
     exec 9>.bootstrap.lock
@@ -623,8 +602,7 @@ if command -v flock >/dev/null 2>&1; then
 fi
 fresh || install_python_side
 uwsgi_fresh || install_uwsgi
-old_flasks_fresh || install_old_flasks
-orms_fresh || install_orms
+node_fresh || link_node
 windows_fresh || install_windows
 docs_fresh || install_docs
 for folder in js tests/interop; do

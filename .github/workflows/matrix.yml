@@ -15,13 +15,13 @@ jobs:
     runs-on: ubuntu-24.04
     # scripts/bootstrap.sh installs the servers and browsers from Debian. Ubuntu's are snaps.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-trixie
       options: --init --shm-size=2g
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        target: [test-matrix, test-minimum, cover]
+        target: [test-matrix, cover]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -29,7 +29,7 @@ jobs:
           persist-credentials: false
       - name: Let git read a checkout that another user owns
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Install micromamba, for the servers that Debian lacks
+      - name: Install micromamba, for Node and the servers that Debian lacks
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -37,6 +37,6 @@ jobs:
         if: matrix.target == 'test-matrix'
         uses: actions/setup-go@v5
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - run: make ${{ matrix.target }}

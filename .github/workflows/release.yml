@@ -18,14 +18,15 @@ jobs:
     name: Source distribution and npm package
     needs: [test, matrix]
     runs-on: ubuntu-24.04
+    container: python:3.15-trixie # its GCC supports C23
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-node@v4
         with:
-          python-version: "3.11"
+          node-version: 26
       - name: Check that the tag names the version
         run: |
           grep -qx "version = \"${GITHUB_REF_NAME#v}\"" pyproject.toml
@@ -52,9 +53,9 @@ jobs:
         with:
           persist-credentials: false
       - name: Build the manylinux and musllinux wheels
-        run: pipx run 'cibuildwheel>=3,<4' --output-dir dist
+        run: pipx run cibuildwheel==4.4.0 --output-dir dist
         env:
-          CIBW_BUILD: cp311-* # the stable ABI serves later versions too
+          CIBW_BUILD: cp315-* # the stable ABI serves later versions too
           CIBW_TEST_COMMAND: python -c "import tidegate.stream.engine._writes"
           CIBW_TEST_EXTRAS: server
       - uses: actions/upload-artifact@v4
@@ -71,7 +72,10 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: pipx run build --wheel
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - run: python -m pip wheel --no-deps --wheel-dir dist .
       - uses: actions/upload-artifact@v4
         with:
           name: wheel-pure

@@ -49,7 +49,7 @@ def nchan_module() -> Path | None:
 
 
 def _c(source: Path) -> Path:
-    command = ["gcc", "-O2", "-Wall", "-Wextra", "-pthread"]
+    command = ["gcc", "-std=c23", "-O2", "-Wall", "-Wextra", "-pthread"]
     return _compile(source, [*command, str(source), "-o"], os.environ)
 
 

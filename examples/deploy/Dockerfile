@@ -1,13 +1,13 @@
 # Build from the repository root: docker build -f examples/deploy/Dockerfile -t tidegate .
 # The full image has the compiler for the C extension.
-FROM python:3.13 AS build
+FROM python:3.15 AS build
 WORKDIR /source
 COPY pyproject.toml setup.py MANIFEST.in README.md LICENSE ./
 COPY src src
 RUN python -m venv /opt/tidegate \
     && /opt/tidegate/bin/pip install --no-cache-dir '.[server,cli,redis,postgres,nats]'
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 COPY --from=build /opt/tidegate /opt/tidegate
 RUN install -d -o 10001 -g 10001 /data
 ENV PATH="/opt/tidegate/bin:$PATH" TIDEGATE__SERVER__HOST=0.0.0.0

@@ -2,7 +2,7 @@
  * C version of write_each(); writes.py documents the contract. Each system call evicts the
  * interpreter from the CPU caches, so looping in C saves about 10% of the CPU time per delivery.
  *
- * Only the stable ABI is used: one binary serves every CPython from 3.11 on.
+ * Only the stable ABI is used: one binary serves every CPython from 3.15 on.
  */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
