@@ -1,6 +1,6 @@
 """Annotations that name a ``TYPE_CHECKING`` import or a later class.
 
-Each program runs with ``from __future__ import annotations``, and since Python 3.14 also without.
+Each program runs with ``from __future__ import annotations``, and also without.
 """
 
 import sys
@@ -17,7 +17,7 @@ from tidegate.events import RawEvent
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 FUTURE = "from __future__ import annotations\n"
-HEADERS = {"future": FUTURE, "deferred": ""} if sys.version_info >= (3, 14) else {"future": FUTURE}
+HEADERS = {"future": FUTURE, "deferred": ""}
 ANN = {"id": 1, "name": "Ann"}
 ROW = ANN | {"secret": "private"}
 

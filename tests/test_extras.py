@@ -9,11 +9,12 @@ pytestmark = pytest.mark.slow
 
 OPTIONAL = (
     "aiosqlite anyio asyncmy asyncpg greenlet httptools httpx jwt nats prometheus_client redis "
-    "rich sqlalchemy starlette typer uuid_utils uvicorn uvloop"
+    "rich sqlalchemy starlette typer uvicorn uvloop"
 )
 BUS = (
-    "import tidegate; tidegate.EventBus.from_config({'events': "
-    "{'database': {'url': 'mysql:///shop'}, 'redis': {'url': 'redis://127.0.0.1:1'}}})"
+    "import tidegate; tidegate.EventBus.from_config({'events': {"
+    "'routing': [{'pattern': '*', 'transports': ['outbox']}], "
+    "'database': {'url': 'mysql:///shop'}, 'redis': {'url': 'redis://127.0.0.1:1'}}})"
 )
 LIVE_ON_POSTGRES = """
 import sqlalchemy, tidegate
@@ -41,7 +42,7 @@ def run_without(modules, code, *arguments):
         ("asyncpg", LIVE_ON_POSTGRES, "asyncpg", "postgres"),
         ("greenlet", "import tidegate.events.sql", "greenlet", "sql"),
         ("prometheus_client", "import tidegate.server.dashboard", "prometheus_client", "server"),
-        (OPTIONAL, BUS, "uuid-utils", "mysql,redis"),
+        (OPTIONAL, BUS, "sqlalchemy", "mysql,redis"),
     ],
     ids=lambda value: value[-20:],
 )

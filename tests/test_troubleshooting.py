@@ -191,7 +191,6 @@ SELF_EXPLANATORY = {
     "runs/runs.py": ["the event loop was blocked for"],
     "runs/sources.py": ["the source of a run has not closed within"],
     "stream/_uvicorn/self_check.py": ["failed the socket detach self-check"],
-    "stream/dependencies.py": ["does not provide the scope key"],
     "stream/descriptors.py": ["Streams are refused, because this process is near its limit"],
     "stream/engine/connection.py": ["was already closed by other code"],
 }

@@ -132,7 +132,7 @@ def cycle():
 
 def deep():
     made = []
-    for _ in range(300_000):  # since Python 3.14, only the stack's size limits the depth
+    for _ in range(300_000):  # only the stack's size limits the depth
         made = [made]
     return made
 

@@ -76,7 +76,7 @@ DOTTED = "a." * 20_000 + "a"
 def test_a_deeply_dotted_key_is_rejected(tmp_path, line):
     path = tmp_path / "tidegate.toml"
     path.write_text(f'# not a string: """\n{line}\n')
-    assert "line 2 has a key or value with more than 16 dots" in refusal(read_file, path)
+    assert "an entry is too large or too deep" in refusal(read_file, path)
 
 
 @pytest.mark.parametrize(

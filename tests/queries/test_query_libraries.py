@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import sys
 from types import SimpleNamespace
 from typing import Final, NotRequired, ReadOnly, Required
 
@@ -79,11 +78,6 @@ def test_a_model_of_pydantic_1_gets_its_warning(caplog):
 
     assert send(Old) == ROW
     assert "cannot read the fields of Old" in caplog.text
-
-
-def test_pydantic_1_is_not_checked(monkeypatch):
-    monkeypatch.setitem(sys.modules, "pydantic", pydantic.v1)
-    assert send(PublicData) == {"name": "Ann"}
 
 
 def drop_from_new_models(monkeypatch, name):

@@ -15,7 +15,6 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 import tidegate.stream
 from tests.stream.takers import BY_ASGI, Taker, ask
-from tests.support.eager import eager_task_factory
 from tests.support.servers import (
     eventually,
     open_stream,
@@ -279,7 +278,7 @@ def test_detach_works_with_eager_tasks():
 
     async def app(scope, receive, send):
         if scope["type"] == "lifespan":
-            asyncio.get_running_loop().set_task_factory(eager_task_factory)
+            asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
             await receive()
             await send({"type": "lifespan.startup.complete"})
             await receive()

@@ -1,4 +1,4 @@
-"""How deeply JSON can nest. Python 3.11 counts frames; later versions allow far more."""
+"""How deeply JSON can nest."""
 
 import bisect
 

@@ -6,7 +6,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
-from importlib.metadata import version
 from types import SimpleNamespace
 
 import sqlalchemy as sa
@@ -58,9 +57,9 @@ def note_teardown(_error):
     g.is_torn_down = True
 
 
-@app.get("/version")
-def get_version():
-    return version("flask")
+@app.get("/alive")
+def alive():
+    return "alive"
 
 
 @app.get("/me")

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 # As if only the extra `runs` were installed.
-sys.modules.update(dict.fromkeys(["sqlalchemy", "aiosqlite", "uuid_utils", "jwt", "httpx"]))
+sys.modules.update(dict.fromkeys(["sqlalchemy", "aiosqlite", "jwt", "httpx"]))
 
 account = ContextVar("account")
 _has_second_user = threading.Event()

@@ -1,30 +1,23 @@
 """A run's source never leaves its request's login to a Flask worker's later requests."""
 
-import os
-import sys
-from importlib.metadata import version
-from pathlib import Path
-
 import httpx
 import pytest
 
 from tests.support.redis_servers import free_port
-from tests.support.servers import SOURCE, serve_command, wait_until
+from tests.support.servers import serve_command
 from tests.wsgi_push.running import SERVERS
 
 pytestmark = [pytest.mark.linux, pytest.mark.timeout(300)]
 
-OLD_FLASKS = Path(sys.prefix, "flask")  # from `scripts/bootstrap.sh old-flask`
 MOVABLE_KINDS = ["direct", "filtered", "chained", "delegated", "twice", "template"]
 OUTCOMES = ["finished", "failed", "unread", "unstreamed", "other_stream", "view_error"]
 ALICE = {"X-User": "alice"}
 
 
 class Site:
-    def __init__(self, server, http, flask_version):
+    def __init__(self, server, http):
         self.server = server
         self.http = http
-        self.moves_contexts = flask_version in ("3.1.2", "3.1.3")
 
     def post(self, path):
         """Send a request as one user, and check that the next requests are not hers."""
@@ -34,26 +27,17 @@ class Site:
         return response
 
 
-@pytest.fixture(
-    scope="module",
-    params=[
-        pytest.param("2.3.3", marks=pytest.mark.backends),
-        pytest.param("3.1.1", marks=pytest.mark.backends),
-        version("flask"),
-    ],
-)
-def site(request, tmp_path_factory):
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("logins")
     port = free_port()
     command = SERVERS["sync"].format(app="tests.sync_runs.login_site:app", port=port).split()
     command = ["env", "-C", str(folder), *command, "--timeout=120"]
-    path = os.pathsep.join(map(str, [OLD_FLASKS / request.param, SOURCE, SOURCE.parent]))
     with (
-        serve_command(*command, port=port, alive="/version", env={"PYTHONPATH": path}) as server,
+        serve_command(*command, port=port, alive="/alive") as server,
         httpx.Client(base_url=str(server), timeout=60, trust_env=False) as http,
     ):
-        assert http.get("/version").text == request.param, "run scripts/bootstrap.sh old-flask"
-        yield Site(server, http, request.param)
+        yield Site(server, http)
 
 
 @pytest.mark.parametrize("kind", ["plain", *MOVABLE_KINDS, "async", "entered"])
@@ -67,14 +51,10 @@ def test_no_request_sees_an_earlier_login(site, kind):
 
 
 @pytest.mark.parametrize("kind", ["plain", *MOVABLE_KINDS])
-def test_an_answer_works_or_names_the_fix(site, kind):
+def test_an_answer_sees_its_login(site, kind):
     text = site.post(f"/ask/{kind}/finished").text
-    if kind == "plain" or site.moves_contexts:
-        assert "data: alice\n" in text
-        assert "event: run_finished" in text
-    else:
-        assert "event: run_failed" in text
-        wait_until(lambda: "Remove it, and read the request in the view" in site.server.output)
+    assert "data: alice\n" in text
+    assert "event: run_finished" in text
 
 
 @pytest.mark.parametrize("query", ["", "?read", "?replace", "?join"])
@@ -100,7 +80,7 @@ def test_a_source_keeps_its_own_headers_under_uwsgi(tmp_path):
     port = free_port()
     command = SERVERS["uwsgi"].format(app="tests.sync_runs.login_site:app", port=port).split()
     with (
-        serve_command("env", "-C", str(tmp_path), *command, port=port, alive="/version") as server,
+        serve_command("env", "-C", str(tmp_path), *command, port=port, alive="/alive") as server,
         httpx.Client(base_url=str(server), timeout=90, trust_env=False) as http,
         http.stream("POST", "/late", headers=ALICE) as answer,
     ):

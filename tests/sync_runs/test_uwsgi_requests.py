@@ -1,24 +1,17 @@
 """Under uWSGI, a run keeps its own request, and other requests behave as without Tidegate."""
 
-import os
 import secrets
-import sys
 from contextlib import ExitStack, contextmanager
-from importlib.metadata import version
-from pathlib import Path
 
 import httpx
 import pytest
 
 from tests.support.redis_servers import free_port
-from tests.support.servers import SOURCE, open_stream, read_until, serve_command
+from tests.support.servers import open_stream, read_until, serve_command
 from tests.wsgi_push.running import SERVERS
 
 pytestmark = [pytest.mark.backends, pytest.mark.linux, pytest.mark.timeout(300)]
 
-OLD_FLASKS = Path(sys.prefix, "flask")  # from `scripts/bootstrap.sh old-flask`
-OLDEST = "2.3.3"
-LATEST = version("flask")
 WORKERS = {
     "processes": "--processes 2",
     "threads": "--threads 2",
@@ -34,11 +27,9 @@ UPLOAD = b"".join(
 def serve(folder, framework, workers, mode="app"):
     """Occupy one of two workers, so that the other worker serves each of the test's requests."""
     port = free_port()
-    module = "django" if framework == "django" else "flask"
-    command = SERVERS["uwsgi"].format(app=f"tests.sync_runs.uwsgi_{module}_site:app", port=port)
+    command = SERVERS["uwsgi"].format(app=f"tests.sync_runs.uwsgi_{framework}_site:app", port=port)
     command = f"{command} {WORKERS[workers]} --socket-timeout 60".split()
-    path = os.pathsep.join(map(str, [OLD_FLASKS / framework, SOURCE, SOURCE.parent]))
-    env = {"PYTHONPATH": path, "SITE": mode}
+    env = {"SITE": mode}
     with (
         serve_command("env", "-C", str(folder), *command, port=port, env=env) as server,
         httpx.Client(
@@ -48,8 +39,6 @@ def serve(folder, framework, workers, mode="app"):
     ):
         try:
             read_until(held, b"held", 60)
-            if module == "flask":
-                assert http.get("/version").text == framework, "run scripts/bootstrap.sh old-flask"
             yield http
         finally:
             (folder / "released").touch()
@@ -60,12 +49,10 @@ def serve(folder, framework, workers, mode="app"):
     params=[
         ("django", "threads"),
         ("django", "holy"),
-        (OLDEST, "processes"),
-        (LATEST, "threads"),
-        (LATEST, "holy"),
+        ("flask", "threads"),
+        ("flask", "holy"),
         ("django", "processes"),
-        (OLDEST, "threads"),
-        (LATEST, "processes"),
+        ("flask", "processes"),
     ],
     ids="-".join,
 )
@@ -173,7 +160,7 @@ def test_a_request_without_a_run_is_as_without_tidegate(http, plain_http, path):
 
 
 def test_a_flask_view_can_create_live(tmp_path):
-    with serve(tmp_path, LATEST, "threads", mode="late") as http:
+    with serve(tmp_path, "flask", "threads", mode="late") as http:
         check_two_users(http, "view", "early")
         for _ in range(3):
             http.post("/use/unread")

@@ -2,7 +2,6 @@
 
 import io
 from functools import cache, partial
-from importlib.metadata import version
 
 from flask import Flask, Response, request, send_file
 from flask.sessions import SecureCookieSessionInterface
@@ -48,9 +47,9 @@ def note_teardown(_error):
     request.environ["site.teardown"] = "yes"
 
 
-@site.get("/version")
-def get_version():
-    return version("flask")
+@site.get("/alive")
+def alive():
+    return "alive"
 
 
 @site.post("/ask/<start>/<key>")
@@ -103,7 +102,7 @@ def use_the_request(way):
     if way == "with":
         return common.read_and_close(environ["wsgi.input"])
     if way == "subrequest":
-        site.test_client().get("/version").close()
+        site.test_client().get("/alive").close()
         return common.digest(common.pool.submit(stream.read).result())
     if way == "on_close":
         response = Response("later")

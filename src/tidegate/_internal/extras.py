@@ -20,7 +20,6 @@ _UVLOOP: Final = () if sys.platform == "win32" else ("uvloop",)
 _MODULES: Final = {
     "cli": ("typer", "rich", "httpx"),
     "server": ("starlette", "uvicorn", "httptools", *_UVLOOP),
-    "events": ("uuid_utils",),
     "sql": _SQL,
     "sqlite": (*_SQL, "aiosqlite"),
     "postgres": (*_SQL, "asyncpg"),
@@ -96,7 +95,6 @@ def add_extras(error: MissingExtra, *extras: str) -> MissingExtra:
     """Return an error whose command also installs those of the extras that are missing."""
     missing = [extra for extra in extras if not all(map(is_installed, _MODULES[extra]))]
     names = dict.fromkeys([*error.extra.split(","), *missing])
-    if names.keys() & {"sqlite", "postgres", "mysql"}:  # these include the two
+    if names.keys() & {"sqlite", "postgres", "mysql"}:  # these include it
         names.pop("sql", None)
-        names.pop("events", None)
     return MissingExtra(error.package, ",".join(names))

@@ -50,7 +50,7 @@ class TaskOwner:
 
     async def cancel_tasks(self) -> None:
         """Cancel all tasks, including any started meanwhile, and wait for them."""
-        # Repeat, because redis-py, nats-py and Python 3.11's `wait_for` can swallow a cancellation.
+        # Repeat, because redis-py and nats-py can swallow a cancellation.
         while tasks := self.cancel():
             await asyncio.wait(tasks, timeout=0.05)
 

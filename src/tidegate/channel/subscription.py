@@ -167,8 +167,7 @@ class ChannelSubscription:
     Cancelling a wait never loses or duplicates a frame. Only one task may wait at a time, in the
     channel's event loop.
 
-    To limit a wait, use `asyncio.timeout`. On Python 3.11, `asyncio.wait_for` starts a task for
-    each read, so beside a thread that publishes quickly, the reader can fall behind and be evicted.
+    To limit a wait, use `asyncio.timeout`.
     """
 
     __slots__ = ("__weakref__", "_subscriber")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import codecs
-import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -42,17 +41,6 @@ SECTIONS: Final[dict[str, type[Struct]]] = {
 
 _SECTION_NAMES: Final = [*(name for name in SECTIONS if "." not in name), _NAMESPACES]
 _SHOWN: Final = 80
-
-_MAX_KEY_DOTS: Final = 16
-# A string's closing quotes are optional, so that an invalid file is also scanned only once.
-_TOML_TOKEN: Final = re.compile(
-    r'"""(?:[^"\\]|\\[\s\S]|"(?!""))*+"{0,5}'  # multi-line string
-    r"|'''(?:[^']|'(?!''))*+'{0,5}"  # multi-line literal string
-    r'|"(?:[^"\\\n]|\\.)*+"?'  # string
-    r"|'[^'\n]*'?"  # literal string
-    r"|#.*"  # comment
-    r"|[.=,\n]"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,30 +103,13 @@ def read_file(path: Path) -> dict[str, Any]:
         ConfigError: as `read_text`, or the file is not valid TOML.
     """
     text = read_text(path)
-    _check_key_depth(path, text)
     # Not chained: the TOML error holds the whole text, including secrets.
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: invalid TOML: {error}") from None
     except ValueError, RecursionError:
-        raise ConfigError(f"{path}: invalid TOML: a value is too large or too deep") from None
-
-
-def _check_key_depth(path: Path, text: str) -> None:
-    """`tomllib` needs time and memory in proportion to the square of a dotted key's parts."""
-    dots = 0  # in the current key or value, outside of quotes
-    for token in _TOML_TOKEN.finditer(text):
-        if token[0] in ("=", ",", "\n"):
-            dots = 0
-        elif token[0] == ".":
-            dots += 1
-        if dots > _MAX_KEY_DOTS:
-            line = text.count("\n", 0, token.start()) + 1
-            raise ConfigError(
-                f"{path}: line {line} has a key or value with more than {_MAX_KEY_DOTS} dots. No "
-                "setting is nested that deeply. If the dots belong to a name or value, quote it."
-            )
+        raise ConfigError(f"{path}: invalid TOML: an entry is too large or too deep") from None
 
 
 def from_mapping(values: Mapping[str, Any], source: str = "") -> Iterator[Setting]:

@@ -11,4 +11,4 @@ def _choose_extra() -> str:
     return next(iter(imported or filter(is_installed, frameworks)), "live")
 
 
-require_modules(_choose_extra(), "sqlalchemy", "greenlet", "starlette", "uuid_utils")
+require_modules(_choose_extra(), "sqlalchemy", "greenlet", "starlette")

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from starlette.applications import Starlette
-from starlette.datastructures import Headers, MutableHeaders
 from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect, Request
@@ -47,8 +46,6 @@ from tidegate.stream.responses import by_method, error_response, json_errors, js
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
-
-    from starlette.types import Message, Receive, Scope, Send
 
     from tidegate.server.settings import ServerSettings
     from tidegate.stream import Drain
@@ -279,20 +276,6 @@ async def _log_in(request: Request, token: TokenCheck) -> Response:
 
 class _Cors(CORSMiddleware):
     """CORS middleware that rejects preflight requests in the standard JSON error format."""
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http" or "origin" in Headers(scope=scope):
-            await super().__call__(scope, receive, send)
-            return
-
-        async def vary(message: Message) -> None:
-            """Add the header as the fast path does. Older versions of Starlette omit it."""
-            if message["type"] == "http.response.start":
-                message.setdefault("headers", [])
-                MutableHeaders(scope=message).add_vary_header("Origin")
-            await send(message)
-
-        await self.app(scope, receive, vary)
 
     def preflight_response(self, request_headers: Headers) -> Response:
         answer = super().preflight_response(request_headers)

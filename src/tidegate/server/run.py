@@ -162,16 +162,11 @@ def _run(
         stack.callback(gc.unfreeze)
         # By default, a burst of connections would trigger a collection every few streams.
         stack.callback(gc.set_threshold, *gc.get_threshold())
-        # The incremental collector of early 3.14 releases reports no third threshold, and reads
-        # the second as its speed.
-        if gc.get_threshold()[2]:
-            gc.set_threshold(_GC_THRESHOLD, *_OLDER_GC_THRESHOLDS)
-        else:
-            gc.set_threshold(_GC_THRESHOLD)
+        gc.set_threshold(_GC_THRESHOLD, *_OLDER_GC_THRESHOLDS)
         try:
             server.run([listener])
         except SystemExit:
-            # uvicorn exits when lifespan startup fails. Older versions just return.
+            # uvicorn exits when lifespan startup fails.
             _log.debug("uvicorn did not start", exc_info=True)
     if isinstance(app.failure, StartInterrupted):
         return 0

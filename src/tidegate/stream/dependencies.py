@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import re
-import sys
-from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.private_names import warn_about_private_name
@@ -14,13 +10,8 @@ if TYPE_CHECKING:
     from starlette.types import Scope
 
 
-_log = logging.getLogger("tidegate.stream")
-
 _REQUEST_STACK: Final = "fastapi_inner_astack"
 _FUNCTION_STACK: Final = "fastapi_function_astack"
-_HOLDS_SINCE: Final = (0, 118)
-"""Earlier versions of FastAPI exit the dependencies before they send the response."""
-_FUNCTION_STACK_SINCE: Final = (0, 121)
 
 
 def holds_dependencies(scope: Scope) -> bool:
@@ -38,28 +29,15 @@ async def release_dependencies(scope: Scope) -> None:
             await dependencies.aclose()
     if not hasattr(scope.get("route"), "dependant"):
         return  # not a route of FastAPI
-    version = getattr(sys.modules.get("fastapi"), "__version__", "")
     if _REQUEST_STACK not in scope:
-        _warn_if_held(version)
-    elif _FUNCTION_STACK not in scope and _parse_version(version) >= _FUNCTION_STACK_SINCE:
+        warn_about_private_name(
+            "FastAPI",
+            f"the scope key {_REQUEST_STACK}",
+            "each open stream holds its dependencies, such as a database connection",
+        )
+    elif _FUNCTION_STACK not in scope:
         warn_about_private_name(
             "FastAPI",
             f"the scope key {_FUNCTION_STACK}",
             'a stream\'s dependencies with scope="function" exit after those that they depend on',
-        )
-
-
-def _parse_version(version: str) -> tuple[int, ...]:
-    return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
-
-
-@cache  # once per process
-def _warn_if_held(version: str) -> None:
-    if _parse_version(version) >= _HOLDS_SINCE:
-        _log.warning(
-            "FastAPI %s does not provide the scope key %r, so each open stream holds its "
-            "dependencies, such as a database connection. Upgrade Tidegate, or declare them with "
-            'Depends(..., scope="function").',
-            version,
-            _REQUEST_STACK,
         )

@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
-import starlette
 from starlette.datastructures import QueryParams
 from starlette.responses import Response
 
@@ -70,8 +69,6 @@ _log = logging.getLogger("tidegate.stream")
 _LAST_SECONDS: Final = 5.0
 _LONGEST: Final = 3650 * 86400.0
 _SSE_HEADERS: Final = [(name.encode(), value.encode()) for name, value in SSE_HEADERS.items()]
-_GZIP_HOLDS_EVENTS: Final = tuple(map(int, starlette.__version__.split(".")[:2])) < (0, 46)
-"""Whether `GZipMiddleware` compresses, and so buffers, a stream that has no content encoding."""
 _LATE_HEADERS: Final = ("tidegate-stream-id", "last-event-id")
 """Headers whose values are known only after subscribing."""
 _FULL: Final = "the server has reached its limit of open files; retry later"
@@ -189,8 +186,6 @@ class EventStream(Response):
         else:
             # Equivalent to init_headers(), but faster.
             self.raw_headers = [*_SSE_HEADERS, *_encoded(own)] if own else [*_SSE_HEADERS]
-        if _GZIP_HOLDS_EVENTS:
-            self.headers.setdefault("content-encoding", "identity")
         if isinstance(self._opener, ChannelOpener):
             # A gateway subscription supplies its own id.
             self._name()

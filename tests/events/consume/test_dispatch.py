@@ -442,7 +442,6 @@ def test_waiting_call_frees_its_slot_in_order(seed, concurrency):
             assert [number for number in order if number % 5 == rest] == list(range(rest, 200, 5))
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="such tasks came with Python 3.12")
 async def test_works_with_eager_tasks():
     loop = asyncio.get_running_loop()
     handler = Handled()

@@ -1,12 +1,10 @@
 """Preparing an event for sending: its id, headers, middlewares and validation."""
 
-import sys
-
 import pytest
 from msgspec.structs import replace
 
 from tests.events.support import UserCreated
-from tidegate.errors import InvalidEventType, MissingExtra, PayloadTooLarge
+from tidegate.errors import InvalidEventType, PayloadTooLarge
 from tidegate.events import Middleware, RawEvent
 from tidegate.events.publish.publisher import Options, Preparer, encode_frame
 
@@ -88,9 +86,3 @@ def test_dropped_event_is_logged(caplog):
 def test_a_middleware_may_change_the_payload():
     changed = Preparer("s", [Change(payload=RawEvent("a", 1))]).envelope(UserCreated("7"))
     assert encode_frame(changed).body == b"1"
-
-
-def test_a_missing_package_is_named(monkeypatch):
-    monkeypatch.setitem(sys.modules, "uuid_utils", None)
-    with pytest.raises(MissingExtra, match="uuid-utils"):
-        Preparer("s", [])

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from tests.gateway.support import HeldBroker, Reader, hub, simulated, unavailable
-from tests.support.eager import eager_task_factory
 from tests.support.servers import eventually
 from tidegate.gateway import Gateway
 from tidegate.gateway.namespaces import Namespaces
@@ -84,7 +83,7 @@ async def test_history_reads_work_with_eager_tasks():
     async with Gateway("memory:", open_to_all=True) as gateway:
         for number in range(3):
             await gateway.publish("a", "m", number)
-        loop.set_task_factory(eager_task_factory)
+        loop.set_task_factory(asyncio.eager_task_factory)
         try:
             for _ in range(3):
                 async with asyncio.timeout(20), gateway.subscribe("a", from_beginning=True) as got:

@@ -5,7 +5,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 
-import fastapi
 import httpx
 import pytest
 import sqlalchemy as sa
@@ -158,8 +157,6 @@ def test_runs_keep_dependencies_for_the_generator(engine, models, saves):
 
     with TestClient(app) as client:
         assert "run_finished" in client.post("/ask").text
-    if tuple(map(int, fastapi.__version__.split(".")[:2])) < (0, 118):
-        steps[:2] = sorted(steps[:2], reverse=True)  # it releases them before any response
     assert steps == ["used", "released", *["finished"] * saves]
 
 

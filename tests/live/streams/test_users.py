@@ -1,6 +1,5 @@
 """Streams of `Live` that have a user, and how a worker shares its streams."""
 
-import logging
 import time
 import weakref
 from contextlib import ExitStack, suppress
@@ -8,7 +7,6 @@ from contextlib import ExitStack, suppress
 import httpx
 import pytest
 from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request
-from fastapi.routing import APIRoute
 from fastapi.testclient import TestClient
 from starlette.applications import Starlette
 
@@ -21,7 +19,6 @@ from tidegate.gateway import Grant
 from tidegate.gateway.streams.limits import StreamLimits
 from tidegate.live.streams.grants import to_grant
 from tidegate.live.streams.shares import StreamShares
-from tidegate.stream.dependencies import release_dependencies
 from tidegate.stream.descriptors import RESERVE
 from tidegate.stream.opening import OpeningRefused
 
@@ -165,15 +162,6 @@ def test_the_client_is_public_under_nested_routers(engine, models):
     assert client.get("/api/v1/my/items/live").status_code == 401
     assert "follow" in client.get("/api/v1/my/items/live/client.js").text
     assert client.head("/api/v1/my/items/live/client.js").status_code == 200
-
-
-@pytest.mark.parametrize(("version", "warnings"), [("0.115.99", 0), ("0.999.0", 1)])
-async def test_missing_fastapi_scope_keys_are_logged_once(version, warnings, monkeypatch, caplog):
-    monkeypatch.setattr("fastapi.__version__", version)
-    with caplog.at_level(logging.WARNING):
-        for _ in range(2):
-            await release_dependencies({"route": APIRoute("/", lambda: None)})
-    assert caplog.text.count("fastapi_inner_astack") == warnings
 
 
 def test_shares_forget_a_holder_without_streams():

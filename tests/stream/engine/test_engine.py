@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.stream.engine.pairs import clients_of, feed_of, filled
-from tests.support.eager import eager_task_factory
 from tests.support.servers import eventually
 from tidegate.stream.engine import Engine, engine_of_loop
 from tidegate.stream.feed import ChannelFeed
@@ -123,7 +122,7 @@ async def test_background_work_is_deferred_with_eager_tasks():
     async def work():
         done.set()
 
-    loop.set_task_factory(eager_task_factory)
+    loop.set_task_factory(asyncio.eager_task_factory)
     try:
         engine.run_at_end(work)
         assert not done.is_set()

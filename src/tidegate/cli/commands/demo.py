@@ -15,15 +15,7 @@ from tidegate._internal.extras import require_modules
 from tidegate.cli.console import CommandFailed, complain, write_line
 
 _DEFAULT_PORT: Final = 8700
-_PACKAGES: Final = (
-    "uvicorn",
-    "httptools",
-    "starlette",
-    "sqlalchemy",
-    "greenlet",
-    "aiosqlite",
-    "uuid_utils",
-)
+_PACKAGES: Final = ("uvicorn", "httptools", "starlette", "sqlalchemy", "greenlet", "aiosqlite")
 
 
 def demo(

@@ -6,16 +6,15 @@ import asyncio
 import contextlib
 import inspect
 import logging
-import os
 from datetime import UTC, datetime
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING, Any, Final
+from uuid import uuid7
 
 from msgspec import Struct
 
 from tidegate._internal.clock import utc_now
-from tidegate._internal.extras import needs_extra
 from tidegate.errors import EventBusError, TxRequired
 from tidegate.events.middleware.base import Answers, fitting, overriding, send_through
 from tidegate.events.model.correlation import correlation_id as ambient_correlation_id
@@ -256,26 +255,14 @@ NO_OPTIONS: Final = Options()
 
 
 class Preparer:
-    """Wraps events in envelopes and runs the `Middleware.prepare` hooks.
-
-    Raises:
-        MissingExtra: uuid-utils is not installed.
-    """
+    """Wraps events in envelopes and runs the `Middleware.prepare` hooks."""
 
     def __init__(self, source: str, middlewares: Sequence[Middleware]) -> None:
-        with needs_extra("events", "uuid-utils"):
-            from uuid_utils import uuid7  # noqa: PLC0415 - the rest of the package needs no extra
-        self._uuid7 = uuid7
         self._source = source
         self._hooks = [
             (middleware.prepare, f"{type(middleware).__qualname__}.prepare")
             for middleware in overriding(middlewares, "prepare")
         ]
-
-    def _create_id(self) -> str:
-        # A forked process inherits the generator's state, and uWSGI's forks run no Python hook to
-        # reset it. The last 32 bits, which follow the time and the counter, come from the kernel.
-        return str(self._uuid7())[:-8] + os.urandom(4).hex()
 
     def envelope(self, event: Any, options: Options = NO_OPTIONS) -> Envelope | None:
         """Build and validate an envelope, or return ``None`` if middleware drops the event.
@@ -306,7 +293,7 @@ class Preparer:
             correlation = sanitize_id(correlation)
         if options is NO_OPTIONS:
             envelope = Envelope(
-                id=self._create_id(),
+                id=str(uuid7()),
                 type=event_type,
                 source=self._source,
                 occurred_at=now,
@@ -317,7 +304,7 @@ class Preparer:
             )
         else:
             envelope = Envelope(
-                id=self._create_id() if options.id is None else options.id,
+                id=str(uuid7()) if options.id is None else options.id,
                 type=event_type,
                 source=self._source if options.source is None else options.source,
                 occurred_at=now if options.occurred_at is None else _in_utc(options.occurred_at),

@@ -112,8 +112,7 @@ def _must_keep(login: _Login, session: Session, connection: sa.Connection) -> bo
 
 def _has_own_options(session: Session, connection: sa.Connection) -> bool:
     """Return whether the session's next connection would lack an option, such as a schema map."""
-    sessions_options = getattr(session, "execution_options", {})  # since SQLAlchemy 2.1
-    inherited = {**connection.engine.get_execution_options(), **sessions_options}
+    inherited = {**connection.engine.get_execution_options(), **session.execution_options}
     return connection.get_execution_options() != inherited
 
 

@@ -386,8 +386,7 @@ def _add_field(
     for options in infos:
         if getattr(options, "exclude_if", None) or hooks.is_hook(options):
             model.has_hooks = True
-        if not hooks.is_pydantic_1():
-            _add_aliases(model, name, options)
+        _add_aliases(model, name, options)
     if any(options.exclude is True for options in infos):
         model.spellings.pop(name, None)
         return
@@ -454,8 +453,8 @@ def _is_orm_or_class_attribute(annotation: object) -> bool:
 
 def _get_limit(variable: typing.TypeVar) -> object:
     """Return what an unbound type variable stands for."""
-    if hasattr(variable, "has_default") and variable.has_default():  # since Python 3.13
-        return variable.__default__  # type: ignore[attr-defined]
+    if variable.has_default():
+        return variable.__default__
     if variable.__constraints__:
         return typing.Union[variable.__constraints__]  # noqa: UP007 - built at run time
     return variable.__bound__ or Any

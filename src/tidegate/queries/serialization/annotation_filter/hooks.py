@@ -75,11 +75,6 @@ def is_ninja_schema(cls: object) -> bool:
     return inherits(cls, "ninja", "Schema")
 
 
-def is_pydantic_1() -> bool:
-    """Return whether the application has pydantic 1. Of its field options, ``exclude`` applies."""
-    return str(getattr(sys.modules.get("pydantic"), "VERSION", "")).startswith("1.")
-
-
 def is_field_info(marker: object) -> bool:
     """Return whether an object is the result of pydantic's ``Field(...)``."""
     fields = sys.modules.get("pydantic.fields")
@@ -146,8 +141,6 @@ def get_computed_fields(cls: type) -> dict[str, Any]:
 def is_hook(marker: Any) -> bool:
     """Return whether a type, or an argument of ``Annotated``, can hide a value."""
     if is_field_info(marker):
-        if is_pydantic_1():
-            return False
         return any(map(is_hook, [*marker.metadata, marker.discriminator]))
     if getattr(marker, "union_mode", None) == "left_to_right":
         return True

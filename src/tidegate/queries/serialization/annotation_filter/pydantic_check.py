@@ -8,7 +8,6 @@ declares samples through pydantic's public API, and asks `hooks` about them.
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import sys
 from functools import cache
 
@@ -19,8 +18,8 @@ from tidegate.queries.serialization.annotation_filter import hooks
 def check_pydantic() -> None:
     """Raise `ResultError` if the application uses a pydantic whose models could be misread."""
     version = getattr(sys.modules.get("pydantic"), "VERSION", None)
-    if version is None or hooks.is_pydantic_1():
-        return  # a model of pydantic 1 counts as a class with unknown fields
+    if version is None:
+        return
     problem = _find_problem()
     if problem is not None:
         raise ResultError(
@@ -68,16 +67,14 @@ def _inspect_models() -> dict[str, bool]:
         def name(self) -> str:
             return ""
 
-    found = {
+    return {
         "field serializers": hooks.has_class_hooks(Masked),
         "the fields of serializers": hooks.hides_more(Masked, Validated, frozenset({"name"})),
         "model serializers": hooks.has_model_serializer(Replaced),
         "validators": hooks.has_class_hooks(Validated),
         "computed fields": "name" in hooks.get_computed_fields(Computed),
+        "union_mode": hooks.is_hook(pydantic.Field(union_mode="left_to_right")),
     }
-    if "union_mode" in inspect.signature(pydantic.Field).parameters:  # not in 2.0
-        found["union_mode"] = hooks.is_hook(pydantic.Field(union_mode="left_to_right"))
-    return found
 
 
 def _inspect_dataclasses() -> dict[str, bool]:
