@@ -6,7 +6,15 @@ The corpus and any failing input are kept in ``build/fuzz/``.
 import sys
 from pathlib import Path
 
-import atheris
+try:
+    import atheris
+except ModuleNotFoundError as error:
+    if error.name != "atheris":
+        raise
+    sys.exit(
+        "Fuzzing needs Atheris, which is not installed. Its builds end at Python 3.14. To run the "
+        "same targets on inputs from Hypothesis, use: make test-only ARGS=tests/fuzz"
+    )
 
 with atheris.instrument_imports(include=["tidegate"]):
     from tests.fuzz.targets import TARGETS

@@ -113,7 +113,7 @@ def fuzz_request(data):
 def check_reuse(first, second):
     """Reusing the first request's head gives the same result as parsing the second."""
     scope = read_request(first, b"POST") if first.startswith(b"POST") else None
-    if scope is not None and Call(None, first, scope, []).reuse(second):
+    if scope is not None and Call(None, None, first, scope, []).reuse(second):
         parsed = read_request(second, b"POST")
         assert scope[BODY] == parsed[BODY]
         assert scope["headers"] == [
