@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
 import json
 import math
 from datetime import UTC, datetime
-from typing import Any, Generic, Literal, Optional, TypeVar
+from typing import Any, Generic, Literal, NewType, Optional, TypeVar
 
 import msgspec
 import pydantic
@@ -14,6 +16,7 @@ from pydantic import AliasChoices, AliasGenerator, AliasPath, ConfigDict, Field
 
 from tests.events.support import UserCreated
 from tidegate.errors import InvalidEventClass, UnknownPayload
+from tidegate.events import Envelope, EventBus, event
 from tidegate.events.model.declaration import Declaration, RawEvent
 from tidegate.events.model.lossless import check_fields, is_plain
 
@@ -67,7 +70,41 @@ class Around(pydantic.BaseModel):
     below: dict[str, list[Excluded | None]] = {}
 
 
-@pytest.mark.parametrize("cls", [Fine, FineByName, FineData, RawEvent, dict])
+type Tree[T] = list[Tree[T]] | T
+type Many = list[Excluded]
+type Pair[T] = tuple[T, Many]
+
+
+class FineAliased(pydantic.BaseModel):
+    tree: Tree[Fine]
+    json_value: pydantic.JsonValue
+
+
+class Aliased(pydantic.BaseModel):
+    below: Many
+
+
+class GenericAliased(pydantic.BaseModel):
+    below: Pair[int]
+
+
+class Renamed(pydantic.BaseModel):
+    below: NewType("Special", Excluded)
+
+
+class Bounded[T: Excluded](pydantic.BaseModel):
+    below: T
+
+
+class Constrained[T: (int, Excluded)](pydantic.BaseModel):
+    below: T
+
+
+class Defaulted[T = Excluded](pydantic.BaseModel):
+    below: T
+
+
+@pytest.mark.parametrize("cls", [Fine, FineByName, FineData, FineAliased, RawEvent, dict])
 def test_lossless_fields_are_accepted(cls):
     check_fields(cls)
 
@@ -82,11 +119,101 @@ def test_lossless_fields_are_accepted(cls):
         (Excluded, "field a of Excluded is left out of its JSON"),
         (ExcludedData, "is left out"),
         (Around, "Around is not a valid event class: field a of Excluded is left out"),
+        *(
+            (cls, "field a of Excluded is left out")
+            for cls in (Aliased, GenericAliased, Renamed, Bounded, Constrained, Defaulted)
+        ),
     ],
 )
 def test_lossy_field_is_rejected(cls, problem):
     with pytest.raises(InvalidEventClass, match=problem):
         Declaration("odd.made", cls, None, ())
+
+
+type EarlyFine = list[LateFine]
+type EarlyLossy = list[LateLossy]
+
+
+@event("early.fine")
+class BeforeFine(pydantic.BaseModel):
+    below: EarlyFine
+
+
+@event("early.lossy")
+class BeforeLossy(pydantic.BaseModel):
+    below: EarlyLossy
+
+
+class LateFine(pydantic.BaseModel):
+    a: int
+
+
+class LateLossy(pydantic.BaseModel):
+    a: int = Field(1, exclude=True)
+
+
+async def test_class_that_is_defined_later_is_checked_at_a_publish():
+    async with EventBus() as bus:
+        await bus.publish(BeforeFine(below=[LateFine(a=2)]))
+        for _ in range(2):
+            with pytest.raises(InvalidEventClass, match="field a of LateLossy is left out"):
+                await bus.publish(BeforeLossy(below=[LateLossy(a=2)]))
+
+
+@event("generic.struct")
+class StructBox[T](msgspec.Struct):
+    item: T
+
+
+@event("generic.dataclass")
+@dataclasses.dataclass
+class DataBox[T]:
+    item: T
+
+
+@event("generic.twice")
+class FirstBox[T](msgspec.Struct):
+    item: T
+
+
+@event("generic.twice")
+class LastBox[T](msgspec.Struct):
+    item: T
+
+
+@event("generic.model")
+class ModelBox[T](pydantic.BaseModel):
+    item: T
+
+
+@pytest.mark.parametrize("box", [StructBox, DataBox, ModelBox])
+async def test_class_with_type_parameters_is_an_event(box):
+    received = asyncio.Queue()
+
+    async def receive(envelope):
+        received.put_nowait(envelope)
+
+    receive.__annotations__ = {"envelope": Envelope[box[int]]}
+    bus = EventBus()
+    bus.on(box)(receive)
+    async with bus:
+        await bus.publish(box(item=5))
+        assert (await received.get()).payload == box(item=5)
+        with pytest.raises(UnknownPayload, match="JSON cannot represent nan"):
+            await bus.publish(box(item=math.nan))
+
+
+async def test_annotation_with_type_arguments_selects_the_class_of_an_event():
+    received = asyncio.Queue()
+    bus = EventBus()
+
+    @bus.on("generic.twice")
+    async def receive(box: FirstBox[int]):
+        received.put_nowait(box)
+
+    async with bus:
+        await bus.publish(RawEvent("generic.twice", {"item": 5}))
+        assert await received.get() == FirstBox(5)
 
 
 # -- values ------------------------------------------------------------------------------
@@ -134,7 +261,12 @@ def encode(made):
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("make", [Struct, Model, lambda **fields: RawEvent("a", fields)])
 def test_non_finite_float_is_rejected(make, number):
-    for fields in ({"a": number}, {"b": number}, {"c": [None, {"x": ({number}, 1)}]}):
+    for fields in (
+        {"a": number},
+        {"b": number},
+        {"c": [None, {"x": ({number}, 1)}]},
+        {"c": frozendict(x=number)},
+    ):
         with pytest.raises(UnknownPayload, match=f"JSON cannot represent {number}"):
             encode(make(**fields))
 

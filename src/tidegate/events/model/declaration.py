@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from enum import Enum
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, get_origin
 
 import msgspec
 
@@ -92,7 +92,7 @@ class Declaration:
             InvalidEventClass: the class cannot be read or written as JSON.
             UnknownPayload: a value cannot be encoded or does not match its field's type.
         """
-        encode = self._encode or self._make_codec()[0]
+        encode = self._encode or self._make_encoder()
         try:
             body = encode(event)
         except Exception as error:  # user code can raise anything
@@ -139,6 +139,12 @@ class Declaration:
             channels.append(channel)
         return channels
 
+    def _make_encoder(self) -> _Encode:
+        encode = self._make_codec()[0]
+        check_fields(self.cls)  # ``@event`` could not see the classes that are defined after it
+        self._encode = encode
+        return encode
+
     def _make_codec(self) -> tuple[_Encode, _Decode, _Plain]:
         # Deferred to the first event, because type hints may contain forward references.
         try:
@@ -147,7 +153,7 @@ class Declaration:
         except Exception as error:  # invalid or unresolvable type hints
             problem = f"it cannot be read and written as JSON: {error}"
             raise InvalidEventClass(self.cls.__name__, problem) from error
-        self._encode, self._decode, self._plain = codec
+        _, self._decode, self._plain = codec
         return codec
 
     def __repr__(self) -> str:
@@ -222,7 +228,8 @@ def named_by(hint: object) -> list[Declaration]:
     if isinstance(hint, str):
         words = set(_WORD.findall(hint))
         return [declaration for cls, declaration in _BY_CLASS.items() if cls.__name__ in words]
-    return [_BY_CLASS[hint]] if isinstance(hint, type) and hint in _BY_CLASS else []
+    named = get_origin(hint) or hint  # ``Box[int]`` names ``Box``
+    return [_BY_CLASS[named]] if isinstance(named, type) and named in _BY_CLASS else []
 
 
 def declaration_of_type(event_type: str, event: object = None) -> Declaration | None:

@@ -5,9 +5,19 @@ Without these checks, handlers would silently receive altered events or none.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import datetime
-from types import UnionType
-from typing import TYPE_CHECKING, Any, Union, get_args, get_origin, get_type_hints
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    NewType,
+    TypeAliasType,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 from uuid import UUID
 
 from msgspec import json
@@ -18,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 
-_HOLDERS = (list, set, frozenset, dict, Union, UnionType)
+_HOLDERS = (list, set, frozenset, dict, frozendict, Union)
 _PLAIN = (str, int, bool, bytes, datetime, UUID, type(None))
 _HIDDEN = "**********"
 """pydantic's mask for secrets."""
@@ -31,10 +41,15 @@ def check_fields(cls: type) -> None:
         InvalidEventClass: a field is excluded, or its serialization and validation aliases differ.
     """
     waiting: list[Any] = [cls]
-    seen = set[type]()
+    seen = set[object]()
     while waiting:
         annotation = waiting.pop()
         waiting += get_args(annotation)
+        named = get_origin(annotation) or annotation
+        if isinstance(named, TypeAliasType | TypeVar | NewType) and named not in seen:
+            seen.add(named)
+            with suppress(NameError):  # it names a later class, so the first publish checks it
+                waiting += _resolve_name(named)
         if isinstance(annotation, type) and annotation not in seen:
             seen.add(annotation)
             for name, field in _fields(annotation).items():
@@ -49,6 +64,15 @@ def check_fields(cls: type) -> None:
                 raise InvalidEventClass(
                     cls.__name__, f"field {name} of {annotation.__name__} {problem}"
                 )
+
+
+def _resolve_name(named: TypeAliasType | TypeVar | NewType) -> list[Any]:
+    """Return the types that an alias, a type parameter or a ``NewType`` stands for."""
+    if isinstance(named, TypeAliasType):
+        return [named.__value__]
+    if isinstance(named, TypeVar):
+        return [named.__bound__, named.__default__, *named.__constraints__]
+    return [named.__supertype__]
 
 
 def is_plain(cls: type) -> bool:
@@ -100,7 +124,7 @@ def _find_lost_value(value: Any, written: Any) -> str | None:
 
 
 def _pairs(value: Any, written: Any) -> Iterable[tuple[Any, Any]]:
-    if isinstance(value, dict) and isinstance(written, dict):
+    if isinstance(value, dict | frozendict) and isinstance(written, dict):
         return zip(value.values(), written.values(), strict=False)
     if isinstance(value, list | tuple | set | frozenset) and isinstance(written, list):
         return zip(value, written, strict=False)
@@ -108,8 +132,7 @@ def _pairs(value: Any, written: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def _fields(cls: type) -> dict[str, Any]:
-    # Before pydantic 2.10, models have only model_fields.
-    return getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", None) or {}
+    return getattr(cls, "__pydantic_fields__", {})
 
 
 def _read_as(cls: type, name: str, field: Any) -> list[Any]:
