@@ -241,6 +241,9 @@ def serve_litestar(port):
 
     @live.channels(app, "/live/{name:str}")
     def channels(request: litestar.Request, name: str) -> object:
+        if "frozen" in request.query_params:
+            request.set_session(frozendict(token="frozen"))
+            return [name]
         return choose(name, request.query_params, request.session, publish)
 
     uvicorn.run(app, host="127.0.0.1", port=port)

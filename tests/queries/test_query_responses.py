@@ -21,6 +21,7 @@ from sqlalchemy import orm
 
 from tests.queries import query_models
 from tests.queries.query_models import ANN, ROW, Private, Public, PublicTeam
+from tests.support.values import freeze
 from tidegate import Live
 from tidegate.errors import ConfigError
 
@@ -175,6 +176,7 @@ SNAKE = {"first_name": "Ann", "api_key": STARS, "best_friend": {"first_name": "B
 )
 def test_an_annotation_keeps_keys_and_hides_values(site, caplog, annotation, value, expected):
     assert site.evaluate(annotation, lambda: value) == expected
+    assert site.evaluate(annotation, lambda: freeze(value)) == expected
     assert "private" not in caplog.text
 
 

@@ -64,7 +64,7 @@ from tidegate.channel.subscription import ChannelSubscription, Subscriber
 from tidegate.errors import SubscriberLimitExceeded
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from tidegate.channel.budget import MemoryBudget
     from tidegate.channel.diagnostics import DiagnosticCallback
@@ -261,7 +261,7 @@ class Channel:
         type: str,  # noqa: A002 - the name of the field on the wire
         data: Any = None,
         *,
-        meta: dict[str, Any] | None = None,
+        meta: Mapping[str, Any] | None = None,
         originator_client_id: str | None = None,
     ) -> ChannelEvent | None:
         """Append an event and queue it for every subscriber. Never raises or waits.
@@ -273,7 +273,7 @@ class Channel:
                 reserved name. An invalid type triggers a diagnostic and is sent as
                 ``event_unserializable``.
             data: any JSON-serializable value. Do not modify it afterwards.
-            meta: copied into the envelope's ``_meta``; ignored unless it is a dict. A finite
+            meta: copied into the envelope's ``_meta``; ignored unless it is a mapping. A finite
                 numeric ``serverTimestamp`` is preserved.
             originator_client_id: the client that caused the event.
 
@@ -304,7 +304,7 @@ class Channel:
         type: str,  # noqa: A002
         data: Any = None,
         *,
-        meta: dict[str, Any] | None = None,
+        meta: Mapping[str, Any] | None = None,
         originator_client_id: str | None = None,
     ) -> None:
         """Publish from any thread; the order of one thread's calls is kept; never raises.

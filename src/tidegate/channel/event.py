@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 from tidegate._internal.serialization import dump_json
@@ -173,9 +174,9 @@ class ChannelEvent:
 def stamped_meta(meta: object, now_ms: int) -> dict[str, Any]:
     """Copy `meta`, setting ``serverTimestamp`` to `now_ms` unless it is already a finite number.
 
-    A `meta` that is not a dict is ignored.
+    A `meta` that is not a mapping is ignored.
     """
-    if not isinstance(meta, dict) or not meta:
+    if meta is None or not isinstance(meta, Mapping) or not meta:
         return {"serverTimestamp": now_ms}
     stamped: dict[str, Any] = dict(meta)
     given = stamped.get("serverTimestamp")

@@ -133,7 +133,7 @@ def build_url(connection: Any) -> str:
         return sa.URL.create(vendor, database=name).render_as_string()
     options = dict(given["OPTIONS"])
     tls = options.get("ssl")
-    if isinstance(tls, dict):
+    if isinstance(tls, dict | frozendict):
         options |= {f"ssl_{key}": value for key, value in tls.items()}
     query = {key: str(options[key]) for key in _PASSED[vendor] if options.get(key)}
     if "assume_role" in query:

@@ -234,7 +234,9 @@ def _thread_key(thread_id: str) -> str:
 async def _start(
     runs: Runs, body: Any, source: Source, user: User, on_end: Save | None, *, restart: bool
 ) -> Run:
-    match to_chunk(body) if hasattr(body, "model_dump") or isinstance(body, dict) else body:
+    if hasattr(body, "model_dump") or isinstance(body, dict | frozendict):
+        body = to_chunk(body)
+    match body:
         case {"threadId": str(thread_id), "runId": str(run_id), "messages": list()} as given:
             chunks = Chunks(partial(_convert, given), source)
             async with AsyncExitStack() as unused:

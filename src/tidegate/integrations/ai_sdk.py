@@ -371,15 +371,13 @@ async def _read_body(request: AnyRequest) -> Any:
 def _list_messages(body: Any) -> list[Chunk]:
     if hasattr(body, "model_dump"):
         body = to_chunk(body)
-    if not isinstance(body, dict):
+    if not isinstance(body, dict | frozendict):
         return []
     # Applications that save the history often post only the last message.
     posted = body.get("messages") or [body.get("message")]
-    return (
-        [message for message in posted if isinstance(message, dict)]
-        if isinstance(posted, list)
-        else []
-    )
+    if not isinstance(posted, list):
+        return []
+    return [dict(message) for message in posted if isinstance(message, dict | frozendict)]
 
 
 def _list_question(body: Any) -> list[str]:
@@ -415,7 +413,7 @@ def _find_continued(body: Any) -> Chunk | None:
     """Return a copy of the assistant message to which the client will append the answer."""
     if hasattr(body, "model_dump"):
         body = to_chunk(body)
-    if not isinstance(body, dict) or body.get("trigger") == "regenerate-message":
+    if not isinstance(body, dict | frozendict) or body.get("trigger") == "regenerate-message":
         return None
     messages = _list_messages(body)
     named = [
@@ -426,7 +424,11 @@ def _find_continued(body: Any) -> Chunk | None:
     match (named or messages)[-1:]:
         case [{"role": "assistant", "id": str()} as message]:
             parts = message["parts"] if isinstance(message.get("parts"), list) else []
-            valid = [x for x in parts if isinstance(x, dict) and isinstance(x.get("type"), str)]
+            valid = [
+                part
+                for part in parts
+                if isinstance(part, dict | frozendict) and isinstance(part.get("type"), str)
+            ]
             return to_chunk(message | {"parts": valid})
     return None
 

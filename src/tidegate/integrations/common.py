@@ -66,7 +66,7 @@ class Chunks:
 
 def to_chunk(item: Any) -> Chunk:
     """Copy a dict or pydantic model to a protocol chunk."""
-    if isinstance(item, dict):
+    if isinstance(item, (dict, frozendict)):
         chunk: Chunk = to_builtins(item)
     elif hasattr(item, "model_dump"):
         chunk = item.model_dump(mode="json", by_alias=True)

@@ -37,7 +37,7 @@ def build_response_model(annotation: Any, *, by_alias: bool | None) -> ResponseM
             'A query\'s response_model needs pydantic 2. Run: pip install "pydantic>=2"'
         ) from None
     advice = "Pass a type that pydantic supports, as in response_model=list[PublicMember]."
-    if isinstance(annotation, str | list | tuple | set | dict):
+    if isinstance(annotation, str | list | tuple | set | dict | frozendict):
         raise ConfigError(
             f"The query's response_model is {annotation!r:.80}, which is not a type. {advice}"
         )

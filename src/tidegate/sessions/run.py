@@ -195,6 +195,10 @@ def event_of(item: object) -> tuple[str, Any, Any]:
     """
     if isinstance(item, tuple) and len(item) == 2 and isinstance(item[0], str):
         return item[0], item[1], None
-    if isinstance(item, dict) and item.keys() <= _EVENT_KEYS and isinstance(item.get("type"), str):
+    if (
+        isinstance(item, (dict, frozendict))
+        and item.keys() <= _EVENT_KEYS
+        and isinstance(item.get("type"), str)
+    ):
         return item["type"], item.get("data"), item.get("meta")
     return "message", item, None

@@ -197,6 +197,13 @@ def test_a_poll_with_a_new_token_restores_no_deleted_session(site):
     assert site.read_session("user") == "None"
 
 
+@on("litestar")
+def test_a_poll_stores_a_frozendict_as_the_session(site):
+    site.cookies.clear()
+    site.poll("frozen=1")
+    assert site.read_session("token") == "frozen"
+
+
 @on(*DJANGO_SITES)
 def test_a_write_in_middleware_is_stored_except_for_a_script(site):
     site.poll("early=poll")

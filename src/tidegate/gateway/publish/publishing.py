@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
-from collections.abc import Mapping  # noqa: TC003 - msgspec reads it
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -60,7 +60,7 @@ class Publishable(msgspec.Struct, frozen=True, kw_only=True):
     idempotency_key: str | None = None
     version: int | None = None
     tags: Mapping[str, str] | None = None
-    meta: dict[str, Any] | None = None
+    meta: Mapping[str, Any] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -296,8 +296,8 @@ class _Payload(msgspec.Struct, gc=False, omit_defaults=True, rename="camel"):
 def _payload(
     data: object, meta: object, tags: Mapping[str, str] | None, version: int | None, now_ms: int
 ) -> bytes:
-    if meta is not None and not isinstance(meta, dict):
-        raise InvalidEvent("invalid_meta", f"meta must be a dict, not {type(meta).__name__}")
+    if meta is not None and not isinstance(meta, Mapping):
+        raise InvalidEvent("invalid_meta", f"meta must be a mapping, not {type(meta).__name__}")
     body = _Payload(data, stamped_meta(meta, now_ms) if meta else _Stamp(now_ms), tags, version)
     if meta and "serverTimestamp" in meta:
         body.published_at = now_ms

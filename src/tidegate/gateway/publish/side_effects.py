@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -27,8 +28,6 @@ from tidegate._internal.clock import monotonic
 from tidegate.gateway.publish.reauthorization import REAUTHORIZE, REQUEST_ID, Arrival
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from tidegate.gateway.publish.publishing import Publishable
 
 SIDE_EFFECT: Final = "tidegate-side-effect"
@@ -106,7 +105,7 @@ def choose_request_id() -> str:
 def add_mark(event: Publishable) -> Publishable:
     """Apply `choose_mark` and `choose_request_id` to an event that bypasses the outbox."""
     meta = {} if event.meta is None else event.meta
-    is_valid = isinstance(meta, dict)
+    is_valid = isinstance(meta, Mapping)
     if not is_valid:
         return event  # encoding it reports that
     added: dict[str, object] = {}
@@ -114,7 +113,7 @@ def add_mark(event: Publishable) -> Publishable:
         added[SIDE_EFFECT] = mark
     if REAUTHORIZE in meta and (request_id := choose_request_id()):
         added[REQUEST_ID] = request_id
-    return replace(event, meta=meta | added) if added else event
+    return replace(event, meta={**meta, **added}) if added else event
 
 
 class _Series(NamedTuple):

@@ -140,6 +140,6 @@ async def _is_stored(
     backend = config.middleware.kwargs["backend"]
     session = connection.scope.get("session")
     after = {}
-    if isinstance(session, dict):  # and not cleared
+    if isinstance(session, dict | frozendict):  # and not cleared
         after = backend.deserialize_data(backend.serialize_data(session, connection.scope))
     return should_store(kind, await backend.load_from_connection(connection), after)

@@ -169,7 +169,7 @@ def adapt_django_values(value: Any) -> object:
     value = _list_related(value)
     if type(value) is list:
         return [adapt_django_values(item) for item in value]
-    if type(value) is dict:
+    if type(value) in (dict, frozendict):
         return {key: adapt_django_values(item) for key, item in value.items()}
     if is_lazy_text(type(value)):
         return str(value)
