@@ -80,6 +80,14 @@ async def main():
 
 asyncio.run(main())
 """
+# It stands for a driver such as libsql, whose connections lack the interface of `sqlite3`.
+FOREIGN_DRIVER = """
+from pysqlite3.dbapi2 import *
+from pysqlite3.dbapi2 import sqlite_version_info
+
+class Error(Exception):
+    pass
+"""
 DJANGO = """
 import django, django.core.checks
 from django.conf import settings
@@ -103,6 +111,8 @@ print(*(message.id for message in django.core.checks.run_checks() if message.is_
 
 @pytest.fixture
 def run(tmp_path):
+    (tmp_path / "foreign.py").write_text(FOREIGN_DRIVER)
+
     def run(source):
         command = [sys.executable, "-c", APPLICATION + source]
         return subprocess.run(
@@ -153,7 +163,6 @@ serve(create_live(engine), engine)
     "engine",
     [
         "import pysqlite3\nengine = sa.create_engine('sqlite:///notes.db', module=pysqlite3)",
-        "import sqlcipher3\nengine = sa.create_engine('sqlite:///notes.db', module=sqlcipher3)",
         (
             "import pysqlite3\nengine = sa.create_engine('sqlite:///notes.db', "
             "creator=lambda: pysqlite3.connect('notes.db', check_same_thread=False))"
@@ -162,9 +171,9 @@ serve(create_live(engine), engine)
             "import pysqlite3\nsys.modules['sqlite3'] = pysqlite3\n"
             "engine = sa.create_engine('sqlite:///notes.db')"
         ),
-        "import pysqlite3, libsql\nengine = sa.create_engine('sqlite:///notes.db')",
+        "import pysqlite3\nengine = sa.create_engine('sqlite:///notes.db')",
     ],
-    ids=["pysqlite3", "sqlcipher3", "creator", "replaced module", "only imported"],
+    ids=["pysqlite3", "creator", "replaced module", "only imported"],
 )
 def test_commits_survive_another_copy_of_sqlite(count_notes, engine):
     assert count_notes(f"{engine}\nserve(create_live(engine), engine)") == 6
@@ -197,15 +206,16 @@ def test_a_bus_finds_the_driver_of_the_applications_engine(count_notes):
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
-        ("'sqlite+pysqlcipher://:key@/notes.db'", "is encrypted with SQLCipher"),
-        ("'sqlite:///notes.db', module=libsql", "The driver libsql has its own copy of SQLite"),
+        ("'sqlite+pysqlcipher://:key@/notes.db', module=pysqlite3", "is encrypted with SQLCipher"),
+        ("'sqlite:///notes.db', module=foreign", "The driver foreign has its own copy of SQLite"),
         ("'sqlite:///file:notes.db?nolock=1&uri=true'", "is opened with nolock=1"),
         ("'sqlite:///file:notes.db?vfs=unix-dotfile&uri=true'", "with vfs=unix-dotfile"),
     ],
-    ids=["SQLCipher", "libsql", "no locks", "other locks"],
+    ids=["SQLCipher", "foreign", "no locks", "other locks"],
 )
 def test_an_unsafe_engine_is_refused(run, tmp_path, arguments, cause):
-    finished = run(f"import libsql, tidegate\ntidegate.Live(sa.create_engine({arguments}))")
+    imports = "import foreign, pysqlite3, tidegate"
+    finished = run(f"{imports}\ntidegate.Live(sa.create_engine({arguments}))")
     assert "ConfigError" in finished.stderr
     assert cause in finished.stderr
     assert not (tmp_path / "notes.db").exists()
@@ -213,15 +223,55 @@ def test_an_unsafe_engine_is_refused(run, tmp_path, arguments, cause):
 
 def test_an_in_memory_database_may_use_any_driver(run):
     finished = run(
-        "import libsql, tidegate\ntidegate.Live(sa.create_engine('sqlite://', module=libsql))"
+        "import foreign, tidegate\ntidegate.Live(sa.create_engine('sqlite://', module=foreign))"
     )
     assert finished.returncode == 0, finished.stderr
 
 
-@pytest.mark.parametrize(("driver", "errors"), [("pysqlite3", ""), ("libsql", "tidegate.E004")])
+@pytest.mark.parametrize(("driver", "errors"), [("pysqlite3", ""), ("foreign", "tidegate.E004")])
 def test_django_reports_an_unusable_driver(run, driver, errors):
     finished = run(DJANGO.format(driver))
     assert (finished.returncode, finished.stdout.strip()) == (0, errors), finished.stderr
+
+
+def test_a_bus_checks_djangos_driver_before_django_loads_it(run):
+    settings = DJANGO.format("foreign").partition("django.setup()")[0]
+    source = """
+from tidegate import EventBus
+
+async def main():
+    assert "django.db" not in sys.modules
+    await EventBus.durable("sqlite:///notes.db").create_tables()
+
+asyncio.run(main())
+"""
+    finished = run(settings.replace(", django.core.checks", "") + source)
+    assert "The driver foreign has its own copy of SQLite" in finished.stderr
+
+
+def test_a_bus_finds_a_driver_that_is_imported_lazily(count_notes):
+    source = """
+lazy import pysqlite3
+from tidegate import EventBus
+
+engine = sa.create_engine("sqlite:///notes.db", creator=lambda: pysqlite3.connect("notes.db"))
+command = ["-m", "tidegate", "db", "upgrade", "--url", "sqlite:///notes.db"]
+subprocess.run([sys.executable, *command], check=True)
+bus = EventBus.durable("sqlite:///notes.db")
+
+async def main():
+    async with bus:
+        assert "pysqlite3" not in sys.modules
+        await asyncio.sleep(1)
+        with engine.begin() as connection:
+            connection.exec_driver_sql("CREATE TABLE notes (body)")
+            for _ in range(6):  # more than the cache holds, so that pages reach the file
+                connection.exec_driver_sql("INSERT INTO notes VALUES (zeroblob(1500000))")
+                await asyncio.sleep(0.5)
+
+asyncio.run(main())
+"""
+    assert count_notes(source) == 6
 
 
 def test_an_error_is_reported_if_pysqlite3_replaces_the_module(run):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import re
 import sys
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 MEMORY: Final = ":memory:"
 """The path that `find_path` gives every in-memory database."""
+
+_DRIVER_NAME: Final = re.compile(r"pysqlite|(py)?sqlcipher|libsql|sqlean")
 
 _watched: Final[WeakSet[sa.Engine]] = WeakSet()  # the engines that report their connections
 
@@ -59,7 +62,8 @@ def search_application(path: str) -> None:
     """Use the driver of any engine or Django database in this process that leads to ``path``.
 
     An event bus is given only a URL, and nothing but the garbage collector lists all engines. That
-    search is slow, so it runs only if a second copy of SQLite is loaded and no driver is known.
+    search is slow, so it runs only if no driver is known, and a second copy of SQLite is loaded or
+    named in a ``lazy import``.
 
     Raises:
         ConfigError: Tidegate cannot open the file safely.
@@ -69,7 +73,7 @@ def search_application(path: str) -> None:
             sqlite_library.check_locking(name)
             sqlite_library.use_module(path, module)
     is_known = sqlite_library.find_library(path) is not sqlite_library.STANDARD
-    if is_known or not sqlite_library.is_second_copy_loaded():
+    if is_known or not (sqlite_library.is_second_copy_loaded() or _is_driver_pending()):
         return
     engines = [found for found in gc.get_objects() if type(found) is sa.Engine]
     for engine in engines:
@@ -88,6 +92,11 @@ def open_database(path: str) -> Iterator[sqlite3.Connection]:
             yield connection
     except Exception as error:  # noqa: BLE001 - each copy of SQLite has its own exceptions
         raise sqlite_library.translate_error(error) from None
+
+
+def _is_driver_pending() -> bool:
+    """Return whether a ``lazy import`` may yet load another SQLite driver."""
+    return any(map(_DRIVER_NAME.match, sys.lazy_modules.copy()))
 
 
 def _read_name(engine: sa.Engine) -> str:
@@ -118,7 +127,7 @@ def _watch_connections(engine: sa.Engine, path: str) -> None:
 
 def _list_django_databases() -> list[tuple[str, Any]]:
     """Return the ``NAME`` and the DB-API module of each SQLite database, if Django is in use."""
-    if "django.db" not in sys.modules:
+    if "django.conf" not in sys.modules:
         return []
     from django.conf import settings  # noqa: PLC0415 - optional
     from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
