@@ -109,13 +109,10 @@ CALLS = [
 # SQLAlchemy's adapters lack these, return coroutines from them, or fail to await.
 SYNCHRONOUS_CALLS = [
     scroll,
+    lambda cursor, rng: cursor.set_result(rng.randint(-3, 3)),
+    lambda cursor, rng: [(result.rowcount, result.description) for result in cursor.results()],
     *[lambda cursor, rng: cursor.nextset()] * 3,
 ]
-if hasattr(psycopg.Cursor, "set_result"):  # since psycopg 3.3
-    SYNCHRONOUS_CALLS[1:1] = [
-        lambda cursor, rng: cursor.set_result(rng.randint(-3, 3)),
-        lambda cursor, rng: [(result.rowcount, result.description) for result in cursor.results()],
-    ]
 
 
 def choose_write(items, rng, dialect):
@@ -171,11 +168,9 @@ def run_rounds(connection, items, seeds, *, is_watched):
                 value = call(cursor, rng)
             except Exception as error:  # noqa: BLE001 - it is compared
                 value = type(error)
-            if call is read_attributes and isinstance(value, dict):
-                if many and not is_batch_count_known:
-                    value.pop("rowcount", None)
-                if is_async and dialect.name == "sqlite" and sa.__version__.startswith("2.0"):
-                    value.pop("lastrowid")  # -1 for any statement with rows; inserts keep theirs
+            is_count_unknown = many and not is_batch_count_known
+            if call is read_attributes and isinstance(value, dict) and is_count_unknown:
+                value.pop("rowcount", None)
             log.append((calls.index(call), describe(value)))
         # Whatever the calls have done, the statement must be able to end.
         context.cursor = connection.connection.cursor()

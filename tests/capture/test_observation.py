@@ -114,6 +114,33 @@ def test_only_comparisons_in_text_are_repeated(engine, items, text, is_repeated)
     assert misses == (set() if is_repeated else {("items", "condition")})
 
 
+@on_sqlite
+@pytest.mark.parametrize(
+    ("build", "is_repeated"),
+    [
+        (lambda _: [sa.tstring(t"id = {1}")], True),
+        (lambda id_: [sa.tstring(t"{id_} IN ({1}, {9}) AND {sa.tstring(t'id < {5}')}")], True),
+        (lambda id_: [id_ == 9, sa.tstring(t"id = {9} OR id = {1}")], True),
+        (lambda _: [sa.tstring(t"id = abs({1})")], False),
+        (lambda _: [sa.tstring(t"id = {sa.column('sign')}({1})")], False),
+        (lambda _: [sa.tstring(t"id = 1 AND {sa.func.random()} IS NOT NULL")], False),
+    ],
+)
+def test_only_comparisons_in_a_tstring_are_repeated(engine, items, build, is_repeated):
+    with collect_misses() as misses:
+        _, events = run(engine, sa.update(items).where(*build(items.id)).values(owner_id=2))
+    assert events == [item("updated", 1)] * is_repeated + [item("updated", 2)]
+    assert misses == (set() if is_repeated else {("items", "condition")})
+
+
+@on_sqlite
+def test_a_cached_tstring_is_repeated_with_its_new_values(engine, items):
+    for old, new in (1, 2), (2, 1):
+        condition = sa.tstring(t"id < 2 AND owner_id = {old}")
+        _, events = run(engine, sa.update(items).where(condition).values(owner_id=new))
+        assert events == [item("updated", old), item("updated", new)]
+
+
 @with_returning
 @pytest.mark.parametrize("ending", [" AND id < 9", " RETURNING id", ";", " -- why", " /* why */"])
 @pytest.mark.parametrize("is_hook", [False, True])

@@ -175,10 +175,10 @@ assert connection.connection is None
 
 def test_an_unsupported_django_is_named():
     program = (
-        "import django; django.VERSION = (5, 1, 4, 'final', 0); django.__version__ = '5.1.4'; "
+        "import django; django.VERSION = (6, 0, 4, 'final', 0); django.__version__ = '6.0.4'; "
         "import tidegate.django"
     )
     result = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
     )
-    assert "needs Django 5.2 or later, but this is Django 5.1.4" in result.stderr
+    assert "needs Django 6.1 or later, but this is Django 6.0.4" in result.stderr

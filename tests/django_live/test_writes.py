@@ -9,15 +9,13 @@ import ast
 import json
 from pathlib import Path
 
-import django
 import pytest
 
 from tests.capture.cases import TIERS, VENDORS
 
 pytestmark = pytest.mark.timeout(600)
 
-FEATURES = {"db_cascade"} if django.VERSION >= (6, 1) else set()
-KNOWN_TAGS = {"db_cascade", *VENDORS.values()}
+KNOWN_TAGS = set(VENDORS.values())
 
 
 def applies(definition, database):
@@ -28,7 +26,7 @@ def applies(definition, database):
     ]
     tags = {argument.value for call in calls for argument in call.args}
     assert tags <= KNOWN_TAGS
-    return not tags or bool(tags & {VENDORS[database], *FEATURES})
+    return not tags or VENDORS[database] in tags
 
 
 def list_tests(pattern):

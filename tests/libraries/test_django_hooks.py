@@ -38,8 +38,9 @@ def test_a_wrapper_can_reconnect_and_use_another_cursor(run):
 
 
 def test_a_write_does_not_advance_a_ticking_clock(run):
+    # `run` compares the times with those of the twin that watches nothing.
     times, _, _ = run("sqlite", "tick_at_each_reading")
-    assert times == [f"2024-03-01 00:0{minute}:00+00:00" for minute in range(3)]
+    assert len(set(times)) == 3
 
 
 def test_a_committed_write_is_not_retried(run):
@@ -59,6 +60,7 @@ def test_a_result_that_a_later_statement_replaces_is_reported(run):
         ("postgres", "copy_rows"),
         ("postgres", "copy_rows_psycopg2"),
         ("postgres", "copy_expert_psycopg2"),
+        ("postgres", "copy_with_template"),
         ("sqlite", "run_script"),
     ],
 )
@@ -66,6 +68,16 @@ def test_sql_that_passes_no_wrapper_is_reported(run, server, scenario):
     _, events, (warning,) = run(server, scenario)
     assert events == []
     assert "Raw SQL wrote the watched table 'shop_order'" in warning
+
+
+def test_a_write_with_a_template_string_is_reported(run):
+    count, events, (warning,) = run("postgres", "write_with_template")
+    assert (count, events) == (1, [])
+    assert "Raw SQL wrote the watched table 'shop_order'" in warning
+
+
+def test_a_template_strings_values_are_not_sql(run):
+    assert run("postgres", "read_with_template") == ([["DELETE FROM shop_order"]], [], [])
 
 
 def test_an_export_is_not_reported(run):

@@ -190,24 +190,14 @@ class HidingCursor:
 class _AdapterCursor(HidingCursor):
     """For SQLAlchemy's adapters of async drivers. It refills their buffer with shortened rows."""
 
-    def executemany(self, sql: Any, parameters: Iterable[Any], **options: Any) -> Any:
-        result = super().executemany(sql, parameters, **options)
-        if hasattr(self._cursor, "pgresult"):  # SQLAlchemy 2.0's psycopg, whose batch leaves none
-            self._cursor._cursor.pgresult = None  # noqa: SLF001
-        return result
-
     def _take_appended(self) -> None:
         cursor = self._cursor
         if (width := _count_own_columns(cursor.description)) is None:
             return
         rows = cursor.fetchall()
         self._record(rows, width)
-        if hasattr(cursor, "pgresult"):  # SQLAlchemy 2.0's psycopg
-            cursor._cursor.pgresult = _ResultView(cursor.pgresult, width)  # noqa: SLF001
         if width:
             cursor._rows.extend(_shorten(row, width) for row in rows)  # noqa: SLF001
-        elif cursor.rowcount < 0:  # SQLAlchemy 2.0's aiosqlite counts nothing that returns rows
-            self._summarize(len(rows))
 
 
 class _BufferingCursor(HidingCursor):
@@ -412,12 +402,8 @@ class _PsycopgCursor(HidingCursor):
         return total
 
     def _rewind(self) -> None:
-        if self._cursor.pgresult is None:
-            return
-        if hasattr(self._cursor, "set_result"):
+        if self._cursor.pgresult is not None:
             self._cursor.set_result(0)
-        else:
-            self._cursor._select_current_result(0)  # noqa: SLF001 - its name before psycopg 3.3
 
 
 class _Driver(NamedTuple):
@@ -429,10 +415,7 @@ class _Driver(NamedTuple):
 
 def _is_known_adapter(cursor: Any) -> bool:
     """Return whether the cursor has the private names that `_AdapterCursor` uses."""
-    if not cursor.__class__.__name__.startswith("AsyncAdapt_") or not hasattr(cursor, "_rows"):
-        return False
-    is_psycopg = hasattr(cursor, "pgresult")
-    return hasattr(cursor, "_cursor") if is_psycopg else True
+    return cursor.__class__.__name__.startswith("AsyncAdapt_") and hasattr(cursor, "_rows")
 
 
 # The first match counts.

@@ -75,11 +75,11 @@ from tidegate._internal.extras import needs_extra
 with needs_extra("django"):
     import django as _django
 
-if _django.VERSION < (5, 2):
+if _django.VERSION < (6, 1):
     from django.core.exceptions import ImproperlyConfigured
 
     raise ImproperlyConfigured(
-        f"Tidegate needs Django 5.2 or later, but this is Django {_django.__version__}. Upgrade "
+        f"Tidegate needs Django 6.1 or later, but this is Django {_django.__version__}. Upgrade "
         'Django, or remove "tidegate.django" from INSTALLED_APPS.'
     )
 

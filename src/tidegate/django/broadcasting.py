@@ -34,7 +34,7 @@ def broadcasts[ModelT: type](
     """Decorate a model to publish ``NAME.created``, ``.updated`` and ``.deleted``.
 
     This covers ``save()``, ``delete()``, ``update()``, the bulk methods, upserts and related
-    managers, through any manager. It also covers every ``on_delete`` action, including Django 6.1's
+    managers, through any manager. It also covers every ``on_delete`` action, including
     ``DB_CASCADE``. A bulk statement that changes more than 100 rows of a channel publishes one
     ``NAME.changed`` there instead. If a bulk method writes in batches, that applies to each batch.
 

@@ -135,7 +135,7 @@ def _is_unrelated_command() -> bool:
 def _is_tagged_check_without_database() -> bool:
     """Return whether the command is ``check --tag tidegate``, without ``--database``.
 
-    If a command names no database, Django 6.1 passes them all. It then skips the checks that are
+    If a command names no database, Django passes them all. It then skips the checks that are
     tagged ``database``, unless the command selects checks by their tags. Only the command line
     shows whether the user has named the databases.
     """

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, transaction
+from django.db import connections
 
 from tidegate.capture.django.query_log import hide_statements
 from tidegate.capture.django.recording import Recording
+from tidegate.capture.django.transactions import open_transaction
 from tidegate.capture.recording import is_capturing
 from tidegate.django.databases import list_aliases
 
@@ -96,7 +97,7 @@ def _insert(connection: Any, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
     """Insert in the current transaction, without a savepoint, or else in a new one."""
     from tidegate.django.outbox import get_outbox  # noqa: PLC0415
 
-    joined = nullcontext() if connection.in_atomic_block else transaction.atomic(connection.alias)
+    joined = nullcontext() if connection.in_atomic_block else open_transaction(connection)
     with hide_statements(connection), joined:
         get_outbox(connection).write(connection, [frame for _, frame in events])
         if is_capturing():

@@ -52,7 +52,7 @@ class PushResponse(StreamingHttpResponse):  # type: ignore[misc]
 
 
 class _WatchedBytes(bytes):
-    """Notes any use but ``len``. Before Python 3.12, it misses code that takes a buffer."""
+    """Notes any use but ``len``."""
 
     was_examined = False
 

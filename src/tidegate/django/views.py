@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 _MAX_CHANNELS: Final = 100
 _REPLICA_LAG_SECONDS: Final = 5
-_DEVELOPMENT_SERVERS: Final = ("WSGIServer", "Werkzeug/")  # no version since Python 3.15
+_DEVELOPMENT_SERVERS: Final = ("WSGIServer", "Werkzeug/")
 _LOGIN_WAIT_SECONDS: Final = 30.0
 _logins: Final = threading.BoundedSemaphore(4)
 

@@ -1,7 +1,7 @@
 """Makes Alembic's autogenerate create Tidegate's tables with one call, and never drop them.
 
-Alembic 1.18 and later load this module while they are half imported, even if ``env.py`` never
-mentions Tidegate. So it imports most of Alembic lazily, and nothing that needs an extra.
+Alembic loads this module while it is half imported, even if ``env.py`` never mentions Tidegate.
+So this module imports most of Alembic lazily, and nothing that needs an extra.
 """
 
 from __future__ import annotations
@@ -10,14 +10,11 @@ import sys
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
-from importlib.metadata import version
 from itertools import filterfalse
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from sqlalchemy import MetaData, Table
 
 
@@ -39,15 +36,12 @@ AND coalesce(nspname = CAST(:schema AS text), pg_function_is_visible(pg_proc.oid
 
 
 class _Plugin(ModuleType):
-    """Alembic expects a module here, but its first releases with plugins expect a collection."""
-
-    def __iter__(self) -> Iterator[ModuleType]:
-        yield self
+    """Alembic expects a module here."""
 
     def setup(self, plugin: Any) -> None:
-        plugin.add_autogenerate_comparator(_compare, "schema", **_get_last_priority())
-        first = import_module("alembic.util").DispatchPriority.FIRST
-        plugin.add_autogenerate_comparator(_hide_broker, "schema", priority=first)
+        priorities = import_module("alembic.util").DispatchPriority
+        plugin.add_autogenerate_comparator(_compare, "schema", priority=priorities.LAST)
+        plugin.add_autogenerate_comparator(_hide_broker, "schema", priority=priorities.FIRST)
 
 
 PLUGIN: Final = _Plugin("tidegate")
@@ -60,32 +54,20 @@ def find_outboxes(metadata: MetaData, mark: str = LIVE_OUTBOX) -> list[Table]:
 
 
 def register() -> None:
-    """Add the comparison to an Alembic that may not load the plugin. Harmless if it does.
+    """Add the comparison to a loaded Alembic, whose ``autogenerate_plugins`` may omit the plugin.
 
-    This imports an Alembic before 1.18, because nothing would tell us of its later import.
+    That is harmless if the plugin runs too.
     """
-    with suppress(Exception):  # a missing or broken Alembic must not stop the application
-        if "alembic" in sys.modules or _predates_plugins():
+    with suppress(Exception):  # a broken Alembic must not stop the application
+        if "alembic" in sys.modules:
             _add_comparator()
 
 
 @cache
-def _predates_plugins() -> bool:
-    return tuple(map(int, version("alembic").split(".")[:2])) < (1, 18)
-
-
-@cache
 def _add_comparator() -> None:
+    last = import_module("alembic.util").DispatchPriority.LAST
     comparators = import_module("alembic.autogenerate").comparators
-    comparators.dispatch_for("schema", **_get_last_priority())(_compare)
-    if not _get_last_priority():  # these releases have no public way to run first
-        comparators._registry["schema", "default"].insert(0, _hide_broker)  # noqa: SLF001
-
-
-def _get_last_priority() -> dict[str, Any]:
-    # Before 1.18 there are no priorities, and the last registration runs last.
-    priorities = getattr(import_module("alembic.util"), "DispatchPriority", None)
-    return {} if priorities is None else {"priority": priorities.LAST}
+    comparators.dispatch_for("schema", priority=last)(_compare)
 
 
 def _hide_broker(context: Any, _upgrade: object, _schemas: object) -> None:

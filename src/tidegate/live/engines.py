@@ -55,8 +55,7 @@ def describe_engine(engine: sa.Engine) -> sa.URL:
             url = url.set(**{_URL_PARTS[name]: value})  # type: ignore[arg-type]
         else:
             query |= _translate_argument(name, value, url.drivername)
-    # Not update_query_dict, which fails in SQLAlchemy 2.0 if the URL was built with a plain dict.
-    return url.set(query={**url.query, **{name: str(value) for name, value in query.items()}})
+    return url.update_query_dict({name: str(value) for name, value in query.items()})
 
 
 def _translate_argument(name: str, value: Any, dialect: str) -> Mapping[str, Any]:

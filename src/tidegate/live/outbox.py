@@ -100,9 +100,7 @@ class Outbox:
 
     def find_bind(self, session: Session) -> sa.Engine | sa.Connection | None:
         """Return the session's engine or connection for this database, if it has one."""
-        # SQLAlchemy 2.0 has no public name for them.
-        binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
-        candidates = [*binds.values()]
+        candidates = [*session.binds.values()]
         with suppress(sa.exc.UnboundExecutionError):
             candidates.insert(0, session.get_bind(clause=self._writer.insert))
         return next(filter(self.is_reached_by, candidates), None)

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
-from sqlalchemy.util import await_only
+from sqlalchemy.util import await_
 
 from tidegate._internal.clock import monotonic
 from tidegate.backends.sql.application_engine import read_connect_args
@@ -98,7 +98,7 @@ def _enter_gate(connection: sa.Connection) -> Gate | None:
 
 def _sleep(connection: sa.Connection, seconds: float) -> None:
     if connection.dialect.is_async:
-        await_only(asyncio.sleep(seconds))
+        await_(asyncio.sleep(seconds))
     else:
         time.sleep(seconds)
 

@@ -205,6 +205,33 @@ def copy_expert_psycopg2():
     return Order.objects.count(), connection.queries[0]["sql"]
 
 
+def write_with_template():
+    from psycopg import sql
+
+    table = "shop_order"
+    target = t"{table:i} ({sql.SQL('owner, total, changed'):q})"
+    with connection.cursor() as cursor:
+        cursor.execute(t"INSERT INTO {target:q} VALUES ({7}, {1:l}, now())")
+    return Order.objects.count()
+
+
+def copy_with_template():
+    from psycopg import sql
+
+    statement = (
+        t"COPY {sql.Identifier('public', 'shop_order'):i} (owner, total, changed) FROM STDIN"
+    )
+    with connection.cursor() as cursor, cursor.copy(statement) as rows:
+        rows.write_row((7, 1, "2030-01-01"))
+    return Order.objects.count()
+
+
+def read_with_template():
+    with connection.cursor() as cursor:
+        cursor.execute(t" SELECT {'DELETE FROM shop_order'}::text")
+        return cursor.fetchall()
+
+
 def copy_out():
     with connection.cursor() as cursor, cursor.copy("COPY shop_order TO STDOUT") as rows:
         return len(list(rows))

@@ -3,7 +3,6 @@
 import asyncio
 import fcntl
 import os
-import sys
 import threading
 import time
 from contextlib import asynccontextmanager
@@ -66,9 +65,7 @@ async def test_read_then_write(live, engine, models, database_url, mode, long_wa
             await asyncio.sleep(number / 1000)
 
 
-@pytest.mark.parametrize(
-    "sender", ["event", "driver"] if sys.version_info >= (3, 12) else ["event"]
-)
+@pytest.mark.parametrize("sender", ["event", "driver"])
 async def test_async_engine(live, engine, models, database_url, sender, long_waits):
     other = create_async_engine(
         engine.url.set(drivername="sqlite+aiosqlite"),

@@ -83,12 +83,10 @@ def test_an_insert_keeps_its_result(engine, items):
         assert session.execute(titles).all() == [("a",)]
         assert session.connection().execute(titles).all() == [("a",)]
         assert session.execute(insert.returning(items.title), [{"owner_id": 1}]).all() == [("",)]
-        # The oldest SQLAlchemy closes psycopg's cursor first, also for a table without a watch.
-        is_count_lost = sa.__version__ == "2.0.16" and engine.dialect.name == "postgresql"
         added = session.execute(insert.values([{"owner_id": 1}] * 2))
-        assert added.rowcount == (-1 if is_count_lost else 2)
+        assert added.rowcount == 2
         skipped = session.execute(insert.values(id=1, owner_id=2).on_conflict_do_nothing())
-        assert skipped.rowcount == (-1 if is_count_lost else 0)
+        assert skipped.rowcount == 0
         assert skipped.inserted_primary_key is not None
     assert take_events(engine) == [item("created", 1, key) for key in range(3, 9)]
 

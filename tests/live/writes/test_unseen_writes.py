@@ -4,6 +4,7 @@ import pytest
 import sqlalchemy as sa
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
+from psycopg import sql as psycopg_sql
 from sqlalchemy.orm import Session
 from starlette.applications import Starlette
 
@@ -66,6 +67,41 @@ def test_other_opaque_writes_warn(live, engine, models, caplog, kind):
         else:
             connection.exec_driver_sql("TRUNCATE items")
     assert "watched table 'items'" in caplog.text
+
+
+@on_postgres
+@pytest.mark.parametrize("kind", ["template", "nested", "composed", "bytes"])
+@pytest.mark.parametrize("verb", ["SELECT", "DELETE"])
+def test_psycopgs_statement_objects_are_read(live, engine, caplog, kind, verb):
+    name = "items"
+    source = t"FROM {psycopg_sql.Identifier('public', name):i}"
+    start = psycopg_sql.SQL(verb)
+    statement = {
+        "template": t"{start:q} FROM {name:i} WHERE title = {'DELETE FROM items'}",
+        "nested": t"{start:q} {source:q}",
+        "composed": start + psycopg_sql.SQL(" FROM {}").format(psycopg_sql.Identifier(name)),
+        "bytes": f"{verb} FROM items".encode(),
+    }[kind]
+    with engine.begin() as connection:
+        connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+    assert ("watched table 'items'" in caplog.text) == (verb == "DELETE")
+
+
+@on_sqlite
+@pytest.mark.parametrize("kind", ["plain", "columns", "entities"])
+@pytest.mark.parametrize("is_write", [False, True])
+def test_a_whole_tstring_is_read(live, engine, models, caplog, kind, is_write):
+    table = models.Item.__table__
+    statement = sa.tstring(t"SELECT * FROM {table}")
+    if is_write:
+        statement = sa.tstring(t"UPDATE {table} SET title = {'new'} RETURNING *")
+    if kind == "columns":
+        statement = statement.columns(*table.c)
+    elif kind == "entities":
+        statement = sa.select(models.Item).from_statement(statement)
+    with Session(engine) as session, session.begin():
+        session.execute(statement).all()
+    assert ("watched table 'items'" in caplog.text) == is_write
 
 
 @pytest.mark.slow

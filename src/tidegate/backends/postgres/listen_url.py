@@ -16,7 +16,7 @@ import sqlalchemy as sa
 
 from tidegate._internal.tasks import wait_for_event
 from tidegate.backends.sql.database import DIALECTS, TIMEOUT
-from tidegate.backends.sql.drivers import LISTEN_OPTION, parse_url, read_query
+from tidegate.backends.sql.drivers import LISTEN_OPTION, parse_url
 from tidegate.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class ProbeResult(NamedTuple):
 
 def read_listen_url(url: sa.URL) -> str | None:
     """Return a URL's option ``listen_url``, or raise `InvalidConfig`."""
-    *_, listen_url = read_query(url).get(LISTEN_OPTION, [""])
+    *_, listen_url = url.normalized_query.get(LISTEN_OPTION, [""])
     if not listen_url:
         return None
     _parse_listen_url(listen_url)

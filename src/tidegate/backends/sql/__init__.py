@@ -13,6 +13,8 @@ Module                     Part
 ``django.py``              Applies the policy to Django's connections in handlers
 ``watchdog.py``            Tells a silent connection from a slow statement
 ``pool_listeners.py``      Keeps an application's pool listeners from failing our connections
+``autocommit.py``          Tells whether an application's connection is in a transaction
+``statement_text.py``      Reads bytes, composed SQL and template strings as SQL
 ``names.py``               Table names in plain SQL
 ``missing_tables.py``      Errors for tables that no migration has created
 ``reused_ids.py``          Advice for an id sequence that is behind its table

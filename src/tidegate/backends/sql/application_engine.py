@@ -67,11 +67,8 @@ def read_positional_args(engine: sa.Engine) -> Sequence[Any]:
 
 
 def _find_positional_args(engine: sa.Engine) -> list[Any] | None:
-    variables = _read_closure(engine)
-    for name in "cargs_tup", "cargs":  # SQLAlchemy 2.1 and 2.0
-        if name in variables:
-            return list(variables[name])
-    return None
+    arguments = _read_closure(engine).get("cargs_tup")
+    return None if arguments is None else list(arguments)
 
 
 @cache

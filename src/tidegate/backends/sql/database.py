@@ -23,7 +23,6 @@ from tidegate.backends.sql.reused_ids import SEQUENCE_ADVICE, is_reused_id
 from tidegate.errors import DatabaseUnavailable, InvalidConfig, MissingExtra, SchemaMismatch
 
 try:
-    import greenlet  # noqa: F401 - without it, SQLAlchemy 2.0 would fail only at the first query
     import sqlalchemy as sa
     from sqlalchemy.dialects import postgresql
     from sqlalchemy.ext.asyncio import create_async_engine
@@ -31,12 +30,12 @@ except ImportError:
     require_modules("sql", "sqlalchemy", "greenlet")
     raise
 
+from tidegate.backends.sql.autocommit import detect_autocommit
 from tidegate.backends.sql.drivers import (
     CONNECT_TIMEOUT,
     MySqlConnector,
     PostgresConnector,
     parse_url,
-    read_query,
 )
 from tidegate.backends.sql.pool import is_read_only, watch_connection, watch_engine
 from tidegate.backends.sql.pool_listeners import guard_listeners
@@ -47,7 +46,7 @@ from tidegate.backends.sql.sqlite_library import find_library, use_connection
 from tidegate.backends.sql.watchdog import PROBE_TIMEOUT, SILENT, Watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Coroutine, Sequence
+    from collections.abc import AsyncIterator, Sequence
     from contextlib import AbstractAsyncContextManager
 
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -148,7 +147,6 @@ class Database:
         self._options = engine_options
         self._idle_timeout = idle_timeout or 2 * TIMEOUT
         self._engine: AsyncEngine | None = None
-        self._opening: dict[Any, asyncio.TimerHandle] = {}
         self._sqlite_writer = GatedWriter()
         self._watchdog = Watchdog(
             str(self), self.dialect, lambda sql: asyncio.run(self._probe(sql))
@@ -160,7 +158,7 @@ class Database:
     def __str__(self) -> str:
         if self.dialect == "sqlite":
             return self.name
-        hosts = ",".join(read_query(self.url).get("host", ()))
+        hosts = ",".join(self.url.normalized_query.get("host", ()))
         return self.url.set(query={}).render_as_string() + (hosts and f"?host={hosts}")
 
     @property
@@ -192,8 +190,6 @@ class Database:
         self._engine = None
         if engine is not None:
             await engine.dispose()
-        for driver in list(self._opening):
-            self._drop_opening(driver)
         self._watchdog.close()
 
     def create_sync_engine(self) -> sa.Engine:
@@ -243,7 +239,7 @@ class Database:
             async with (
                 asyncio.timeout_at(deadline),
                 self.take_turn(),
-                _borrow(engine) as connection,
+                engine.connect() as connection,
             ):
                 # The final rollback is shielded from cancellation, and so from the timeout.
                 raw = (await connection.get_raw_connection()).dbapi_connection
@@ -327,22 +323,7 @@ class Database:
             self._connector.abort(connection.driver_connection)
 
     async def _open(self, **_: object) -> Any:
-        """Connect, and own the connection until its first checkout.
-
-        SQLAlchemy 2.0 leaks a connection whose setup fails or is cancelled.
-        """
-        driver = await self._connector.connect()
-        loop = asyncio.get_running_loop()
-        self._opening[driver] = loop.call_later(2 * TIMEOUT, self._drop_opening, driver)
-        return driver
-
-    def _on_checkout(self, connection: Any, *_: object) -> None:
-        if timer := self._opening.pop(connection.driver_connection, None):
-            timer.cancel()
-
-    def _drop_opening(self, driver: Any) -> None:
-        self._opening.pop(driver).cancel()
-        self._connector.abort(driver)
+        return await self._connector.connect()
 
     async def _probe(self, statement: str) -> Sequence[Any]:
         async with asyncio.timeout(PROBE_TIMEOUT):
@@ -383,11 +364,9 @@ class Database:
                 "prepared_statement_name_func": lambda: "",
             }
         engine = create_async_engine(url, **options | self._options)
-        sa.event.listen(engine.pool, "checkout", self._on_checkout)
         watch_engine(engine.sync_engine, self._watchdog)
         if self.dialect == "postgresql":  # asyncpg would wait for the server, with no timeout
             sa.event.listen(engine.pool, "close", lambda connection, _: self._abort(connection))
-            sa.event.listen(engine.pool, "connect", _use_default_isolation, insert=True)
         return engine
 
     def _create_sqlite_engine(self, url: sa.URL, options: dict[str, Any]) -> AsyncEngine:
@@ -407,40 +386,6 @@ class Database:
         return engine
 
 
-def _use_default_isolation(connection: Any, _record: object) -> None:
-    """Older SQLAlchemy releases override the database's level, even if the engine has none."""
-    if connection.isolation_level is not None:
-        connection.set_isolation_level(None)
-
-
-@asynccontextmanager
-async def _borrow(engine: AsyncEngine) -> AsyncIterator[AsyncConnection]:
-    """Like ``engine.connect()``, which in SQLAlchemy 2.0 abandons its close if cancelled."""
-    connection = engine.connect()
-    # A SQLite connection whose setup is cancelled stays open, and opening a file never takes long.
-    opens_file = engine.dialect.name == "sqlite"
-    try:
-        await (_complete(connection.start()) if opens_file else connection.start())
-        yield connection
-    finally:
-        if connection.sync_connection is not None:
-            await _complete(connection.close())
-
-
-async def _complete(work: Coroutine[Any, Any, object]) -> None:
-    """Await work to its end. A cancellation is raised only afterwards."""
-    task = asyncio.create_task(work)
-    cancellation = None
-    while not task.done():
-        try:
-            await asyncio.wait([task])
-        except asyncio.CancelledError as error:
-            cancellation = error
-    failure = task.exception()
-    if raised := cancellation or failure:
-        raise raised
-
-
 @lru_cache(maxsize=64)  # one process opens several pools for a URL
 def _report_ignored(database: str, options: tuple[str, ...]) -> None:
     _LOG.warning(
@@ -455,20 +400,6 @@ def as_utc(time: datetime) -> datetime:
     return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
 
 
-def detect_autocommit(connection: sa.Connection) -> bool:
-    """Return whether the driver is set to autocommit. Raises `NotImplementedError` if unknown."""
-    pooled: Any = connection.connection
-    if hasattr(connection.dialect, "detect_autocommit_setting"):  # since SQLAlchemy 2.0.43
-        return connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
-    if connection.dialect.name == "sqlite":
-        return pooled.dbapi_connection.isolation_level is None
-    if hasattr(pooled.driver_connection, "get_autocommit"):  # most MySQL drivers
-        return bool(pooled.driver_connection.get_autocommit())
-    if isinstance(setting := getattr(pooled.dbapi_connection, "autocommit", None), int):
-        return bool(setting)
-    raise NotImplementedError(f"{connection.dialect.driver} does not report whether it autocommits")
-
-
 def describe_connection(connection: sa.Connection) -> tuple[str, str | None, bool]:
     """Return the dialect, the database name or SQLite path, and whether statements autocommit."""
     pooled: Any = connection.connection
@@ -476,7 +407,6 @@ def describe_connection(connection: sa.Connection) -> tuple[str, str | None, boo
     autocommit = detect_autocommit(connection)
     name = connection.engine.url.database
     if dialect == "sqlite":
-        autocommit = autocommit and not pooled.driver_connection.in_transaction
         name = connection.exec_driver_sql("PRAGMA database_list").all()[0][2]
         if not connection.dialect.is_async:
             use_connection(name, pooled.dbapi_connection)

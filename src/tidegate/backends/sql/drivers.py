@@ -59,10 +59,8 @@ _SEES_ANY: Final = (
 _BAD_OPTIONS: Final = ("08P01", "42601", "42704", "22023", "42501", "55P02")
 _LOG: Final = logging.getLogger("tidegate.events")
 _SET: Final = "SELECT set_config($1, $2, false)"
-_UNKNOWN_DATABASE: Final = "3D000"
 _INVALID_AUTHORIZATION: Final = "28"  # a class of SQLSTATEs
 _MYSQL_ACCESS_DENIED: Final = 1045
-_DECODES_NAMES: Final = not sa.__version__.startswith("2.0.")  # as in postgresql:///my%20shop
 _TLS_MODES: Final = {
     **dict.fromkeys(("true", "1", "required", "no-verify", "skip-verify"), "require"),
     **dict.fromkeys(("false", "0", "disabled"), "disable"),
@@ -79,13 +77,6 @@ _MYSQL_TLS_OPTIONS: Final = (
 _MYSQL_MAY_NEED_TLS: Final = ((_MYSQL_ACCESS_DENIED,), (2061,), (3159,))
 
 
-def read_query(url: sa.URL) -> dict[str, tuple[str, ...]]:
-    """Return ``url.normalized_query``, which raises in early releases of SQLAlchemy 2.0."""
-    return {
-        name: (value,) if isinstance(value, str) else value for name, value in url.query.items()
-    }
-
-
 def parse_url(text: str | sa.URL) -> sa.URL:
     """Like `sqlalchemy.make_url`, but also accept libpq's host lists and socket directories."""
     if isinstance(text, str) and (listed := _HOST_LIST.fullmatch(text)):
@@ -100,7 +91,7 @@ class PostgresConnector:
     """
 
     def __init__(self, url: sa.URL) -> None:
-        query = {name: ",".join(values) for name, values in read_query(url).items()}
+        query = {name: ",".join(values) for name, values in url.normalized_query.items()}
         self._engine_key = query.pop(ENGINE_OPTION, None)
         query.pop(LISTEN_OPTION, None)  # `SharedPostgres` reads it
         self._driver = url.drivername.partition("+")[2]
@@ -261,15 +252,7 @@ class PostgresConnector:
         }
 
     async def _open(self, arguments: dict[str, Any], engine: sa.Engine | None) -> Any:
-        try:
-            connection = await _connect_asyncpg(**arguments)
-        except Exception as error:
-            # SQLAlchemy 2.0 reads the name literally, but a provider's URL is percent-encoded.
-            name = arguments["database"] or ""
-            is_unknown = getattr(error, "sqlstate", None) == _UNKNOWN_DATABASE
-            if _DECODES_NAMES or not is_unknown or unquote(name) == name:
-                raise
-            connection = await _connect_asyncpg(**arguments | {"database": unquote(name)})
+        connection = await _connect_asyncpg(**arguments)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT):
                 if role := self._settings.get("role"):

@@ -39,7 +39,7 @@ def check_aiosqlite() -> None:
 
 
 class QuietConnection(aiosqlite.Connection):
-    """Replaces the worker thread, which does the logging. It works with aiosqlite 0.18 to 0.22."""
+    """Replaces the worker thread, which does the logging."""
 
     def __init__(self, connector: Callable[[], sqlite3.Connection]) -> None:
         super().__init__(connector, iter_chunk_size=64)

@@ -340,7 +340,7 @@ def _follow_path(model: Any, path: str) -> list[Any]:
 
 
 def read_database_action(key: Any) -> str | None:
-    """Return the ``ON DELETE`` action of Django 6.1's ``DB_CASCADE`` and its like."""
+    """Return the ``ON DELETE`` action of ``DB_CASCADE`` and its like."""
     return getattr(getattr(key.remote_field, "on_delete", None), "operation", None)
 
 

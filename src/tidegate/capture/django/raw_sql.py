@@ -6,6 +6,7 @@ import weakref
 from contextvars import ContextVar
 from typing import Any, Final
 
+from tidegate.backends.sql.statement_text import read_text
 from tidegate.capture.django.database import get_catalog
 from tidegate.capture.django.graph import get_graph
 from tidegate.capture.django.internals import find_origin
@@ -44,17 +45,9 @@ class _Transaction(AfterCommit):
                 )
 
 
-def read_text(connection: Any, sql: Any) -> str:
-    """Return a statement as a string. Drivers also accept bytes, and psycopg composed SQL."""
-    if isinstance(sql, bytes):
-        return sql.decode(errors="replace")
-    compose = getattr(sql, "as_string", None)
-    return str(compose(connection.connection) if compose else sql)
-
-
 def notice_raw_sql(connection: Any, sql: Any) -> None:
     """Inspect a statement that has run, and that was not one of the ORM's writes."""
-    sql = read_text(connection, sql)
+    sql = read_text(sql, connection.connection)
     if recorders:
         record_query(sql, DjangoModels)
     is_query = sql.startswith("SELECT") and ";" not in sql

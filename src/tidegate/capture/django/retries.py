@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import Error, InterfaceError
 
+from tidegate.backends.sql.statement_text import read_text
 from tidegate.capture.django.query_log import cancel_skip, skip_entry
-from tidegate.capture.django.raw_sql import read_text
 from tidegate.capture.raw_sql import find_written_tables
 from tidegate.capture.returning import LABEL
 
@@ -144,7 +144,7 @@ class Replay:
         self, execute: Execute, sql: Any, params: Any, many: bool, context: Any
     ) -> Any:
         connection = self._connection
-        text = read_text(connection, sql)
+        text = read_text(sql, connection.connection)
         if not self._is_write(text, context["cursor"]):
             return execute(sql, params, many, context)
         if self._error is not None:

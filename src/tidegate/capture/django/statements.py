@@ -332,7 +332,7 @@ class _InsertCompiler(_Compiler):
 class _UpdateCompiler(_Compiler):
     verb = "update"
 
-    def execute_returning_sql(self, *args: Any, **options: Any) -> Any:  # Django 6.0
+    def execute_returning_sql(self, *args: Any, **options: Any) -> Any:
         return self.intercept(partial(super().execute_returning_sql, *args, **options))  # type: ignore[misc]
 
 

@@ -139,7 +139,33 @@ def enclose_statement(connection: Any) -> AbstractContextManager[None]:
         return _join_transaction(connection)
     if connection.vendor == "postgresql":
         return hide_transaction(connection, _open_postgres_transaction(connection))
-    return hide_transaction(connection, transaction.atomic(connection.alias))
+    return hide_transaction(connection, open_transaction(connection))
+
+
+def open_transaction(connection: Any) -> AbstractContextManager[None]:
+    """Return an ``atomic`` block for a connection that is outside any."""
+    if connection.vendor == "sqlite":
+        connection.ensure_connection()
+        driver = connection.connection
+        if getattr(driver, "autocommit", None) is True and not driver.in_transaction:
+            return _open_legacy_transaction(connection)
+    block: AbstractContextManager[None] = transaction.atomic(connection.alias)
+    return block
+
+
+@contextmanager
+def _open_legacy_transaction(connection: Any) -> Iterator[None]:
+    """Suspend sqlite3's ``autocommit=True``, with which the driver ignores Django's commit."""
+    from sqlite3 import LEGACY_TRANSACTION_CONTROL  # noqa: PLC0415 - Python may lack the module
+
+    driver = connection.connection
+    driver.autocommit = LEGACY_TRANSACTION_CONTROL
+    try:
+        with transaction.atomic(connection.alias):
+            yield
+    finally:
+        if connection.connection is driver:  # Django closes it if the rollback fails
+            driver.autocommit = True
 
 
 def _has_begun(connection: Any) -> bool:

@@ -74,7 +74,7 @@ def list_unseen_cascades(connection: Any) -> list[str]:
         return [
             f"Deleting a row of {parent!r} changes {child!r} through the database's ON DELETE "
             f"action on {column!r}, which publishes no event. Declare the action on a ForeignKey, "
-            "with on_delete=CASCADE or SET_NULL (from Django 6.1, also DB_CASCADE or DB_SET_NULL)."
+            "with on_delete=CASCADE, SET_NULL, DB_CASCADE or DB_SET_NULL."
             for child, column, parent in _find_unseen(connection)
         ]
     except Error:

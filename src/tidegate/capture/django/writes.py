@@ -250,4 +250,4 @@ def _combine_comparisons(comparisons: list[Comparison], key_names: list[str]) ->
 
 
 def _is_computed(field: Any, value: Any) -> bool:
-    return hasattr(value, "resolve_expression") or hasattr(field, "get_placeholder")
+    return hasattr(value, "resolve_expression") or hasattr(field, "get_placeholder_sql")

@@ -29,7 +29,7 @@ _CONSTRUCTS: Final = frozenset(
 )
 _OPERATORS: Final = frozenset({"@>", "<@", "&&", "?", "?|", "?&", "->", "->>", "#>", "#>>", "~"})
 
-# All that ``text()`` may contain, besides the written table's columns.
+# All that ``text()`` and ``tstring()`` may contain, besides the written table's columns.
 _KEYWORDS: Final = frozenset({"and", "or", "not", "is", "null", "in", "like", "true", "false"})
 _COMPARISONS: Final = frozenset({"=", "<>", "!=", "<", "<=", ">", ">=", "between", "(", ")", ","})
 _CONSTANT: Final = re.compile(r"\d+|:\w+|'[^'\\]*'")
@@ -52,6 +52,12 @@ def is_repeatable(conditions: Iterable[Any], table: sa.Table) -> bool:
         if id(element := pending.pop()) in seen:
             continue
         seen.add(id(element))
+        if isinstance(element, sa.TString):
+            text, expressions = _split_template(element)
+            if not _only_compares(text, table):
+                return False
+            pending += expressions
+            continue
         if isinstance(element, sa.TextClause):
             is_harmless = _only_compares(element.text, table)
         else:
@@ -78,7 +84,7 @@ def split_conjunction(conditions: Iterable[Any]) -> Iterator[Any]:
 
 def may_hide_disjunction(term: Any) -> bool:
     """Return whether a term can undo the others: SQLAlchemy puts no parentheses around text."""
-    is_text = isinstance(term, sa.TextClause) or getattr(term, "is_literal", False)
+    is_text = isinstance(term, sa.TextClause | sa.TString) or getattr(term, "is_literal", False)
     return is_text and not {"or", "xor", "|"}.isdisjoint(_TOKEN.findall(str(term).lower()))
 
 
@@ -95,6 +101,24 @@ def find_comparison(term: Any) -> Comparison | None:
     return Comparison(columns, term.right, is_list)
 
 
+def _split_template(template: sa.TString) -> tuple[str, list[Any]]:
+    """Return a ``tstring()``'s SQL with a parameter for each expression, and the expressions."""
+    text = ""
+    expressions = []
+    parts: list[Any] = template.parts
+    for part in parts:
+        if isinstance(part, sa.TString):
+            nested_text, nested_expressions = _split_template(part)
+            text += nested_text
+            expressions += nested_expressions
+        elif part.__visit_name__ in ("tstring_text", "textclause"):
+            text += part.text
+        else:
+            text += ":value"
+            expressions.append(part)
+    return text, expressions
+
+
 def _only_compares(text: str, table: sa.Table) -> bool:
     """Return whether SQL only compares a table's columns and constants, as in ``lane = :lane``."""
     columns = {
@@ -102,7 +126,9 @@ def _only_compares(text: str, table: sa.Table) -> bool:
     }
     tokens = _TOKEN.findall(text.lower())
     allowed = columns | _KEYWORDS | _COMPARISONS
-    has_call = any(token in columns and after == "(" for token, after in pairwise(tokens))
+    before_parenthesis = [token for token, after in pairwise(tokens) if after == "("]
+    # A parameter may stand for a template's expression, which may be the name of a function.
+    has_call = any(token in columns or token.startswith(":") for token in before_parenthesis)
     return not has_call and all(token in allowed or _CONSTANT.fullmatch(token) for token in tokens)
 
 

@@ -10,7 +10,8 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
-from tidegate.backends.sql.database import DIALECTS, detect_autocommit
+from tidegate.backends.sql.autocommit import detect_autocommit
+from tidegate.backends.sql.database import DIALECTS
 from tidegate.capture.catalog import Catalog
 from tidegate.capture.cursors import accept_any_text
 from tidegate.capture.database import Database
@@ -151,9 +152,6 @@ def is_autocommit(connection: sa.Connection) -> bool:
     """Return whether each statement commits by itself, so that no lock outlasts it."""
     if not connection.in_transaction():
         connection.begin()  # an application may send its own BEGIN from SQLAlchemy's event
-    pooled: Any = connection.connection
     with suppress(NotImplementedError):
-        if detect_autocommit(connection):
-            is_sqlite = connection.dialect.name == "sqlite"
-            return not (is_sqlite and pooled.driver_connection.in_transaction)
+        return detect_autocommit(connection)
     return False

@@ -7,9 +7,10 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
-from sqlalchemy.orm import ORMExecuteState, Session
+from sqlalchemy.orm import FromStatement, ORMExecuteState, Session
 
 from tidegate.backends.sql.database import DIALECTS
+from tidegate.backends.sql.statement_text import read_text
 from tidegate.capture.catalog import may_change_search_path
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
@@ -196,21 +197,32 @@ def _on_error(error: sa.engine.ExceptionContext) -> None:
 
 
 def _before_cursor_execute(
-    connection: sa.Connection, _cursor: object, sql: str, parameters: Any, context: Any, _: object
-) -> tuple[str, Any]:
+    connection: sa.Connection, _cursor: object, sent: Any, parameters: Any, context: Any, _: object
+) -> tuple[Any, Any]:
     if context is None or OWN_QUERY in context.execution_options:
-        return sql, parameters
+        return sent, parameters
+    sql = read_text(sent, connection.connection.driver_connection)
     if recorders:
         record_query(sql, partial(find_models, connection, context))
     _notice_schema_change(connection, sql, context)
     _keep_event_order(connection, sql, context)
     _notice_unseen_writes(connection, sql, context)
-    return sql, parameters
+    return sent, parameters
+
+
+def _is_raw(context: Any) -> bool:
+    """Return whether the application wrote the SQL. ``columns()`` makes it pass for a query."""
+    if context.is_text:
+        return True
+    statement = getattr(context.compiled, "statement", None)
+    if isinstance(statement, FromStatement):
+        statement = statement.element
+    return isinstance(statement, sa.TextualSelect)
 
 
 def _notice_schema_change(connection: sa.Connection, sql: str, context: Any) -> None:
     """Show the catalog a statement that may change a table, the role or the search path."""
-    if context.is_text or context.isddl or "set_config" in sql:
+    if _is_raw(context) or context.isddl or "set_config" in sql:
         get_catalog(connection.dialect).notice_sql(sql)
         if may_change_search_path(sql):
             sessions.publish_flushed_so_far(connection)
@@ -230,7 +242,7 @@ def _keep_event_order(connection: sa.Connection, sql: str, context: Any) -> None
 
 def _notice_unseen_writes(connection: sa.Connection, sql: str, context: Any) -> None:
     """Note the tables that raw SQL or a CTE writes. No observation covers those."""
-    if context.is_text:
+    if _is_raw(context):
         transactions.note_unseen_write(connection, find_written_tables(sql))
     elif ctes := getattr(context.compiled, "ctes", None):
         written = [cte.element.table for cte in ctes if cte.element.is_dml]
@@ -241,6 +253,6 @@ def _notice_unseen_writes(connection: sa.Connection, sql: str, context: Any) -> 
 
 def _may_fire_trigger(context: Any) -> bool:
     """Return whether a statement may publish through a trigger instead of a watch."""
-    may_write = context.is_text or context.is_crud
+    may_write = _is_raw(context) or context.is_crud
     is_observed = bool(getattr(context, "observations", ()))
     return may_write and not is_observed and context.dialect.name == "postgresql"

@@ -282,9 +282,12 @@ class TransactionalInbox:
                 f"{database}. Set events.database.url to the application's database."
             )
         if autocommit:
+            fix = "Use an engine with transactions."
+            if dialect == "sqlite":
+                fix += " If its connections have sqlite3's autocommit=True, remove that option."
             raise InvalidConfig(
                 "session_factory uses AUTOCOMMIT, so a failed handler could not be rolled back. "
-                "Use an engine with transactions."
+                + fix
             )
 
 

@@ -20,6 +20,8 @@ from weakref import WeakKeyDictionary, WeakSet
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
+from tidegate.backends.sql.statement_text import read_text
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
@@ -210,7 +212,8 @@ def _before_commit(connection: sa.Connection, *_: object) -> None:
         raise
 
 
-def _before_statement(connection: sa.Connection, _cursor: object, sql: str, *_: object) -> None:
+def _before_statement(connection: sa.Connection, _cursor: object, sent: Any, *_: object) -> None:
+    sql = read_text(sent, connection.connection.driver_connection)
     if (boundary := _BOUNDARY.match(sql)) and (queue := _find_queue(connection)):
         is_rollback = boundary[1] is not None
         if is_rollback:

@@ -17,8 +17,9 @@ from weakref import WeakKeyDictionary
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
-from sqlalchemy.util import await_only
+from sqlalchemy.util import await_
 
+from tidegate.backends.sql.autocommit import detect_sqlite_autocommit
 from tidegate.backends.sql.database import DIALECTS, Database, describe_connection
 from tidegate.backends.sql.missing_tables import is_missing_table
 from tidegate.backends.sql.reused_ids import explain_reused_id
@@ -227,10 +228,8 @@ class Writer(DbapiWriter):
         bind = None
         with suppress(sa.exc.UnboundExecutionError):
             bind = session.get_bind(clause=self.insert)
-        # SQLAlchemy 2.0 has no public name for them.
-        binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
-        if binds and (bind is None or not self._is_own(bind.engine.url)):
-            own = {engine for engine in binds.values() if self._is_own(engine.engine.url)}
+        if session.binds and (bind is None or not self._is_own(bind.engine.url)):
+            own = {engine for engine in session.binds.values() if self._is_own(engine.engine.url)}
             if len(own) == 1:
                 bind = own.pop()
         if bind is None:
@@ -289,10 +288,16 @@ class Writer(DbapiWriter):
                 f"{database}. {fix}",
             )
         if autocommit:
+            fix = "Begin a transaction first; in Django, use transaction.atomic()."
+            if dialect == "sqlite":
+                fix += (
+                    " If the connection has sqlite3's autocommit=True, remove that option, or send "
+                    "BEGIN, COMMIT and ROLLBACK yourself."
+                )
             raise TxRequired(
                 rows[0]["event_type"],
                 "the connection is in AUTOCOMMIT mode, so a rollback would not undo the event. "
-                "Begin a transaction first; in Django, use transaction.atomic().",
+                + fix,
             )
 
 
@@ -310,7 +315,7 @@ def choose_schema(
         # The relay's search path may differ from the caller's, so ask as the relay would.
         try:
             if is_async:
-                visible = await_only(_read_schemas(database.url))
+                visible = await_(_read_schemas(database.url))
             else:
                 with ThreadPoolExecutor(1) as thread:
                     visible = thread.submit(asyncio.run, _read_schemas(database.url)).result()
@@ -370,12 +375,12 @@ def _on_reset(connection: Any, entry: ConnectionPoolEntry | None, state: PoolRes
 def _describe(tx: Any) -> tuple[str, str | None, bool] | None:
     """Return the dialect, database name and autocommit state of a synchronous connection."""
     if hasattr(tx, "in_atomic_block"):  # Django
-        autocommit = tx.get_autocommit()
-        name = _sqlite_path(tx.connection) if tx.vendor == "sqlite" else tx.settings_dict["NAME"]
-        return tx.vendor, name, autocommit
+        autocommit = tx.get_autocommit()  # it also connects
+        if tx.vendor != "sqlite":
+            return tx.vendor, tx.settings_dict["NAME"], autocommit
+        return "sqlite", _sqlite_path(tx.connection), autocommit or _ignores_django(tx)
     if isinstance(tx, sqlite3.Connection):
-        autocommit = tx.isolation_level is None or getattr(tx, "autocommit", None) is True
-        return "sqlite", _sqlite_path(tx), autocommit and not tx.in_transaction
+        return "sqlite", _sqlite_path(tx), detect_sqlite_autocommit(tx)
     if inspect.iscoroutinefunction(getattr(tx, "commit", None)):
         return None
     if hasattr(getattr(tx, "info", None), "dbname"):  # psycopg 2 and 3
@@ -388,6 +393,19 @@ def _describe(tx: Any) -> tuple[str, str | None, bool] | None:
         name = row["name"] if isinstance(row, dict) else row[0]
         return "mysql", name, tx.get_autocommit() and not in_transaction
     return None
+
+
+def _ignores_django(tx: Any) -> bool:
+    """Return whether sqlite3's ``autocommit=True`` defeats the transaction that Django reports.
+
+    In that mode the driver ignores ``commit()`` and ``rollback()``. So Django can begin a
+    transaction for ``atomic``, but cannot end it. The application can end one that it has begun.
+    """
+    driver = tx.connection
+    if getattr(driver, "autocommit", None) is not True:
+        return False
+    is_begun_by_django = tx.in_atomic_block and tx.commit_on_exit
+    return bool(is_begun_by_django or not driver.in_transaction)
 
 
 def _sqlite_path(connection: sqlite3.Connection) -> str:

@@ -170,17 +170,17 @@ class Device(models.Model):
     owner = models.IntegerField(default=0)
 
 
-if hasattr(models, "DB_CASCADE"):  # Django 6.1
+class Forum(models.Model):
+    pass
 
-    class Forum(models.Model):
-        pass
 
-    class Topic(models.Model):
-        forum = models.ForeignKey(Forum, models.DB_CASCADE)
+class Topic(models.Model):
+    forum = models.ForeignKey(Forum, models.DB_CASCADE)
 
-    @broadcasts("author:{author}")
-    class Post(models.Model):
-        author = models.IntegerField()
-        topic = models.ForeignKey(Topic, models.DB_CASCADE, null=True)
-        reply_to = models.ForeignKey("self", models.DB_CASCADE, null=True)
-        quotes = models.ForeignKey(Topic, models.DB_SET_NULL, null=True, related_name="+")
+
+@broadcasts("author:{author}")
+class Post(models.Model):
+    author = models.IntegerField()
+    topic = models.ForeignKey(Topic, models.DB_CASCADE, null=True)
+    reply_to = models.ForeignKey("self", models.DB_CASCADE, null=True)
+    quotes = models.ForeignKey(Topic, models.DB_SET_NULL, null=True, related_name="+")

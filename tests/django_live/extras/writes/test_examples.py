@@ -316,7 +316,6 @@ class Relations(TestCase):
             with publishes("owner:1 card.updated"):
                 Board.objects.create(pk=900, team=Team.objects.create(owner=1))
 
-    @tag("db_cascade")
     def test_declared_database_cascades(self):
         topic = app.Topic.objects.create(forum=app.Forum.objects.create())
         first = app.Post.objects.create(author=1, topic=topic)
@@ -443,7 +442,7 @@ class Commits(TransactionTestCase):
         with mock.patch.object(UpdateQuery, "get_compiler", get_compiler):
             with publishes(*move):
                 assert Card.objects.filter(lane=1).update(lane=2) == 1
-            card.points = F("points") + 1  # which Django 6 returns
+            card.points = F("points") + 1  # which Django returns
             with publishes(*move):
                 card.save()
 

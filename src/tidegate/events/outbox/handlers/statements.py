@@ -226,8 +226,7 @@ class Statements:
 
     def _is_one_of(self, column: sa.ColumnElement[Any], name: str) -> sa.ColumnElement[bool]:
         if self._is_postgres:
-            # SQLAlchemy 2.0.16 would negate == as "!= ANY", which means something else.
-            return column.bool_op("=")(sa.any_(_bind_array(name, column)))
+            return column == sa.any_(_bind_array(name, column))
         return column.in_(sa.bindparam(name, expanding=True))
 
 

@@ -19,7 +19,6 @@ from tidegate.backends.postgres.schema import BROKER_VERSION, quote_name
 from tidegate.backends.postgres.shared import SharedPostgres
 from tidegate.backends.postgres.staging import Stage, StagedCall, StagingStore
 from tidegate.backends.sql.database import Database
-from tidegate.backends.sql.drivers import read_query
 from tidegate.backends.sql.missing_tables import BrokerTablesMissing
 from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError, DatabaseUnavailable, SnapshotAhead
@@ -151,7 +150,7 @@ class PostgresBroker(
             if not value > 0:
                 raise ConfigError(f"{name} must be a positive number of seconds, not {value!r}")
         parsed = _create_database(url).url
-        options = {name: values[-1] for name, values in read_query(parsed).items()}
+        options = {name: values[-1] for name, values in parsed.normalized_query.items()}
         parsed = parsed.difference_update_query(["schema"])
         self._database = _create_database(parsed.render_as_string(hide_password=False))
         self._listen_url = read_listen_url(parsed)

@@ -284,8 +284,7 @@ class SqliteStore:
         if free <= allowed:
             return True
         pages = _VACUUM_PAGES_WHEN_FULL if disk_full else _VACUUM_PAGES
-        # On Python 3.11 `execute` steps this pragma only once, which frees a single page.
-        self._connection.executescript(f"PRAGMA incremental_vacuum({pages})")
+        self._connection.execute(f"PRAGMA incremental_vacuum({pages})").fetchall()
         if not disk_full:  # on a full disk, `DiskSpace.refresh` checkpoints
             self.checkpoint("PASSIVE")
         return False
