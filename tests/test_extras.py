@@ -13,7 +13,7 @@ OPTIONAL = (
 )
 BUS = (
     "import tidegate; tidegate.EventBus.from_config({'events': {"
-    "'routing': [{'pattern': '*', 'transports': ['outbox']}], "
+    "'transports': {'outbox': {'enabled': True}}, "
     "'database': {'url': 'mysql:///shop'}, 'redis': {'url': 'redis://127.0.0.1:1'}}})"
 )
 LIVE_ON_POSTGRES = """

@@ -64,7 +64,7 @@ BEGUN = [
     request(f"{STREAM}&nothing=of+interest&x=%20"),
     request(STREAM, "Last-Event-ID:"),
     request(STREAM, "Last-Event-ID: nonsense"),
-    request(STREAM, "HOST: localhost", "user-agent: x" * 300),
+    request(STREAM, "user-agent: x" * 300).replace(b"Host:", b"HOST:"),
 ]
 
 
@@ -86,6 +86,8 @@ NOT_BEGUN = {
     "a refused last request": request("/v1/stream?x=1", "Connection: close"),
     "a request after the last": request(STREAM, "Connection: close") + request(STREAM),
     "another host": request(STREAM).replace(b"localhost", b"evil.example"),
+    "two hosts": request(STREAM, "HOST: localhost"),
+    "no host": request(STREAM).replace(b"Host: localhost\r\n", b""),
     "another path": request("/v1/streams?channel=room"),
     "the old protocol": request(STREAM, version="1.0"),
     "a head": request(STREAM, method="HEAD"),

@@ -75,7 +75,8 @@ async def test_h2c_body_is_not_parsed_as_request(served):
         await asyncio.sleep(0)
     async with asyncio.timeout(10):
         assert await reader.readline() == b"HTTP/1.1 400 Bad Request\r\n"
-        assert b"alive" in await reader.readuntil(b"alive")
+        response = await reader.readuntil(b"invalid_json")
+    assert b"connection: close" in response  # uvicorn reads no request after such a body
     assert not [info for info in served.gateway.channels() if info.name == "smuggled"]
 
 

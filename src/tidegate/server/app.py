@@ -47,6 +47,8 @@ from tidegate.stream.responses import by_method, error_response, json_errors, js
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from starlette.datastructures import Headers
+
     from tidegate.server.settings import ServerSettings
     from tidegate.stream import Drain
 

@@ -299,7 +299,7 @@ def _status_line(status: int) -> bytes:
 class _ParserCallbacks:
     """Collects one request from httptools callbacks."""
 
-    __slots__ = ("body", "complete", "headers", "messages", "parser", "stays", "url")
+    __slots__ = ("body", "complete", "headers", "hosts", "messages", "parser", "stays", "url")
 
     def __init__(self) -> None:
         self.parser: httptools.HttpRequestParser
@@ -307,6 +307,7 @@ class _ParserCallbacks:
         self.url = b""
         self.headers: list[tuple[bytes, bytes]] = []
         self.body = b""
+        self.hosts = 0
         self.messages = 0
         self.complete = False
 
@@ -317,7 +318,10 @@ class _ParserCallbacks:
         self.url += url
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self.headers.append((name.lower(), value.rstrip(b" \t")))
+        name = name.lower()
+        if name == b"host":
+            self.hosts += 1
+        self.headers.append((name, value.rstrip(b" \t")))
 
     def on_headers_complete(self) -> None:
         self.stays = self.parser.should_keep_alive()
@@ -351,6 +355,7 @@ def read_request(data: bytes, method: bytes) -> Scope | None:
         not reading.complete
         or not (reading.stays or method == b"GET")
         or reading.messages != 1
+        or reading.hosts != 1
         or parser.get_method() != method
         or parser.get_http_version() != "1.1"
         or not _UNSUPPORTED_HEADERS.isdisjoint(first)
