@@ -14,6 +14,7 @@ from tidegate._internal.clock import monotonic
 from tidegate._internal.loop_signals import call_on_stop_signals
 from tidegate.backends.startup import start_when_reachable
 from tidegate.cli.console import CommandFailed, write_line
+lazy from tidegate.cli.probes import serve_probes
 
 if TYPE_CHECKING:
     from tidegate.events import EventBus
@@ -81,8 +82,6 @@ def run_service(
 
     with ExitStack() as stack:
         if port is not None:
-            from tidegate.cli.probes import serve_probes  # noqa: PLC0415 - needs an extra
-
             stack.enter_context(
                 serve_probes(bus, host, port, running.is_set, lambda: monotonic() - ticked)
             )

@@ -18,6 +18,8 @@ from tidegate.config.secrets import strip_file_artifacts
 from tidegate.config.section import Section, get_field_types
 from tidegate.config.sections import NamespaceOptions
 from tidegate.errors import ConfigError, ServeError, TransportNotFound
+lazy from tidegate.events import EventBus
+lazy from tidegate.server import ServerSettings, create_app, tls
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -40,8 +42,6 @@ _FileOption = Annotated[
 @config.command()
 def check(file: _File = None, option: _FileOption = None) -> None:
     """Validate the file and the environment as "tidegate serve" does, without connecting."""
-    from tidegate.server import ServerSettings, create_app, tls  # noqa: PLC0415 - an extra
-
     path = file or option
     with as_usage_error(ConfigError, ServeError):
         settings = ServerSettings.from_config(_load(path))
@@ -90,8 +90,6 @@ def _check_transports_enabled(events: EventsConfig) -> None:
 def _check_unrelayed_routes(events: EventsConfig) -> None:
     """Resolve the routes that a server without a relay leaves to other processes."""
     if events.transports.outbox.enabled and not events.transports.outbox.relay:
-        from tidegate.events import EventBus  # noqa: PLC0415 - an extra
-
         with suppress(TransportNotFound):  # the application's own
             EventBus(config=events)
 

@@ -11,11 +11,13 @@ from tidegate.cli.console import CommandFailed, as_usage_error, write_line
 from tidegate.cli.interrupts import run_command
 from tidegate.cli.operations import ConfigOption, JsonOption, print_json, print_table
 from tidegate.errors import ConfigError, InvalidEventType, TransportNotFound
+lazy from tidegate.events import EventBus, configured, standalone
+lazy from tidegate.events.configured import read_events_config
+lazy from tidegate.events.transports import MemoryTransport
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from tidegate.events import EventBus
     from tidegate.events.inspector import Inspector
 
 
@@ -91,8 +93,6 @@ def run_on_storage[T](
     config: Path | None, operation: Callable[[EventBus], Awaitable[T]], *, outbox: bool = True
 ) -> T:
     """Connect to the configured durable transports and run an operation."""
-    from tidegate.events import configured, standalone  # noqa: PLC0415 - needs an extra
-
     with as_usage_error(ConfigError):
         bus = standalone.build_admin_bus(configured.read_events_config(config), outbox=outbox)
     if not bus.dlq.enabled:
@@ -107,10 +107,6 @@ def run_on_storage[T](
 
 
 def _inspector(config: Path | None, given: list[str]) -> Inspector:
-    from tidegate.events import EventBus  # noqa: PLC0415 - an extra
-    from tidegate.events.configured import read_events_config  # noqa: PLC0415 - likewise
-    from tidegate.events.transports import MemoryTransport  # noqa: PLC0415 - likewise
-
     with as_usage_error(ConfigError):
         # The error already names the file or the variable.
         settings = read_events_config(config)
