@@ -197,6 +197,8 @@ def test_no_caller_state_is_retained(engine):
         ("/* one */ /* two; three */ SET search_path = north", True),
         ("SET LOCAL work_mem = '8MB'; SET search_path = north", True),
         ("SET localization.tenant = north", True),
+        (t"SET search_path = {'north':i}", True),
+        (t"SET LOCAL search_path = {'north':i}", False),
         ("SELECT 1, set_config('search_path', 'north', false)", True),
         ("SELECT * FROM set_config('search_path', 'north', false)", True),
         ("SELECT set_config('search_path', 'north', false), set_config('a.b', 'c', true)", True),
@@ -212,7 +214,7 @@ def test_a_connection_with_a_requests_settings_is_replaced(engine, statement, is
 
     with serve(engine, read) as site:
         with engine.begin() as connection:
-            connection.exec_driver_sql(statement)
+            connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
         used = read(1)
         with read_stream(f"{site.url}/1") as frames:
             assert (receive(frames) != used) == is_replaced

@@ -22,8 +22,7 @@ if TYPE_CHECKING:
 MAX_DEPTH: Final = 512
 """How deeply the arrays and objects of JSON that arrives over HTTP may nest.
 
-Python 3.11 fails near 1,000 levels, less the depth of its stack. Later versions decode far more,
-but their clients may run on 3.11.
+The server could decode far more, but a client's JSON parser may fail near 1,000 levels.
 """
 
 _NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b'"[]{}'))

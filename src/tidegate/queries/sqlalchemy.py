@@ -19,6 +19,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session
 
+from tidegate.backends.sql.statement_text import read_text
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
@@ -139,8 +141,9 @@ def _note_cursor(_: object, cursor: object, *__: object) -> None:
 
 def _note_setting(connection: sa.Connection, _: object, statement: object, *__: object) -> None:
     # SQLite has no such settings, and replacing a connection would delete a database in memory.
-    is_server = connection.dialect.name != "sqlite"
-    if is_server and isinstance(statement, str) and _may_change_settings(statement):
+    if connection.dialect.name == "sqlite":
+        return
+    if _may_change_settings(read_text(statement, connection.connection.driver_connection)):
         connection.info[_CHANGED_BY] = _sessions.get()
 
 

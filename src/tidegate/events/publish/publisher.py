@@ -10,11 +10,10 @@ from datetime import UTC, datetime
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING, Any, Final
-from uuid import uuid7
 
 from msgspec import Struct
 
-from tidegate._internal.clock import utc_now
+from tidegate._internal.clock import create_uuid7, utc_now
 from tidegate.errors import EventBusError, TxRequired
 from tidegate.events.middleware.base import Answers, fitting, overriding, send_through
 from tidegate.events.model.correlation import correlation_id as ambient_correlation_id
@@ -293,7 +292,7 @@ class Preparer:
             correlation = sanitize_id(correlation)
         if options is NO_OPTIONS:
             envelope = Envelope(
-                id=str(uuid7()),
+                id=str(create_uuid7()),
                 type=event_type,
                 source=self._source,
                 occurred_at=now,
@@ -304,7 +303,7 @@ class Preparer:
             )
         else:
             envelope = Envelope(
-                id=str(uuid7()) if options.id is None else options.id,
+                id=str(create_uuid7()) if options.id is None else options.id,
                 type=event_type,
                 source=self._source if options.source is None else options.source,
                 occurred_at=now if options.occurred_at is None else _in_utc(options.occurred_at),
