@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import httpx
 import pytest
@@ -75,6 +76,27 @@ async def test_an_exit_in_close_is_logged_whether_or_not_the_source_was_read(str
         await runs.start("k", stream(), user=1)
         assert await read(await runs.start("k", stream(), user=1, replace=False)) == (["a"], None)
     assert caplog.text.count("cannot close the source") == 2
+
+
+class PromptExecutor(ThreadPoolExecutor):
+    """Its thread always finishes before the caller continues, as any executor's sometimes does."""
+
+    def submit(self, *args, **kwargs):
+        future = super().submit(*args, **kwargs)
+        wait([future])
+        return future
+
+
+def test_an_unread_sources_close_is_logged_if_it_fails_at_once(caplog):
+    async def main():
+        asyncio.get_running_loop().set_default_executor(PromptExecutor())
+        async with node() as runs:
+            run = await runs.start("k", script("a", 600.0), user=1)
+            await runs.start("k", SyncStream(), user=1, replace=False)
+            await run.stop()
+
+    asyncio.run(main())
+    assert caplog.text.count("cannot close the source") == 1
 
 
 async def test_an_exit_in_the_cleanup_leaves_a_run_stopped():

@@ -218,8 +218,9 @@ class _ThreadSource:
                 self._closed = asyncio.get_running_loop().run_in_executor(None, close)
             except RuntimeError:  # No thread can start.
                 close()
-                return
-        if not self._closed.done():
+            else:
+                await self._closed  # It may have failed already.
+        elif not self._closed.done():
             self._requests.put(None)
             await self._closed
 
