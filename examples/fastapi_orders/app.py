@@ -49,6 +49,7 @@ Customer = Annotated[str, Depends(require_customer)]
 engine = create_async_engine(DATABASE_URL)
 sessions = async_sessionmaker(engine, expire_on_commit=False)
 live = Live(engine)
+# Beside the model, so that every writer runs it, including scripts and process pools.
 live.watch(Order, channel=["customer:{customer}", "orders"])
 
 
