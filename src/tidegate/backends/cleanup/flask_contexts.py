@@ -93,7 +93,7 @@ class CallContext:
 
     def _open(self) -> None:
         flask = sys.modules["flask"]
-        inherited: Any = getattr(flask.globals, "app_ctx", None)  # since Flask 2.2
+        inherited = flask.globals.app_ctx
         if getattr(inherited, "has_request", False):
             # Since Flask 3.2, the request is part of this context, so a new context would hide it.
             app_context = inherited.copy()

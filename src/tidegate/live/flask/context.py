@@ -40,8 +40,10 @@ def check_internals() -> None:
 def replace_session(session: object) -> None:
     """Make ``flask.session`` refer to another object for the rest of the request."""
     context = _find_separate_request_context() or flask.globals.app_ctx
-    # Since Flask 3.1.3, `session` is a property.
-    setattr(context, "_session" if hasattr(context, "_session") else "session", session)
+    if not hasattr(context, "_session"):
+        effect = "a refresh or poll may save a session that it has not changed"
+        warn_about_private_name("Flask", "RequestContext._session", effect)
+    context._session = session  # noqa: SLF001 - `session` is a read-only property
 
 
 def has_own_app_context() -> bool:

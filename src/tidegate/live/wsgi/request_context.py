@@ -4,7 +4,7 @@ A Flask context has one stack of pushes for all threads, and a thread can pop on
 the worker's last pop fails or never comes, the worker's next requests reuse the context's ``g``.
 ``stream_with_context`` causes that in two ways, and a wrapper can hide it inside any source:
 
-- Flask 3.1.2 and 3.1.3 push when the generator is first read, in the source's thread, while the
+- Flask 3.1.3 pushes when the generator is first read, in the source's thread, while the
   view may still run. That thread therefore waits for the view's end, and then enters a copy.
 - Other versions push in the view, and pop when the generator ends. We pop those pushes when the
   view has responded, and the source fails. The generator may belong to the view's own response
@@ -38,7 +38,7 @@ _HAS_RUN: Final = "tidegate.has_run"
 
 _CANNOT_MOVE: Final = (
     "a run's source has stream_with_context, which cannot move to the run's thread here. Remove "
-    "it, and read the request in the view. It works only on Flask 3.1.2 and 3.1.3, if the view's "
+    "it, and read the request in the view. It works only on Flask 3.1.3, if the view's "
     "own thread starts the run before anything reads the source."
 )
 
