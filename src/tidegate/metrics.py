@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
+from importlib import import_module
 from typing import TYPE_CHECKING, Final, Literal, get_args
 
 import msgspec
@@ -17,6 +18,7 @@ from tidegate.channel.frames import EvictionReason, ResyncReason
 from tidegate.stream.deliveries import DELIVERY_SECONDS, Histogram
 
 with needs_extra("server", "prometheus-client"):
+    import_module("prometheus_client")  # `-X lazy_imports=all` defers import statements
     from prometheus_client import CollectorRegistry, ProcessCollector
     from prometheus_client.exposition import choose_encoder
     from prometheus_client.metrics_core import (

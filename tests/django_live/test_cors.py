@@ -32,6 +32,26 @@ with override_settings(MIDDLEWARE=["corsheaders.middleware.CorsMiddleware"]):
     poll(Origin=OTHER)
     poll(Origin=OTHER)
 """
+LAZY_SCRIPT = """
+import sys
+sys.set_lazy_imports_filter(lambda importer, *_: importer.startswith("corsheaders"))
+sys.set_lazy_imports("all")
+from django.core.management import call_command
+from django.test import Client, override_settings
+from django.urls import get_resolver, path
+from tidegate.django import stream
+
+call_command("migrate", verbosity=0)
+get_resolver().url_patterns.insert(0, path("events", lambda request: stream(request, ["news"])))
+with override_settings(MIDDLEWARE=["corsheaders.middleware.CorsMiddleware"]):
+    Client().get("/events", headers={"Host": "127.0.0.1", "Origin": "https://app.example"})
+"""
+
+
+def test_the_defaults_are_read_under_lazy_imports(create_project):
+    project = create_project("sqlite")
+    project.adopt()
+    assert "does not allow the header Last-Event-ID" in project.execute(LAZY_SCRIPT)
 
 
 def test_a_blocked_last_event_id_is_logged_once(create_project):

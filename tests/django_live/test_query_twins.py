@@ -810,3 +810,18 @@ def test_requests_instances_and_keys_of_ninja_schemas(create_project):
     project = create_project("sqlite")
     project.adopt()
     assert "checked assignments" in project.execute(SET_UP + DIFFERENCES + ASSIGNED)
+
+
+LAZY_NINJA = """
+import sys
+sys.set_lazy_imports_filter(lambda importer, *_: importer.startswith("ninja"))
+sys.set_lazy_imports("all")
+"""
+
+
+def test_a_query_encodes_before_ninja_has_imported_its_encoder(create_project):
+    project = create_project("sqlite")
+    project.adopt()
+    set_up = SET_UP.replace("from ninja.testing import TestClient", "")
+    read = "print(read_query(load_users, response_model=list[Dated]))"
+    assert "2020-01-02T03:04:05.678Z" in project.execute(LAZY_NINJA + set_up + read)

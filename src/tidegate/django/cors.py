@@ -9,6 +9,7 @@ import logging
 import re
 import sys
 from functools import cache
+from importlib import import_module
 from typing import Any, Final
 
 from django.conf import settings
@@ -26,7 +27,7 @@ def check_allowed_headers(request: Any) -> None:
         return
     if not re.match(getattr(settings, "CORS_URLS_REGEX", ""), request.path_info):
         return  # something else handles CORS for this path
-    defaults = sys.modules["corsheaders.defaults"].default_headers
+    defaults = import_module("corsheaders.defaults").default_headers
     allowed = {name.lower() for name in getattr(settings, "CORS_ALLOW_HEADERS", defaults)}
     # Browsers accept the wildcard only for a request without credentials.
     allows_all = "*" in allowed and not request.headers.get("Cookie")

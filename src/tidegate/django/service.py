@@ -1,20 +1,21 @@
 """The gateway and the relays of a Django project."""
 
+# ruff: noqa: E402 - `import_module` comes first, because an import statement may be lazy
 from __future__ import annotations
 
 import asyncio
 import contextvars
 import logging
 from contextlib import closing
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from django import conf
 from django.db import connections
 
 # First: it names a missing extra, and threads that load SQLAlchemy wait for each other there.
-import tidegate.backends.sql.database  # noqa: F401
+import_module("tidegate.backends.sql.database")
 
-# isort: split
 from tidegate._internal.tasks import wait_for_event
 from tidegate.capture.django.warnings import list_collisions, list_unseen_cascades
 from tidegate.django.conf import read_settings

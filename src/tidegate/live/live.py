@@ -1,5 +1,6 @@
 """`Live`: live updates for a SQLAlchemy application on FastAPI, Starlette, Litestar or Flask."""
 
+# ruff: noqa: E402 - `import_module` comes first, because an import statement may be lazy
 from __future__ import annotations
 
 import sys
@@ -7,9 +8,8 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, cast
 
-import tidegate.live.requirements  # noqa: F401 - names the extra to install
+import_module("tidegate.live.requirements")  # names the extra to install
 
-# isort: split
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Mapper, Session, scoped_session

@@ -24,7 +24,11 @@ Module                Part
 ====================  ================================================================
 """
 
-import tidegate.stream  # noqa: F401 - raises MissingExtra without Starlette
+# ruff: noqa: E402 - `import_module` comes first, because an import statement may be lazy
+from importlib import import_module
+
+import_module("tidegate.stream")  # raises MissingExtra without Starlette
+
 from tidegate.errors import RunFailed
 from tidegate.runs.claims import User
 from tidegate.runs.runs import Run, Runs

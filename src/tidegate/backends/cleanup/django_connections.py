@@ -10,29 +10,41 @@ from tidegate.backends.cleanup.dbapi import has_uncommitted_writes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from contextlib import AbstractAsyncContextManager
 
 
 def call_with_connections[T](call: Callable[[], T]) -> T:
     """Replace this thread's broken connections, call a function, and return the pooled ones."""
-    if "django.db" not in sys.modules:
-        return call()
-    from tidegate.backends.sql.django import guard_handler  # noqa: PLC0415 - needs Django
-
     try:
+        if "django.db" not in sys.modules:
+            return call()
+        from tidegate.backends.sql.django import guard_handler  # noqa: PLC0415 - needs Django
+
         with guard_handler():
             return call()
     finally:
-        _return_pooled()
+        _return_pooled()  # the call itself may have imported Django
 
 
 async def await_with_connections[T](function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
     """Replace the broken connections of ``sync_to_async``'s thread, and await a function."""
-    if "django.db" not in sys.modules:
+    if "django.db" in sys.modules:
+        async with _guard_async_handler():
+            return await function(*arguments)
+    try:
         return await function(*arguments)
+    except Exception:
+        if "django.db" not in sys.modules:
+            raise
+        # The call itself has imported Django. The guard replaces a connection that it has broken.
+        async with _guard_async_handler():
+            raise
+
+
+def _guard_async_handler() -> AbstractAsyncContextManager[None]:
     from tidegate.backends.sql.django import guard_async_handler  # noqa: PLC0415 - needs Django
 
-    async with guard_async_handler():
-        return await function(*arguments)
+    return guard_async_handler()
 
 
 def call_like_a_view[T](call: Callable[[], T]) -> T:

@@ -11,6 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
+from tidegate._internal.import_hooks import ImportHook
 from tidegate.backends.cleanup.dbapi import has_uncommitted_writes, refresh_status
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ class Transactions:
 
     def record[T](self, call: Callable[[], T]) -> T:
         """Call a function. If it raises, roll back the transactions that it began."""
-        listen()
+        _listen_to_imported()  # a later import hook may have bypassed ours
         _thread.transactions = self
         try:
             return call()
@@ -98,19 +99,30 @@ def has_writes(owner: Any) -> bool:
 
 
 def listen() -> None:
-    """Add listeners to those of SQLAlchemy's classes that are imported. Idempotent."""
-    for (module, class_name), listeners in _LISTENERS.items():
-        if module in _listening or sys.modules.get(module) is None:
-            continue
-        target = getattr(import_module(module), class_name)  # waits for another thread's import
-        sqlalchemy = import_module("sqlalchemy")
-        # The bus itself needs no SQLAlchemy, so the application may have any version.
-        is_supported = hasattr(sqlalchemy.engine.Connection, "get_transaction")  # since 1.4
-        with _listening_lock:
-            if is_supported and module not in _listening:
-                for event, listener in listeners.items():
-                    sqlalchemy.event.listen(target, event, listener)
-            _listening.add(module)
+    """Add listeners to SQLAlchemy's classes, now or when they are imported. Idempotent."""
+    with _listening_lock:
+        _import_hook.install()  # a call may import SQLAlchemy, and begin a transaction at once
+    _listen_to_imported()
+
+
+def _listen_to_imported() -> None:
+    for module in _LISTENERS:
+        if module not in _listening and sys.modules.get(module) is not None:
+            _listen_to(module)
+
+
+def _listen_to(module: str) -> None:
+    class_name, listeners = _LISTENERS[module]
+    target = getattr(import_module(module), class_name)  # waits for another thread's import
+    add_listener = import_module("sqlalchemy.event").listen
+    # The bus itself needs no SQLAlchemy, so the application may have any version.
+    connection_class = import_module("sqlalchemy.engine").Connection
+    is_supported = hasattr(connection_class, "get_transaction")  # since 1.4
+    with _listening_lock:
+        if is_supported and module not in _listening:
+            for event, listener in listeners.items():
+                add_listener(target, event, listener)
+        _listening.add(module)
 
 
 def _note_session(session: Any, transaction: Any) -> None:
@@ -168,14 +180,19 @@ def _may_write(statement: str, dialect: str) -> bool:
     return has_stored_functions and _FUNCTION_CALL.match(statement) is not None
 
 
-_LISTENERS: Final[dict[tuple[str, str], dict[str, Callable[..., None]]]] = {
-    ("sqlalchemy.engine", "Engine"): {
-        "begin": _note_begin,
-        "after_cursor_execute": _note_statement,
-    },
-    ("sqlalchemy.orm", "Session"): {
-        "after_transaction_create": _note_session,
-        "after_begin": _note_join,
-        "after_attach": _note_use,
-    },
+# For each module, a class and its listeners.
+_LISTENERS: Final[dict[str, tuple[str, dict[str, Callable[..., None]]]]] = {
+    "sqlalchemy.engine": (
+        "Engine",
+        {"begin": _note_begin, "after_cursor_execute": _note_statement},
+    ),
+    "sqlalchemy.orm": (
+        "Session",
+        {
+            "after_transaction_create": _note_session,
+            "after_begin": _note_join,
+            "after_attach": _note_use,
+        },
+    ),
 }
+_import_hook: Final = ImportHook(_LISTENERS, _listen_to)

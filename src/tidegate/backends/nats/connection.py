@@ -14,6 +14,7 @@ import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -24,6 +25,7 @@ from tidegate._internal.tasks import Jobs
 from tidegate.errors import BrokerUnavailable, ConfigError
 
 with needs_extra("nats", "nats"):
+    import_module("nats")  # `-X lazy_imports=all` defers import statements
     from nats import errors
     from nats.aio.client import Client
 

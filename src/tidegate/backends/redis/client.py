@@ -7,6 +7,7 @@ import logging
 import re
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -14,11 +15,13 @@ from tidegate._internal.extras import needs_extra
 from tidegate.errors import BrokerUnavailable, ConfigError
 
 with needs_extra("redis", "redis"):
+    import_module("redis")  # `-X lazy_imports=all` defers import statements
     from redis import exceptions
     from redis.asyncio import Redis, SSLConnection
     from redis.asyncio.retry import Retry
     from redis.backoff import NoBackoff
 with needs_extra("redis", "hiredis"):
+    import_module("hiredis")
     from hiredis import pack_command
 
 if TYPE_CHECKING:

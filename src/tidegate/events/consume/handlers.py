@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import inspect
-import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -59,7 +58,7 @@ def build_caller(
     bound = bind_arguments(handler)
     if is_async(handler):
         bound = limit_async(bound, timeout)
-        return partial(await_with_connections, bound) if "django.db" in sys.modules else bound
+        return partial(await_with_connections, bound)
     runner = ThreadRunner(handler, name_of(handler), concurrency, threads)
 
     async def call(envelope: Envelope) -> None:

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
+from importlib import import_module
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Union
 
@@ -160,7 +161,7 @@ class Schema:
         if self.is_ninja:
             # Its encoder has its own formats, such as times with milliseconds. pydantic encodes
             # what it rejects, such as a secret.
-            encoder = sys.modules["ninja.responses"].NinjaJSONEncoder
+            encoder = import_module("ninja.responses").NinjaJSONEncoder
             dumped = self._adapter.dump_python(validated, **options)
             with suppress(TypeError, ValueError):
                 text = json.dumps(
