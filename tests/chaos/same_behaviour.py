@@ -8,6 +8,7 @@ status is 0 if all transcripts are identical, 1 if one differs, and 2 if they ca
 
 import argparse
 import itertools
+import operator
 import os
 import shutil
 import subprocess
@@ -50,8 +51,8 @@ def print_first_difference(name, old_lines, new_lines):
     pairs = itertools.zip_longest(old_lines, new_lines, fillvalue="(nothing)")
     for number, (old, new) in enumerate(pairs, 1):
         if old != new:
-            common = os.path.commonprefix([old, new])  # noqa: RUF071 - not paths
-            start = max(0, len(common) - SHOWN_COLUMNS // 2)
+            matches = [*itertools.takewhile(bool, map(operator.eq, old, new, strict=False))]
+            start = max(0, len(matches) - SHOWN_COLUMNS // 2)
             print(f"{name}, line {number}, from column {start + 1}:")
             print("  before:", old[start : start + SHOWN_COLUMNS])
             print("  after: ", new[start : start + SHOWN_COLUMNS])

@@ -388,6 +388,9 @@ def test_expired_rows_of_the_response_models_subclass_fail_the_query(site, tmp_p
 
     assert respond(site, list[Named], lambda: read(expires=False)) == [{"id": 1}]
     assert respond(site, list[Named], lambda: read(expires=True)) == FAILED
+    frozen = frozendict[str, list[Named]]
+    assert respond(site, frozen, lambda: frozendict(a=read(expires=False))) == {"a": [{"id": 1}]}
+    assert respond(site, frozen, lambda: frozendict(a=read(expires=True))) == FAILED
     engine.dispose()
 
 

@@ -33,10 +33,10 @@ def omit_connections(value: Any) -> Any:
 
     Without a connection it stays the same object, in which a run may collect results for its view.
     """
-    if type(value) is dict:
+    if type(value) in (dict, frozendict):
         items = value.copy()  # another thread may change it meanwhile
         kept = {key: item for key, item in items.items() if not is_connection(item)}
-        return value if len(kept) == len(items) else kept
+        return value if len(kept) == len(items) else type(value)(kept)
     if type(value) is list and any(map(is_connection, value)):
         return [item for item in value if not is_connection(item)]
     return value
@@ -45,7 +45,7 @@ def omit_connections(value: Any) -> Any:
 def find_driver_connections(value: Any) -> list[Any]:
     """Return the DB-API connections among a value, and its items or attributes."""
     members: Iterable[Any] = ()
-    if type(value) is dict:
+    if type(value) in (dict, frozendict):
         members = value.values()
     elif type(value) is list:
         members = value

@@ -322,7 +322,7 @@ def _list_parts(value: object) -> Iterable[tuple[object, object]]:
     value = hooks.unwrap_root(value)
     if isinstance(value, list | tuple):
         return enumerate(value)
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         return value.items()
     computed = dict.fromkeys(hooks.get_computed_fields(type(value)))
     return (computed | getattr(value, "__dict__", {})).items()
@@ -330,7 +330,7 @@ def _list_parts(value: object) -> Iterable[tuple[object, object]]:
 
 def _read_iterators(result: Any) -> object:
     """Read what a function has returned unread, while its statements are still allowed."""
-    if type(result) is dict:
+    if type(result) in (dict, frozendict):
         return {key: _read_iterators(value) for key, value in result.items()}
     if rows.is_manager(type(result)):
         return result.all()
@@ -348,8 +348,8 @@ def _read_iterators(result: Any) -> object:
 
 def _load_querysets(value: Any) -> None:
     """Run the querysets that a function has returned. They are its own statements."""
-    if type(value) in (dict, list, tuple):
-        parts = value.values() if type(value) is dict else value
+    if type(value) in (dict, frozendict, list, tuple):
+        parts = value if type(value) in (list, tuple) else value.values()
         for part in parts:
             if type(part) not in rows.COLUMN_TYPES:
                 _load_querysets(part)
@@ -359,7 +359,7 @@ def _load_querysets(value: Any) -> None:
 
 def _prepare_table_rows(value: Any, visited: set[int]) -> None:
     """Check the SQLModel rows that pydantic has accepted unread, as instances of the model."""
-    if isinstance(value, dict):
+    if isinstance(value, dict | frozendict):
         parts = value.values()
     elif isinstance(value, list | tuple):
         parts = value  # type: ignore[assignment]
