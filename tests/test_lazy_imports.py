@@ -97,6 +97,10 @@ def test_annotations_name_lazily_imported_classes(run, header, declaration, opti
         ("hiredis", "tidegate.events.transports.redis_stream", "redis"),
         ("nats", "tidegate.backends.nats.connection", "nats"),
         ("prometheus_client", "tidegate.metrics", "server"),
+        ("starlette", "tidegate.stream", "server"),
+        ("starlette", "tidegate.sessions", "server"),
+        ("uvicorn", "tidegate.server", "server"),
+        ("django", "tidegate.django", "django"),
     ],
 )
 def test_a_missing_extra_is_named_if_all_imports_are_lazy(run, missing, module, extra):

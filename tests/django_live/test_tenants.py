@@ -84,8 +84,8 @@ for schema, host in ("north", "127.0.0.1"), ("south", "localhost"):
     with firm:
         User.objects.create_user("ada", password="password")
 
-def check(**options):
-    return [(issue.id, issue.obj) for issue in run_checks(tags=["tidegate"], **options)]
+def check(databases=()):  # for None, Django would inspect every database
+    return [(issue.id, issue.obj) for issue in run_checks(tags=["tidegate"], databases=databases)]
 
 broadcasts("firms")(Firm)
 assert check(databases=["default"]) == []

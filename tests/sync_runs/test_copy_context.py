@@ -166,6 +166,8 @@ def test_a_connection_in_a_container_stays_in_the_view(create_site):
         assert seen == [({"name": "own"}, None)] * 2
         assert local.session is stack.pop() is site.db.session()
         del local.session
+        resource.set(frozendict(name="own", session=site.db.session()))
+        assert observe(site, resource.get) == [frozendict(name="own")] * 2
 
 
 def test_a_frameworks_context_stays_in_the_view_under_any_name(create_site):

@@ -59,7 +59,8 @@ class _NotifyingLoader:
         return getattr(self._loader, name)
 
     def exec_module(self, module: ModuleType) -> None:
-        if self._spec.loader is self:  # another hook may have wrapped this one
+        current: object = self._spec.loader
+        if current is self:  # another hook may have wrapped this one
             self._spec.loader = module.__loader__ = self._loader
         self._loader.exec_module(module)
         self._on_load(self._spec.name)

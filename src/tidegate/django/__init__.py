@@ -70,10 +70,12 @@ Module                  Part
 ======================  ===========================================================
 """
 
+from importlib import import_module
+
 from tidegate._internal.extras import needs_extra
 
 with needs_extra("django"):
-    import django as _django
+    _django = import_module("django")
 
 if _django.VERSION < (6, 1):
     from django.core.exceptions import ImproperlyConfigured

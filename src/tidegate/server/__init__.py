@@ -26,20 +26,18 @@ Module                  Part
 
 from __future__ import annotations
 
+from importlib import import_module
+
 from tidegate._internal.extras import needs_extra
 
 with needs_extra("server"):
-    import starlette as _starlette
-    import uvicorn as _uvicorn
-
-    # isort: split
-    import httptools as _httptools
-    import prometheus_client as _prometheus_client
+    import_module("starlette")
+    import_module("uvicorn")
+    import_module("httptools")
+    import_module("prometheus_client")
 
 from tidegate.server.app import create_app
 from tidegate.server.run import serve
 from tidegate.server.settings import ServerSettings
 
 __all__ = ["ServerSettings", "create_app", "serve"]
-
-del _starlette, _uvicorn, _httptools, _prometheus_client

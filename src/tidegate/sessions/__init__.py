@@ -16,10 +16,12 @@ Module               Part
 
 from __future__ import annotations
 
+from importlib import import_module
+
 from tidegate._internal.extras import needs_extra
 
 with needs_extra("server"):
-    import starlette as _starlette
+    import_module("starlette")
 
 from tidegate.sessions.app import Sessions
 from tidegate.sessions.registry import SnapshotProvider
@@ -27,5 +29,3 @@ from tidegate.sessions.run import Run
 from tidegate.sessions.session import Loaded, Session, Snapshot
 
 __all__ = ["Loaded", "Run", "Session", "Sessions", "Snapshot", "SnapshotProvider"]
-
-del _starlette

@@ -39,7 +39,7 @@ def check_internals() -> None:
 
 def replace_session(session: object) -> None:
     """Make ``flask.session`` refer to another object for the rest of the request."""
-    context = _find_separate_request_context() or flask.globals.app_ctx
+    context: Any = _find_separate_request_context() or flask.globals.app_ctx
     if not hasattr(context, "_session"):
         effect = "a refresh or poll may save a session that it has not changed"
         warn_about_private_name("Flask", "RequestContext._session", effect)
