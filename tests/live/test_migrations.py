@@ -440,7 +440,6 @@ def test_a_function_of_a_later_release_is_added_by_its_owner(live, engine, model
     "add", ["tidegate.Live(engine, metadata=metadata)", "tidegate.events.outbox_metadata(metadata)"]
 )
 def test_the_models_may_be_imported_before_alembic(add):
-    """`make test-minimum` runs this on an Alembic without plugins."""
     script = f"""
 import sqlalchemy as sa, tidegate.events
 engine, metadata = sa.create_engine("sqlite://"), sa.MetaData()

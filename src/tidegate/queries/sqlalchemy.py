@@ -19,7 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session
 
-from tidegate.backends.sql.statement_text import read_text
+from tidegate.backends.sql.statement_text import read_sent_text
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -143,7 +143,7 @@ def _note_setting(connection: sa.Connection, _: object, statement: object, *__: 
     # SQLite has no such settings, and replacing a connection would delete a database in memory.
     if connection.dialect.name == "sqlite":
         return
-    if _may_change_settings(read_text(statement, connection.connection.driver_connection)):
+    if _may_change_settings(read_sent_text(statement, connection)):
         connection.info[_CHANGED_BY] = _sessions.get()
 
 

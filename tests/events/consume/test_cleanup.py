@@ -12,6 +12,7 @@ import flask
 import pytest
 import sqlalchemy as sa
 from flask_sqlalchemy import SQLAlchemy
+from psycopg import sql
 from sqlalchemy import orm
 
 from tests.events.outbox.support import with_driver
@@ -115,6 +116,23 @@ async def test_a_retry_writes_once(engine, kind, caplog):
         await handle(grant, [1, 2])
     assert read_numbers(engine) == [1, 2]
     assert not list_warnings(caplog)
+
+
+@pytest.mark.parametrize("url", ["postgres"], indirect=True)
+@pytest.mark.parametrize("kind", ["template", "composed", "bytes"])
+async def test_a_handler_can_write_with_any_statement_of_psycopg(engine, kind):
+    def grant(number):
+        text = f"INSERT INTO credit (number) VALUES ({number})"
+        statements = {
+            "template": t"INSERT INTO credit (number) VALUES ({number})",
+            "composed": sql.SQL(text),
+            "bytes": text.encode(),
+        }
+        with engine.begin() as connection:
+            connection.exec_driver_sql(statements[kind], execution_options={"no_parameters": True})
+
+    assert await handle(grant, [1]) == []
+    assert read_numbers(engine) == [1]
 
 
 async def test_an_open_transaction_survives_a_later_failure_and_is_logged_once(engine, caplog):

@@ -1,12 +1,13 @@
 """With sqlite3's ``autocommit=True``, only the application's own ``BEGIN`` makes a transaction."""
 
 import sqlite3
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, nullcontext
 
 import aiosqlite
 import msgspec
 import pytest
 import sqlalchemy as sa
+import wrapt
 from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -132,6 +133,16 @@ async def test_autocommit_is_refused(path, source, kind):
         with pytest.raises(TxRequired, match="autocommit=True"):
             await publish(path, engine, kind, "rollback")
     assert count_events(path) == 0
+
+
+@pytest.mark.parametrize("autocommit", [True, sqlite3.LEGACY_TRANSACTION_CONTROL])
+def test_a_traced_connection_is_read_like_a_plain_one(path, bus, autocommit, caplog):
+    with closing(wrapt.ObjectProxy(sqlite3.connect(path, autocommit=autocommit))) as connection:
+        with pytest.raises(TxRequired) if autocommit is True else nullcontext():
+            bus.publish_sync(Sent(1), tx=connection)
+        connection.rollback()
+    assert count_events(path) == 0
+    assert "no longer uses" not in caplog.text
 
 
 def test_a_transaction_that_raw_sql_has_ended_is_refused(path, bus):

@@ -12,6 +12,7 @@ from fastapi import APIRouter, FastAPI
 from starlette.applications import Starlette
 from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.requests import Request
+from starlette.testclient import TestClient
 
 from tests.support.asgi_tabs import Tab
 from tests.support.servers import eventually
@@ -158,3 +159,21 @@ async def test_middleware_can_name_the_endpoint_under_starlette(tmp_path):
     tab = Tab(app, "/live")
     await tab.task
     assert (tab.status, names, app.url_path_for("stream")) == (403, ["stream"], "/live")
+
+
+@pytest.mark.parametrize("framework", [Starlette, FastAPI])
+@pytest.mark.parametrize("script", ["client.js", "live.js", "patch.js"])
+def test_middleware_can_name_the_route_of_a_script(tmp_path, framework, script):
+    app = framework()
+    live = Live(sa.create_engine(f"sqlite:///{tmp_path}/app.db"), broker="memory:")
+    live.channels(app, "/live")(lambda _: None)
+
+    async def name_route(request, call_next):
+        response = await call_next(request)
+        response.headers["endpoint"] = request.scope["endpoint"].__name__
+        response.headers["route"] = request.scope["route"].path
+        return response
+
+    app.add_middleware(BaseHTTPMiddleware, dispatch=name_route)
+    response = TestClient(app).get(f"/live/{script}")
+    assert (response.status_code, response.headers["route"]) == (200, f"/live/{script}")

@@ -13,6 +13,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from tidegate._internal.import_hooks import ImportHook
 from tidegate.backends.cleanup.dbapi import has_uncommitted_writes, refresh_status
+from tidegate.backends.sql.statement_text import read_sent_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -162,11 +163,14 @@ def _note_join(session: Any, transaction: Any, connection: Any) -> None:
         begun[session] = False
 
 
-def _note_statement(connection: Any, _cursor: object, statement: str, *_: object) -> None:
+def _note_statement(connection: Any, _cursor: object, statement: object, *_: object) -> None:
+    if _thread.transactions is None:
+        return
     _note_use(connection)
-    if _thread.transactions is not None and _may_write(statement, connection.dialect.name):
+    text = read_sent_text(statement, connection)
+    if _may_write(text, connection.dialect.name):
         _may_have_written.add(connection)
-        if _RETURNING.search(statement):
+        if _RETURNING.search(text):
             _has_returned_rows.add(connection)
 
 

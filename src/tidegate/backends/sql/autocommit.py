@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sqlite3
 from typing import TYPE_CHECKING, Any
 
@@ -35,7 +36,7 @@ def detect_sqlite_autocommit(driver: Any) -> bool:
 
 def _read_mode(driver: Any) -> object:
     """Return sqlite3's ``autocommit``, or ``None`` if the driver does not show it."""
-    is_aiosqlite = hasattr(driver, "__aenter__")
+    is_aiosqlite = inspect.iscoroutinefunction(getattr(driver, "commit", None))
     if not is_aiosqlite:
         return getattr(driver, "autocommit", None)
     if not (hasattr(driver, "_connection") and hasattr(driver, "_execute")):

@@ -24,6 +24,13 @@ def read_text(statement: Any, driver_connection: Any) -> str:
         return ""
 
 
+def read_sent_text(statement: Any, connection: Any) -> str:
+    """Like `read_text`, in a listener of a SQLAlchemy connection."""
+    if isinstance(statement, str):  # every statement passes here, and reaching the driver is slow
+        return statement
+    return read_text(statement, connection.connection.driver_connection)
+
+
 def _read_part(part: str | Interpolation[Any], driver_connection: Any) -> str:
     """Follow psycopg's formats: ``i`` is an identifier, and ``q`` is nested SQL."""
     if isinstance(part, str):

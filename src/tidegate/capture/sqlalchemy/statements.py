@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import FromStatement, ORMExecuteState, Session
 
 from tidegate.backends.sql.database import DIALECTS
-from tidegate.backends.sql.statement_text import read_text
+from tidegate.backends.sql.statement_text import read_sent_text
 from tidegate.capture.catalog import may_change_search_path
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
@@ -201,7 +201,7 @@ def _before_cursor_execute(
 ) -> tuple[Any, Any]:
     if context is None or OWN_QUERY in context.execution_options:
         return sent, parameters
-    sql = read_text(sent, connection.connection.driver_connection)
+    sql = read_sent_text(sent, connection)
     if recorders:
         record_query(sql, partial(find_models, connection, context))
     _notice_schema_change(connection, sql, context)

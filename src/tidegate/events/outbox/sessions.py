@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from tidegate.backends.sql.statement_text import read_text
+from tidegate.backends.sql.statement_text import read_sent_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -213,7 +213,7 @@ def _before_commit(connection: sa.Connection, *_: object) -> None:
 
 
 def _before_statement(connection: sa.Connection, _cursor: object, sent: Any, *_: object) -> None:
-    sql = read_text(sent, connection.connection.driver_connection)
+    sql = read_sent_text(sent, connection)
     if (boundary := _BOUNDARY.match(sql)) and (queue := _find_queue(connection)):
         is_rollback = boundary[1] is not None
         if is_rollback:

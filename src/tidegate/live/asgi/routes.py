@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from contextlib import ExitStack, asynccontextmanager, suppress
-from functools import partial
+from functools import partial, update_wrapper
 from itertools import combinations, product
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
@@ -39,7 +39,7 @@ from tidegate.stream.responses import deny
 from tidegate.web import build_blocks_route, build_patch_route
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 
     from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -106,6 +106,8 @@ def add_routes(
 
     if hasattr(router, "add_api_route"):
         _add_fastapi_route(router, path, choose, respond, note_route)
+        for script, serve, name in scripts:
+            _add_fastapi_script(router, script, serve, name)
     else:
 
         async def stream(request: Request) -> Response:
@@ -128,11 +130,9 @@ def add_routes(
         # The endpoint stays a function, because rate limiters and metrics read its name.
         middleware = [Middleware(_ReadAheadMiddleware)]
         router.routes.append(Route(path, stream, methods=["GET"], middleware=middleware))
-    for script, serve, name in scripts:
-        # A plain route skips a FastAPI router's login dependencies, but also its prefix.
-        script_path = getattr(router, "prefix", "") + script
-        endpoint = partial(serve_script, serve)
-        router.add_route(script_path, endpoint, methods=["GET"], name=name, include_in_schema=False)
+        for script, serve, name in scripts:
+            endpoint = update_wrapper(partial(serve_script, serve), serve)
+            router.add_route(script, endpoint, methods=["GET"], name=name, include_in_schema=False)
     own_lifespan = router.lifespan_context
 
     @asynccontextmanager
@@ -239,6 +239,32 @@ def _add_fastapi_route(
         name=name,
         include_in_schema=False,
         route_class_override=StreamRoute,
+    )
+
+
+def _add_fastapi_script(
+    router: Any, path: str, serve_file: Callable[[Request], Response], name: str
+) -> None:
+    """Add a script without the router's login dependencies.
+
+    A plain route has none either, but it lacks ``scope["route"]``, which middleware may read.
+    """
+    from fastapi.routing import APIRoute  # noqa: PLC0415 - not a dependency of Tidegate
+
+    async def serve(request: Request) -> Response:
+        return await run_in_threadpool(serve_script, serve_file, request)
+
+    class ScriptRoute(APIRoute):
+        def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
+            return serve
+
+    router.add_api_route(
+        path,
+        lambda: None,
+        methods=["GET", "HEAD"],
+        name=name,
+        include_in_schema=False,
+        route_class_override=ScriptRoute,
     )
 
 
