@@ -46,6 +46,7 @@ import time
 import weakref
 from asyncio import _get_running_loop
 from collections import deque
+from collections.abc import Mapping  # noqa: TC003 - tools evaluate the hints of `publish`
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
@@ -64,7 +65,7 @@ from tidegate.channel.subscription import ChannelSubscription, Subscriber
 from tidegate.errors import SubscriberLimitExceeded
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
     from tidegate.channel.budget import MemoryBudget
     from tidegate.channel.diagnostics import DiagnosticCallback

@@ -7,7 +7,7 @@ import dataclasses
 import json
 import math
 from datetime import UTC, datetime
-from typing import Any, ClassVar, Generic, Literal, NewType, Optional, TypedDict, TypeVar
+from typing import Any, Generic, Literal, NewType, Optional, TypeVar
 
 import msgspec
 import pydantic
@@ -73,42 +73,13 @@ class Around(pydantic.BaseModel):
 type Tree[T] = list[Tree[T]] | T
 type Many = list[Excluded]
 type Pair[T] = tuple[T, Many]
+type Chosen[T = Excluded] = list[T]
 
 
 class FineAliased(pydantic.BaseModel):
     tree: Tree[Fine]
-    json_value: pydantic.JsonValue
-
-
-type Chosen[T = Excluded] = list[T]
-
-
-@dataclasses.dataclass
-class FineHolder:
-    settings: ClassVar[Excluded]
-    number: int
-
-
-class FineArguments(pydantic.BaseModel):
     numbers: Chosen[int]
-    holder: FineHolder
-
-
-@dataclasses.dataclass
-class Holder:
-    below: Excluded
-
-
-class Keys(TypedDict):
-    below: Excluded
-
-
-class InDataclass(pydantic.BaseModel):
-    below: Holder
-
-
-class InTypedDict(pydantic.BaseModel):
-    below: Keys
+    json_value: pydantic.JsonValue
 
 
 class Aliased(pydantic.BaseModel):
@@ -135,9 +106,7 @@ class Defaulted[T = Excluded](pydantic.BaseModel):
     below: T
 
 
-@pytest.mark.parametrize(
-    "cls", [Fine, FineByName, FineData, FineAliased, FineArguments, RawEvent, dict]
-)
+@pytest.mark.parametrize("cls", [Fine, FineByName, FineData, FineAliased, RawEvent, dict])
 def test_lossless_fields_are_accepted(cls):
     check_fields(cls)
 
@@ -156,8 +125,6 @@ def test_lossless_fields_are_accepted(cls):
             (cls, "field a of Excluded is left out")
             for cls in (Aliased, GenericAliased, Renamed, Bounded, Constrained, Defaulted)
         ),
-        (InDataclass, "field a of Excluded is left out"),
-        (InTypedDict, "field a of Excluded is left out"),
     ],
 )
 def test_lossy_field_is_rejected(cls, problem):

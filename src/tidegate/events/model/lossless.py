@@ -5,7 +5,6 @@ Without these checks, handlers would silently receive altered events or none.
 
 from __future__ import annotations
 
-import dataclasses
 from contextlib import suppress
 from datetime import datetime
 from typing import (
@@ -18,7 +17,6 @@ from typing import (
     get_args,
     get_origin,
     get_type_hints,
-    is_typeddict,
 )
 from uuid import UUID
 
@@ -48,40 +46,35 @@ def check_fields(cls: type) -> None:
         annotation = waiting.pop()
         waiting += get_args(annotation)
         named = get_origin(annotation) or annotation
-        if not isinstance(named, type | TypeAliasType | TypeVar | NewType) or named in seen:
-            continue
-        seen.add(named)
-        # An argument replaces its parameter's bound and default.
-        seen.update(getattr(named, "__type_params__", ())[: len(get_args(annotation))])
-        with suppress(NameError):  # it names a later class, so the first publish checks it
-            waiting += _list_inner_types(named)
-        if isinstance(named, type):
-            for name, field in _fields(named).items():
+        if isinstance(named, TypeAliasType | TypeVar | NewType) and named not in seen:
+            seen.add(named)
+            # An argument replaces its parameter's bound and default.
+            seen.update(getattr(named, "__type_params__", ())[: len(get_args(annotation))])
+            with suppress(NameError):  # it names a later class, so the first publish checks it
+                waiting += _resolve_name(named)
+        if isinstance(annotation, type) and annotation not in seen:
+            seen.add(annotation)
+            for name, field in _fields(annotation).items():
                 waiting.append(field.annotation)
                 written = field.serialization_alias or name
                 if field.exclude:
                     problem = "is left out of its JSON (exclude=True); make it a private attribute"
-                elif written not in _read_as(named, name, field):
+                elif written not in _read_as(annotation, name, field):
                     problem = f"is written as {written} and read by another name; give it one alias"
                 else:
                     continue
-                raise InvalidEventClass(cls.__name__, f"field {name} of {named.__name__} {problem}")
+                raise InvalidEventClass(
+                    cls.__name__, f"field {name} of {annotation.__name__} {problem}"
+                )
 
 
-def _list_inner_types(named: type | TypeAliasType | TypeVar | NewType) -> list[Any]:
-    """Return the types that a name stands for, or those of a dataclass's or TypedDict's fields."""
+def _resolve_name(named: TypeAliasType | TypeVar | NewType) -> list[Any]:
+    """Return the types that an alias, a type parameter or a ``NewType`` stands for."""
     if isinstance(named, TypeAliasType):
         return [named.__value__]
     if isinstance(named, TypeVar):
         return [named.__bound__, named.__default__, *named.__constraints__]
-    if isinstance(named, NewType):
-        return [named.__supertype__]
-    if is_typeddict(named):
-        return list(get_type_hints(named).values())
-    if dataclasses.is_dataclass(named):
-        hints = get_type_hints(named)
-        return [hints[field.name] for field in dataclasses.fields(named)]
-    return []
+    return [named.__supertype__]
 
 
 def is_plain(cls: type) -> bool:
