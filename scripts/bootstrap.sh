@@ -411,7 +411,10 @@ install_uwsgi() {
     cp "$folder/setup.pyuwsgi.py" "$folder/setup.py"
     $pip install "./$folder" || die "pip could not build uWSGI (see above)"
     rm -rf "$folder"
-    ln -sf pyuwsgi "$VENV/bin/uwsgi"
+    # At a reload, uWSGI would otherwise start the interpreter outside of the environment.
+    programs=$(pwd -P)/$VENV/bin
+    printf '#!/bin/sh\nexec "%s/pyuwsgi" --binary-path "%s/python" "$@"\n' "$programs" "$programs" >"$programs/uwsgi"
+    chmod +x "$programs/uwsgi"
 }
 
 uwsgi_fresh() { [ -z "$UWSGI" ] || [ -x "$VENV/bin/uwsgi" ]; }
