@@ -165,5 +165,7 @@ async def test_the_limit_holds_when_another_thread_needs_the_room():
     fill([large])
     small = await asyncio.to_thread(Channel, budget=budget)
     await asyncio.to_thread(publish, small, 100)
+    # The trims are scheduled on this loop, and `to_thread` does not yield if its work has ended.
+    await asyncio.sleep(0)
     assert 0.99 * budget.max_bytes < budget.used_bytes <= budget.max_bytes
     assert count_dropped([small]) == 0
