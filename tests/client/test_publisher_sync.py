@@ -14,6 +14,7 @@ from tests.integration.proxy import proxy_to
 from tests.support.servers import serve_app, wait_until
 from tidegate import Gateway
 from tidegate.client import SyncPublisher
+from tidegate.client.publisher_sync import _IoThread
 from tidegate.errors import BrokerUnavailable, ClientError, InvalidChannelName
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]
@@ -140,6 +141,35 @@ def test_close_waits_for_a_retrying_call(node):
             proxy.up()
         assert read_history(node, "a") == [1]
         assert call.result().id
+
+
+def test_close_waits_for_a_first_call_while_the_thread_starts(node, monkeypatch):
+    """The call and the stop both arrive before the I/O thread first waits for them."""
+    start, serve, stop = _IoThread.start, _IoThread._serve, _IoThread.stop
+    serving = threading.Event()
+    stopped = threading.Event()
+
+    def start_and_wait(thread):
+        start(thread)
+        assert serving.wait(60)
+
+    async def serve_late(thread):
+        serving.set()
+        assert stopped.wait(60)
+        await serve(thread)
+
+    def stop_and_tell(thread):
+        stop(thread)
+        stopped.set()
+
+    monkeypatch.setattr(_IoThread, "start", start_and_wait)
+    monkeypatch.setattr(_IoThread, "_serve", serve_late)
+    monkeypatch.setattr(_IoThread, "stop", stop_and_tell)
+    with ThreadPoolExecutor() as pool, SyncPublisher(str(node)) as publisher:
+        call = pool.submit(publisher.publish, "a", "n", 1)
+        assert serving.wait(60)
+    assert call.result().id
+    assert read_history(node, "a") == [1]
 
 
 def test_garbage_collection_stops_the_thread():

@@ -7,7 +7,6 @@ import os
 import selectors
 import threading
 import weakref
-from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -139,20 +138,21 @@ class _IoThread(threading.Thread):
         self._create = create
         self._connecting: asyncio.Task[Publisher] | None = None
         self._calls: set[asyncio.Task[Any]] = set()
-        self._stopping: Future[None] = Future()
+        self._stopping = asyncio.Event()
         weakref.finalize(owner, self.stop).atexit = False
 
     def stop(self) -> None:
         # Not the finalizer itself, which can be disabled by the time an atexit handler runs.
-        with suppress(InvalidStateError):
-            self._stopping.set_result(None)
+        with suppress(RuntimeError):  # the loop has closed
+            # The loop keeps its callbacks in order, so every earlier call has its task by then.
+            self.loop.call_soon_threadsafe(self._stopping.set)
 
     def run(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
             runner.run(self._serve())
 
     async def _serve(self) -> None:
-        await asyncio.wrap_future(self._stopping)
+        await self._stopping.wait()
         await asyncio.sleep(0)  # Let calls that were just submitted start.
         await asyncio.gather(*self._calls, return_exceptions=True)
         if self._connecting is not None:
