@@ -109,6 +109,33 @@ def test_a_missing_extra_is_named_if_all_imports_are_lazy(run, missing, module, 
     assert run(code, *ALL_LAZY).endswith(f"pip install 'tidegate[{extra}]'")
 
 
+@pytest.mark.parametrize(
+    ("statement", "freeze"),
+    [
+        ("lazy import freezegun", "freezegun.freeze_time"),
+        ("lazy from freezegun import freeze_time", "freeze_time"),
+        ("lazy from freezegun.api import freeze_time", "freeze_time"),
+    ],
+)
+def test_timers_run_if_freezegun_loads_after_the_start(run, statement, freeze):
+    code = f"""
+import asyncio, faulthandler
+from tidegate import EventBus
+{statement}
+
+async def main():
+    async with EventBus():
+        await asyncio.sleep(0.01)
+        with {freeze}("2020-01-01"):
+            await asyncio.sleep(0.01)
+    print("woke")
+
+faulthandler.dump_traceback_later(30, exit=True)
+asyncio.run(main())
+"""
+    assert run(code) == "woke\n"
+
+
 def test_assert_watched_sees_sqlalchemy_that_its_block_imports(run):
     models = """
 import sqlalchemy as sa

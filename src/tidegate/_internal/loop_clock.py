@@ -15,7 +15,7 @@ _SAME_CLOCK: Final = 1.0
 
 def keep_timers_running() -> None:
     """Let the running loop's timers fire under a frozen clock. Without freezegun, do nothing."""
-    if FREEZEGUN not in sys.modules:
+    if FREEZEGUN not in sys.modules and sys.lazy_modules.isdisjoint(("freezegun", FREEZEGUN)):
         return
     loop = asyncio.get_running_loop()
     if _has_standard_clock(loop) and "time" not in vars(loop):
