@@ -113,6 +113,8 @@ def _split_template(template: sa.TString) -> tuple[str, list[Any]]:
             expressions += nested_expressions
         elif part.__visit_name__ in ("tstring_text", "textclause"):
             text += part.text
+        elif isinstance(part, sa.TableClause) or getattr(part, "is_literal", False):
+            text += part.name
         else:
             text += ":value"
             expressions.append(part)
