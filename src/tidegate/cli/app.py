@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from importlib import metadata
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -40,9 +40,6 @@ from tidegate.errors import MissingExtra, TidegateError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-
-# Some Typer versions vendor click, so look up the exception class that this one uses.
-_ClickException: Any = next(c for c in typer.BadParameter.__mro__ if c.__name__ == "ClickException")
 
 app = typer.Typer(
     name="tidegate",
@@ -118,8 +115,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
         status = BROKEN_PIPE
     except KeyboardInterrupt, typer.Abort:
         status = 130
-    except _ClickException as error:
-        where = error.ctx.command_path if getattr(error, "ctx", None) else "tidegate"
+    except typer.TyperException as error:
+        context = getattr(error, "ctx", None)
+        where = context.command_path if context else "tidegate"
         complain(f"{' '.join(error.format_message().split())} (see: {where} --help)")
         status = error.exit_code
     except OSError as error:

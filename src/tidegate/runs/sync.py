@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from tidegate.runs.sources import Source
     from tidegate.runs.streams import RunProtocol
 
-# `Run`, whose module imports this one.
-
 
 class SyncRuns[RunT]:
     """The methods of `Runs` as blocking calls. Each raises `BrokerUnavailable` after 10 s."""

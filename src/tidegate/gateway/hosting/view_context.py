@@ -55,7 +55,7 @@ def capture_variables() -> Callable[[], None]:
 def _find_asgiref_local_names() -> list[str]:
     """In an empty context, return the names of the variables that asgiref's ``Local`` sets.
 
-    They hold Django's cache clients. In asgiref 3.8, a copy also sees a later request's writes.
+    They hold Django's cache clients.
     """
     if (module := sys.modules.get("asgiref.local")) is None:
         return []

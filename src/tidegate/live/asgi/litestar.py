@@ -44,9 +44,6 @@ threads. If all of those wait for a database connection, no request can return o
 _TURN: Final = "tidegate.login_turn"  # in a request's scope
 _IS_STREAM: Final = "tidegate_stream"  # in a handler's `opt`
 
-# Newer versions warn about a dependency without this annotation.
-_Choice: Any = cast("Any", di).NamedDependency[Any] if hasattr(di, "NamedDependency") else Any
-
 
 def check_path(path: object) -> None:
     """Raise `ConfigError` unless ``path`` can be a route's."""
@@ -66,7 +63,7 @@ def add_routes(
 ) -> None:
     """Stream the channels that ``choose``, a dependency, returns at ``path``."""
 
-    async def stream(tidegate_choice: _Choice) -> Response[Any]:
+    async def stream(tidegate_choice: di.NamedDependency[Any]) -> Response[Any]:
         if isinstance(tidegate_choice, Response):
             return tidegate_choice
         chosen = await routes.read_choice(tidegate_choice)
