@@ -123,7 +123,6 @@ def test_only_comparisons_in_text_are_repeated(engine, items, text, is_repeated)
         (lambda id_: [id_ == 9, sa.tstring(t"id = {9} OR id = {1}")], True),
         (lambda id_: [sa.tstring(t"{id_.table}.id = {1}")], True),
         (lambda id_: [sa.tstring(t"{id_.class_}.id = {1}")], True),
-        (lambda _: [sa.tstring(t"{sa.literal_column('id')} = {1}")], True),
         (lambda _: [sa.tstring(t"{sa.literal_column('abs(id)')} = {1}")], False),
         (lambda _: [sa.tstring(t"id = abs({1})")], False),
         (lambda _: [sa.tstring(t"id = {sa.column('sign')}({1})")], False),
@@ -135,6 +134,31 @@ def test_only_comparisons_in_a_tstring_are_repeated(engine, items, build, is_rep
         _, events = run(engine, sa.update(items).where(*build(items.id)).values(owner_id=2))
     assert events == [item("updated", 1)] * is_repeated + [item("updated", 2)]
     assert misses == (set() if is_repeated else {("items", "condition")})
+
+
+@pytest.mark.filterwarnings("ignore:UPDATE statement has a cartesian product")
+@pytest.mark.parametrize("is_subquery", [False, True])
+@pytest.mark.parametrize("is_also_joined", [False, True])
+def test_a_tstring_joins_a_table_that_only_the_values_name(
+    engine, items, is_subquery, is_also_joined
+):
+    moves = sa.Table(
+        "moves", sa.MetaData(), sa.Column("item_id", sa.Integer), sa.Column("to_id", sa.Integer)
+    )
+    with engine.begin() as connection:
+        moves.create(connection)
+        connection.execute(moves.insert().values(item_id=1, to_id=2))
+    source = moves.select().subquery() if is_subquery else moves
+    statement = sa.update(items).where(sa.tstring(t"{items.id} = {source.c.item_id}"))
+    # On MariaDB, the ORM's own query for synchronization would lack the table.
+    statement = statement.execution_options(synchronize_session=False)
+    if is_also_joined:
+        statement = statement.where(items.owner_id != source.c.to_id)
+    with collect_misses() as misses:
+        _, events = run(engine, statement.values(owner_id=source.c.to_id))
+    assert read_owners(engine) == [2, 2]
+    assert events == [item("updated", 1), item("updated", 2)]
+    assert misses == set()
 
 
 @on_sqlite

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import sqlalchemy as sa
-from sqlalchemy.sql import operators
+from sqlalchemy.sql import operators, visitors
 from sqlalchemy.sql.expression import BooleanClauseList, Grouping
 
 from tidegate.capture.sqlalchemy.internals import has_modifiers
@@ -53,7 +53,7 @@ def is_repeatable(conditions: Iterable[Any], table: sa.Table) -> bool:
             continue
         seen.add(id(element))
         if isinstance(element, sa.TString):
-            text, expressions = _split_template(element)
+            text, expressions = _split_template(element, table)
             if not _only_compares(text, table):
                 return False
             pending += expressions
@@ -69,6 +69,12 @@ def is_repeatable(conditions: Iterable[Any], table: sa.Table) -> bool:
         elif not isinstance(element, sa.TableClause):
             pending += element.get_children()
     return True
+
+
+def has_template(conditions: Iterable[Any]) -> bool:
+    """Return whether conditions contain a ``tstring()`` at any depth."""
+    elements = chain.from_iterable(map(visitors.iterate, conditions))
+    return any(isinstance(element, sa.TString) for element in elements)
 
 
 def split_conjunction(conditions: Iterable[Any]) -> Iterator[Any]:
@@ -101,19 +107,19 @@ def find_comparison(term: Any) -> Comparison | None:
     return Comparison(columns, term.right, is_list)
 
 
-def _split_template(template: sa.TString) -> tuple[str, list[Any]]:
+def _split_template(template: sa.TString, table: sa.Table) -> tuple[str, list[Any]]:
     """Return a ``tstring()``'s SQL with a parameter for each expression, and the expressions."""
     text = ""
     expressions = []
     parts: list[Any] = template.parts
     for part in parts:
         if isinstance(part, sa.TString):
-            nested_text, nested_expressions = _split_template(part)
+            nested_text, nested_expressions = _split_template(part, table)
             text += nested_text
             expressions += nested_expressions
         elif part.__visit_name__ in ("tstring_text", "textclause"):
             text += part.text
-        elif isinstance(part, sa.TableClause) or getattr(part, "is_literal", False):
+        elif isinstance(part, sa.TableClause) and part.name == table.name:
             text += part.name
         else:
             text += ":value"

@@ -18,6 +18,7 @@ from tidegate.capture.returning import can_append
 from tidegate.capture.sqlalchemy import internals
 from tidegate.capture.sqlalchemy.conditions import (
     find_comparison,
+    has_template,
     is_repeatable,
     may_hide_disjunction,
     split_conjunction,
@@ -170,7 +171,7 @@ class SqlalchemyWrite(Write):
     def select(self, values: Sequence[str], suffix: str = "") -> list[Row]:
         """Run the conditions of the compiled statement, which include the ORM's own criteria."""
         database = self.database
-        source = self._statement.table
+        source = self._source
         labelled = [self._build_value(value).label(f"v{n}") for n, value in enumerate(values)]
         query = sa.select(*labelled).select_from(source).where(*self._conditions)
         if suffix:
@@ -210,10 +211,23 @@ class SqlalchemyWrite(Write):
         return internals.list_conditions(self._statement)
 
     @cached_property
+    def _source(self) -> Any:
+        """The ``FROM`` of a query that repeats the conditions.
+
+        SQLAlchemy adds the other tables that a condition names, but not those in a ``tstring()``.
+        """
+        source = self._statement.table
+        others = internals.list_joined_tables(self._state)
+        if others and has_template(self._conditions):
+            for other in others:
+                source = source.join(other, sa.true())
+        return source
+
+    @cached_property
     def _is_repeatable(self) -> bool:
         if any(name.endswith("_limit") for name in self._statement.dialect_kwargs):
             return False  # as with mysql_limit, a query might choose other rows
-        return is_repeatable([self._statement.table, *self._conditions], self._stored)
+        return is_repeatable([self._source, *self._conditions], self._stored)
 
     @cached_property
     def _parameters(self) -> Sequence[_Parameters]:
