@@ -136,7 +136,7 @@ def test_only_comparisons_in_a_tstring_are_repeated(engine, items, build, is_rep
     assert misses == (set() if is_repeated else {("items", "condition")})
 
 
-@pytest.mark.filterwarnings("ignore:UPDATE statement has a cartesian product")
+@pytest.mark.filterwarnings("ignore:(UPDATE|SELECT) statement has a cartesian product")
 @pytest.mark.parametrize("is_subquery", [False, True])
 @pytest.mark.parametrize("is_also_joined", [False, True])
 def test_a_tstring_joins_a_table_that_only_the_values_name(

@@ -26,6 +26,9 @@ from tests.support.servers import wait_until
 from tidegate import Live
 
 items = statements.items
+on_mariadb = pytest.mark.parametrize(
+    "database_url", [pytest.param("mariadb", marks=pytest.mark.backends)], indirect=True
+)
 
 
 def test_a_statement_publishes_only_the_rows_that_it_writes(engine, items):
@@ -60,6 +63,55 @@ def test_aliases_joins_and_from_statement(engine, items, models):
     ]
     deleted = sa.delete(items).where(items.title == "a").returning(items)
     assert run(engine, sa.select(items).from_statement(deleted))[1] == [item("deleted", 2, 2)]
+
+
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_an_update_of_an_orm_alias_publishes_to_both_channels(engine, items, models, is_joined):
+    alias = aliased(items, name="moved")
+    statement = sa.update(alias).where(alias.owner_id == 1).values(owner_id=2)
+    # On MariaDB, the ORM's own query for synchronization would name the table beside its alias.
+    statement = statement.execution_options(synchronize_session=False)
+    if is_joined:
+        statement = statement.where(alias.owner_id == models.User.id)
+    with collect_misses() as misses:
+        assert run(engine, statement) == (1, [item("updated", 1), item("updated", 2)])
+    assert misses == set()
+
+
+@with_returning
+def test_an_update_of_an_alias_may_join_its_own_table(engine, items):
+    alias = aliased(items, name="moved")
+    statement = sa.update(alias).where(alias.id == 1, items.id == alias.id + 1)
+    assert run(engine, statement.values(owner_id=2))[1] == [item("updated", 1), item("updated", 2)]
+
+
+@on_mariadb
+def test_an_update_writes_the_table_that_is_joined_to_its_alias(engine, items):
+    table = items.__table__
+    other = table.alias("other")
+    statement = sa.update(other).where(other.c.id == 2, table.c.id == other.c.id - 1)
+    moved = statement.values({table.c.owner_id: 2})
+    assert run(engine, moved)[1] == [item("updated", 1), item("updated", 2)]
+
+
+@on_mariadb
+def test_an_update_of_a_join_with_a_tstring(engine, items, models):
+    table = items.__table__
+    statement = sa.update(table.join(models.User.__table__))
+    statement = statement.where(sa.tstring(t"{table.c.owner_id} = {1}"))
+    moved = statement.values({table.c.owner_id: 2})
+    assert run(engine, moved) == (1, [item("updated", 1), item("updated", 2)])
+
+
+@on_mariadb
+def test_a_delete_uses_an_outer_join(engine, items, models):
+    table = items.__table__
+    users = models.User.__table__
+    join = table.outerjoin(users, users.c.id == table.c.owner_id + 1)
+    statement = sa.delete(table).using(join).where(users.c.id.is_(None))
+    with collect_misses() as misses:
+        assert run(engine, statement) == (1, [item("deleted", 2, 2)])
+    assert misses == set()
 
 
 @with_returning

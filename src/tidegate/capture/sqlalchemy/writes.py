@@ -64,15 +64,39 @@ def _compile_parts(element: _Concatenated, compiler: Any, **_: Any) -> str:
 
 def list_targets(compiled: Any) -> list[Any]:
     """Return the tables or aliases that a statement writes. Only MySQL can write several."""
-    state = compiled.dml_compile_state
-    first = state.statement.table
+    targets = [_find_first_target(compiled)]
+    if _may_write_several(compiled):
+        keys = internals.list_value_rows(compiled.dml_compile_state)[0]
+        columns = [key for key in keys if getattr(key, "table", None) is not None]
+        targets += [_find_target(compiled, column) for column in columns]
+    return list(dict.fromkeys(targets))
+
+
+def _may_write_several(compiled: Any) -> bool:
+    return bool(compiled.isupdate) and compiled.dialect.name in ("mysql", "mariadb")
+
+
+def _find_first_target(compiled: Any) -> Any:
+    first = compiled.dml_compile_state.statement.table
     while isinstance(first, sa.Join):
         first = first.left
-    targets = [first]
-    if compiled.isupdate and compiled.dialect.name in ("mysql", "mariadb"):
-        keys = internals.list_value_rows(state)[0]
-        targets += [key.table for key in keys if getattr(key, "table", None) is not None]
-    return list(dict.fromkeys(map(internals.strip_annotations, targets)))
+    return internals.strip_annotations(first)
+
+
+def _find_target(compiled: Any, column: Any) -> Any:
+    """Return the table or alias that a column among the keys of ``values()`` belongs to.
+
+    For an alias, the ORM gives the table's columns. Only MySQL can write that table beside it.
+    """
+    table = internals.strip_annotations(column.table)
+    first = _find_first_target(compiled)
+    if table is not remove_alias(first):
+        return table
+    if _may_write_several(compiled):
+        others = internals.list_joined_tables(compiled.dml_compile_state)
+        if table in map(internals.strip_annotations, others):
+            return table
+    return first
 
 
 def remove_alias(target: Any) -> Any:
@@ -171,9 +195,8 @@ class SqlalchemyWrite(Write):
     def select(self, values: Sequence[str], suffix: str = "") -> list[Row]:
         """Run the conditions of the compiled statement, which include the ORM's own criteria."""
         database = self.database
-        source = self._source
         labelled = [self._build_value(value).label(f"v{n}") for n, value in enumerate(values)]
-        query = sa.select(*labelled).select_from(source).where(*self._conditions)
+        query = sa.select(*labelled).select_from(*self._sources).where(*self._conditions)
         if suffix:
             query = query.suffix_with(suffix)
         options = database.options | {
@@ -211,23 +234,22 @@ class SqlalchemyWrite(Write):
         return internals.list_conditions(self._statement)
 
     @cached_property
-    def _source(self) -> Any:
+    def _sources(self) -> list[Any]:
         """The ``FROM`` of a query that repeats the conditions.
 
-        SQLAlchemy adds the other tables that a condition names, but not those in a ``tstring()``.
+        SQLAlchemy adds the tables that a condition names, except those in a ``tstring()``. Nor can
+        the query know a delete's ``using()``.
         """
-        source = self._statement.table
         others = internals.list_joined_tables(self._state)
-        if others and has_template(self._conditions):
-            for other in others:
-                source = source.join(other, sa.true())
-        return source
+        if others and (self.verb == "delete" or has_template(self._conditions)):
+            return [self._statement.table, *others]
+        return [self._statement.table]
 
     @cached_property
     def _is_repeatable(self) -> bool:
         if any(name.endswith("_limit") for name in self._statement.dialect_kwargs):
             return False  # as with mysql_limit, a query might choose other rows
-        return is_repeatable([self._source, *self._conditions], self._stored)
+        return is_repeatable([*self._sources, *self._conditions], self._stored)
 
     @cached_property
     def _parameters(self) -> Sequence[_Parameters]:
@@ -283,10 +305,7 @@ class SqlalchemyWrite(Write):
             key = key.left
         if not isinstance(key, sa.ColumnClause):
             return None
-        if key.table is None or self._is_target(key.table):
-            return columns.get(key.key)
-        # The table's column stands for that of its alias, unless a join may have both.
-        if internals.strip_annotations(key.table) is self._stored and not self.has_joins():
+        if key.table is None or _find_target(self._compiled, key) is self._target:
             return columns.get(key.key)
         return None
 
