@@ -114,6 +114,16 @@ def test_a_delete_uses_an_outer_join(engine, items, models):
     assert misses == set()
 
 
+@on_mariadb
+def test_a_delete_uses_a_join_that_cannot_be_repeated(engine, items, models):
+    table = items.__table__
+    join = table.join(models.User.__table__, sa.text("users.id = items.owner_id"))
+    statement = sa.delete(table).using(join).where(table.c.owner_id == 2)
+    with collect_misses() as misses:
+        assert run(engine, statement) == (1, [item("deleted", 2, 2)])
+    assert misses == set()
+
+
 @with_returning
 def test_a_random_choice_is_made_once(engine, items):
     other = aliased(items)

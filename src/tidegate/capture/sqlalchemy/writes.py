@@ -237,13 +237,18 @@ class SqlalchemyWrite(Write):
     def _sources(self) -> list[Any]:
         """The ``FROM`` of a query that repeats the conditions.
 
-        SQLAlchemy adds the tables that a condition names, except those in a ``tstring()``. Nor can
-        the query know a delete's ``using()``.
+        SQLAlchemy adds the tables that a condition names, except those in a ``tstring()``. A join
+        in a delete's ``using()`` selects rows too. If it cannot be repeated, the conditions alone
+        may still find them.
         """
+        table = self._statement.table
         others = internals.list_joined_tables(self._state)
-        if others and (self.verb == "delete" or has_template(self._conditions)):
-            return [self._statement.table, *others]
-        return [self._statement.table]
+        if not others:
+            return [table]
+        can_repeat_using = self.verb == "delete" and is_repeatable(others, self._stored)
+        if can_repeat_using or has_template(self._conditions):
+            return [table, *others]
+        return [table]
 
     @cached_property
     def _is_repeatable(self) -> bool:
