@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     _Parameters = dict[str, Any]
 
 
+_WRITES_SEVERAL: Final = ("mysql", "mariadb")
+
 _queries: Final[WeakKeyDictionary[Any, sa.util.LRUCache[Any, Any]]] = WeakKeyDictionary()
 """For a compiled statement, SQLAlchemy's cache of the queries that repeat its condition. They share
 its parameter objects, so another statement's values could not be passed to them."""
@@ -64,35 +66,29 @@ def _compile_parts(element: _Concatenated, compiler: Any, **_: Any) -> str:
 
 def list_targets(compiled: Any) -> list[Any]:
     """Return the tables or aliases that a statement writes. Only MySQL can write several."""
-    targets = [_find_first_target(compiled)]
-    if _may_write_several(compiled):
-        keys = internals.list_value_rows(compiled.dml_compile_state)[0]
-        columns = [key for key in keys if getattr(key, "table", None) is not None]
-        targets += [_find_target(compiled, column) for column in columns]
-    return list(dict.fromkeys(targets))
-
-
-def _may_write_several(compiled: Any) -> bool:
-    return bool(compiled.isupdate) and compiled.dialect.name in ("mysql", "mariadb")
-
-
-def _find_first_target(compiled: Any) -> Any:
-    first = compiled.dml_compile_state.statement.table
+    state = compiled.dml_compile_state
+    first = state.statement.table
     while isinstance(first, sa.Join):
         first = first.left
-    return internals.strip_annotations(first)
+    first = internals.strip_annotations(first)
+    if not compiled.isupdate or compiled.dialect.name not in _WRITES_SEVERAL:
+        return [first]
+    keys = internals.list_value_rows(state)[0]
+    columns = [key for key in keys if getattr(key, "table", None) is not None]
+    others = [_find_target(compiled, first, column) for column in columns]
+    return list(dict.fromkeys([first, *others]))
 
 
-def _find_target(compiled: Any, column: Any) -> Any:
+def _find_target(compiled: Any, first: Any, column: Any) -> Any:
     """Return the table or alias that a column among the keys of ``values()`` belongs to.
 
-    For an alias, the ORM gives the table's columns. Only MySQL can write that table beside it.
+    If the first target is an alias, the ORM gives its table's columns. Only MySQL can write that
+    table beside the alias.
     """
     table = internals.strip_annotations(column.table)
-    first = _find_first_target(compiled)
-    if table is not remove_alias(first):
+    if table is first or table is not remove_alias(first):
         return table
-    if _may_write_several(compiled):
+    if compiled.isupdate and compiled.dialect.name in _WRITES_SEVERAL:
         others = internals.list_joined_tables(compiled.dml_compile_state)
         if table in map(internals.strip_annotations, others):
             return table
@@ -230,6 +226,11 @@ class SqlalchemyWrite(Write):
         return [tuple(column.name for column in index) for index in indexes if index]
 
     @cached_property
+    def _first(self) -> Any:
+        """The statement's first target, which only on MySQL may differ from this write's."""
+        return list_targets(self._compiled)[0]
+
+    @cached_property
     def _conditions(self) -> Sequence[Any]:
         return internals.list_conditions(self._statement)
 
@@ -310,14 +311,14 @@ class SqlalchemyWrite(Write):
             key = key.left
         if not isinstance(key, sa.ColumnClause):
             return None
-        if key.table is None or _find_target(self._compiled, key) is self._target:
+        if key.table is None or _find_target(self._compiled, self._first, key) is self._target:
             return columns.get(key.key)
         return None
 
     def _list_set_columns(self) -> list[sa.Column[Any] | None]:
         """Return the columns that an update sets, with ``None`` for those of other tables."""
         keys = [*internals.list_value_rows(self._state)[0], *(self._compiled.column_keys or ())]
-        if not self._is_target(list_targets(self._compiled)[0]):
+        if self._first is not self._target:
             keys = [key for key in keys if not isinstance(key, str)]  # those name the first table's
         columns: list[sa.Column[Any] | None] = []
         for key in keys:
