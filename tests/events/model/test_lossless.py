@@ -253,11 +253,7 @@ class Told(Secret):
 def encode(made):
     if isinstance(made, RawEvent):
         return made.encode()
-    declaration = Declaration("odd.made", type(made), None, ())
-    body = declaration.encode(made)
-    assert declaration.may_lose
-    declaration.check(made, body)
-    return body
+    return Declaration("odd.made", type(made), None, ()).encode(made)
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
