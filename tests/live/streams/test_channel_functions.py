@@ -3,10 +3,12 @@
 import httpx
 import pytest
 from fastapi import FastAPI
+from starlette.testclient import TestClient
 
 from tests.live import news_site
 from tests.live.helpers import next_event, read_stream
 from tests.support.servers import serve_app
+from tidegate.gateway import Grant
 
 pytestmark = pytest.mark.slow
 
@@ -18,6 +20,14 @@ def test_a_tuple_of_channels_is_not_taken_for_a_response(app):
     response = app.test_client().get("/live")
     assert response.status_code == 200
     assert "sport" in response.text
+
+
+@pytest.mark.parametrize("kind", [dict, frozendict, lambda names: Grant(subscribe=names)])
+def test_the_keys_of_a_mapping_are_not_taken_for_channels(live, kind):
+    app = FastAPI()
+    live.channels(app)(lambda: kind({"shop:1": True, "shop:2": False}))
+    with pytest.raises(TypeError, match=r"shop:2"), TestClient(app) as client:
+        client.get("/live?tidegate_poll=1")
 
 
 @pytest.mark.parametrize("later_events", [10, 300])
