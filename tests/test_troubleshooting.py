@@ -162,7 +162,6 @@ SELF_EXPLANATORY = {
     ],
     "integrations/common.py": ["a source has yielded a chunk of type"],
     "live/brokers/history_file.py": ["History stays in memory", "revocations were lifted"],
-    "live/engines.py": ["use only the engine's URL"],
     "live/outbox.py": ["A session that is not connected to"],
     "live/pages/refresh_warnings.py": [
         "without a request, so the block is plain HTML",

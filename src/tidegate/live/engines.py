@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import ssl
 from collections.abc import Mapping
 from typing import Any, Final
@@ -17,6 +16,7 @@ from tidegate.backends.sql.application_engine import (
 )
 from tidegate.backends.sql.database import DIALECTS
 from tidegate.backends.sql.sqlite_application import find_path
+from tidegate.errors import ConfigError
 
 _URL_PARTS: Final = {
     **dict.fromkeys(("database", "dbname", "db"), "database"),
@@ -25,18 +25,21 @@ _URL_PARTS: Final = {
 }
 # Without the application's name, so that Tidegate's connections can be told from its own.
 _OPTIONS: Final = {*libpq.FOLLOWED, "unix_socket"} - {"application_name", *_URL_PARTS}
-_LOG: Final = logging.getLogger("tidegate.live")
 
 
 def build_engine_url(engine: sa.Engine) -> str:
-    """Return the URL with which Tidegate connects like an engine. Warns if that may fail."""
+    """Return the URL with which Tidegate connects like an engine.
+
+    Raises:
+        ConfigError: the engine's TLS settings are unknown, so Tidegate's could be weaker.
+    """
     url = describe_engine(engine)
     if url.drivername != "sqlite" and read_connect_args(engine) is None:
-        _LOG.warning(
-            "Tidegate's connections use only the engine's URL, without its connect_args and their "
-            "TLS settings. The engine has a creator=, or SQLAlchemy %s no longer keeps them in "
-            "pool._creator. Pass a complete URL as Live(engine, url=...).",
-            sa.__version__,
+        raise ConfigError(
+            f"Tidegate cannot see the TLS settings of the engine {engine.url}, so its own "
+            "connections might not be encrypted. The engine has a creator= or a pool=, or "
+            f"SQLAlchemy {sa.__version__} no longer keeps connect_args in pool._creator. Pass a "
+            "complete URL, with its TLS options, as Live(engine, url=...)."
         )
     if url.drivername == "postgresql":
         url = url.update_query_dict({ENGINE_OPTION: register_engine(engine)})

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Mapped, Session, mapped_column
 
 from tests.live.helpers import async_url, item, on_postgres, sync_url, take_events
 from tidegate import Live
-from tidegate.errors import SchemaMismatch
+from tidegate.errors import ConfigError, SchemaMismatch
 
 pytestmark = [pytest.mark.slow, on_postgres]
 
@@ -78,13 +78,16 @@ def test_a_search_path_that_the_url_lacks_is_explained(database_url, engine, mod
         add_item(connection, models)
 
 
-def test_unreadable_connect_args_are_reported(database_url, engine, caplog):
+@pytest.mark.parametrize("cause", ["creator", "new SQLAlchemy"])
+def test_an_engine_with_unknown_tls_settings_needs_a_url(database_url, engine, cause):
     Live(engine)
-    engine.pool._creator = partial(engine.pool._creator, None)
+    if cause == "creator":
+        engine = sa.create_engine(engine.url, creator=engine.raw_connection)
+    else:
+        engine.pool._creator = partial(engine.pool._creator, None)
+    with pytest.raises(ConfigError, match=r"cannot see the TLS settings.*url="):
+        Live(engine)
     Live(engine, url=database_url)
-    assert not caplog.messages
-    Live(engine)
-    assert "without its connect_args" in caplog.text
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
