@@ -72,6 +72,37 @@ async def test_cursors_and_revocations_outlast_a_restart(start, live, engine):
         assert service.gateway.revocations.is_revoked(Grant(user="1"))
 
 
+async def test_revocations_outlast_the_temporary_folder(start):
+    service = await start("a")
+    await service.gateway.revoke(user="1")
+    await service.gateway.revoke(user="2")
+    await service.gateway.unrevoke(user="2")
+    await service.stop()
+    revocations = (await start("b")).gateway.revocations
+    assert revocations.is_revoked(Grant(user="1"))
+    assert not revocations.is_revoked(Grant(user="2"))
+
+
+async def test_revocations_that_only_the_file_has_are_copied(start, live, engine):
+    await deliver_first(start, live, engine)
+    with engine.begin() as connection:
+        connection.exec_driver_sql(
+            "UPDATE tidegate_outbox_target SET partitions = '' WHERE name = '@history'"
+        )
+    await (await start("a")).stop()
+    assert (await start("b")).gateway.revocations.is_revoked(Grant(user="1"))
+
+
+async def test_a_host_that_takes_over_learns_the_latest_revocations(start):
+    first = await start("a")
+    second = await start("b")
+    await eventually(lambda: second.gateway.node.standby)
+    await asyncio.sleep(3)  # its first poll, which loads everything, has passed
+    await first.gateway.revoke(user="1")
+    await first.stop()
+    await eventually(lambda: second.gateway.revocations.is_revoked(Grant(user="1")))
+
+
 async def test_a_second_host_stands_by_and_names_the_remedy(start, caplog):
     await start("a")
     second = await start("b")
