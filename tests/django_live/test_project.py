@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -63,6 +64,7 @@ def test_the_first_request_imports_the_writer_before_its_view(create_project):
     project.adopt()
     project.execute("""
 import sys
+from pathlib import Path
 from django.core.signals import request_started
 
 assert "tidegate.events" not in sys.modules
@@ -182,3 +184,18 @@ def test_an_unsupported_django_is_named():
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
     )
     assert "needs Django 6.1 or later, but this is Django 6.0.4" in result.stderr
+
+
+def test_reauthorize_on_a_channel_without_history_is_refused_at_startup(create_project):
+    project = create_project("sqlite")
+    project.adopt()
+    with Path("catalog/models.py").open("a") as models:
+        models.write(
+            '@broadcasts("team:{id}", reauthorize=True)\nclass Team(models.Model):\n    pass\n'
+        )
+    option = 'TIDEGATE = {"OPTIONS": {"namespaces": [Namespace(name="team", history_size=%d)]}}'
+    project.configure(f"from tidegate import Namespace\n{option % 1}")
+    project.execute("")
+    project.configure(option % 0)
+    with pytest.raises(AssertionError, match="history_size=0"):
+        project.execute("")

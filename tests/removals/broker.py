@@ -26,7 +26,7 @@ MAX_LAG = 1.0
 
 @dataclass
 class Record:
-    """A stored event and its fate. The last four fields are about the nodes' brokers."""
+    """A stored event and its fate. The last three fields are about the nodes' brokers."""
 
     channel: str
     event: Publication
@@ -35,7 +35,6 @@ class Record:
     notified_at: dict = field(default_factory=dict)
     lost_for: set = field(default_factory=set)
     follows_loss_for: set = field(default_factory=set)
-    skipped_by: set = field(default_factory=set)
 
 
 class Period(NamedTuple):
@@ -164,10 +163,6 @@ class NodeBroker:
             if after is not None:
                 events = [event for event in events if event.position > after]
         head = self._store.get_head(channel)
-        if after is not None and not newest_first and not events and after < head.position:
-            newest = self._store.records[head.position]
-            if now() < newest.notified_at.get(self, 0):
-                newest.skipped_by.add(self)  # this read has overtaken its notification
         return HistoryPage(publications=events[:limit], head=head, complete=len(events) <= limit)
 
     async def publish(self, batch):

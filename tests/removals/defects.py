@@ -28,7 +28,7 @@ DEFECTS = {
     "replay_check": patch.object(LocalChannel, "_may_reauthorize", ignore),
     # `Live` counts from the login, and not from the arrival before the middleware.
     "early_arrival": patch("tidegate.live.asgi.requests.note_arrival", ignore),
-    # `Live` keeps a stream open after lost events, although one of them may be a mark.
+    # A node keeps a stream open after lost events, although one of them may be a mark.
     "end_at_gap": patch.object(ChannelRing, "_reauthorize_at_gap", ignore),
     # `Live` ends every stream as it opens. That discloses nothing, but no client gets in.
     "admission": patch.object(AuthorizedSource, "_is_outdated", find_always),

@@ -36,9 +36,7 @@ class Allowance(StrEnum):
 
     BEFORE_RESPONSE = "before the response"
     IN_WRAPPER = "loaded in a wrapper"
-    LEFT_HISTORY = "left the history"
-    LOST_AND_LEFT_HISTORY = "lost and left the history"
-    SKIPPED_IN_REPAIR = "skipped in a repair"
+    NEVER_STORED = "relayed to a channel without history"
     OTHER_CHANNEL = "other channel"
 
 
@@ -53,14 +51,12 @@ class Disclosure:
     Attributes:
         received_at: when the client received the event.
         response_at: when the response started. It is negative for `Stage.OPEN`.
-        left_history_at: when the mark left the history.
+        left_history_at: when the mark left the history; 0 if its channel keeps no event.
         notified_at: when the mark's notification reached the node. ``None`` if it was lost, or if
             the node was not listening.
         is_lost: the broker dropped the mark's notification to the node.
         follows_loss: the broker dropped an earlier notification of the mark's channel, and the node
             had not read that event by the time of the mark.
-        is_skipped: before the mark's notification arrived, the node read the history, which had
-            the mark's position as its head but no longer had the mark.
         is_other_channel: the mark travelled on the user's own channel.
     """
 
@@ -72,7 +68,6 @@ class Disclosure:
     notified_at: float | None = None
     is_lost: bool = False
     follows_loss: bool = False
-    is_skipped: bool = False
     is_other_channel: bool = False
 
 
@@ -92,9 +87,9 @@ def _find_live_allowance(disclosure):
         return Allowance.IN_WRAPPER
     if disclosure.stage is Stage.OPEN:
         return None  # `Live` also ends a stream at a gap, so it needs no history here
-    # `Live` searches the history before it starts the response.
-    if disclosure.left_history_at <= disclosure.response_at:
-        return Allowance.LEFT_HISTORY
+    # `watch` and `publish` refuse such a channel, but a relay delivers what is already committed.
+    if disclosure.left_history_at == 0:
+        return Allowance.NEVER_STORED
     return None
 
 
@@ -103,11 +98,6 @@ def _find_plain_allowance(disclosure):
         return None  # the gateway's reference promises that such a stream checks its replay
     if disclosure.stage is not Stage.OPEN:
         return Allowance.BEFORE_RESPONSE
-    if disclosure.is_lost and disclosure.left_history_at <= disclosure.received_at:
-        return Allowance.LOST_AND_LEFT_HISTORY
-    # The node continues at that head, and then takes the mark's notification for a duplicate.
-    if disclosure.follows_loss and disclosure.is_skipped:
-        return Allowance.SKIPPED_IN_REPAIR
     return None
 
 

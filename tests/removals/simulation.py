@@ -15,7 +15,8 @@ from tests.removals.clock import now, simulate, wait_for_threads
 from tests.removals.scenario import HISTORIES, Fault, Scenario
 from tests.removals.visit import NOTE, User, Visit
 from tidegate.errors import BrokerUnavailable
-from tidegate.gateway import Namespace
+from tidegate.gateway import Namespace, Publishable
+from tidegate.gateway.publish.reauthorization import REAUTHORIZE
 from tidegate.testing import SimulatedClock
 
 USERS = 24
@@ -183,7 +184,9 @@ class Simulation:
         await self._publish_mark(user.channel)
 
     async def _publish_mark(self, channel):
-        result = await self._publisher.publish(channel, "membership", reauthorize=True)
+        # Like a relay, because `publish` refuses a mark on a channel without history.
+        mark = Publishable(channel=channel, type="membership", meta={REAUTHORIZE: True})
+        (result,) = await self._publisher.publish_many([mark])
         return self._store.records[result.id]
 
     # -- clients ---------------------------------------------------------------------------

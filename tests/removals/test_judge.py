@@ -42,35 +42,26 @@ def test_plain_gateway_covers_a_postponed_subscribe_without_history(surface):
 
 @pytest.mark.parametrize("surface", PLAIN)
 @pytest.mark.parametrize(
-    ("facts", "allowance"),
+    "facts",
     [
-        ({}, None),
-        ({"is_lost": True}, None),
-        ({"left_history_at": 0, "notified_at": 6}, None),
-        ({"left_history_at": 0, "follows_loss": True}, None),
-        ({"left_history_at": 0, "is_skipped": True}, None),
-        ({"follows_loss": True, "is_skipped": True}, Allowance.SKIPPED_IN_REPAIR),
-        ({"is_lost": True, "left_history_at": 6}, None),
-        ({"is_lost": True, "left_history_at": 4}, Allowance.LOST_AND_LEFT_HISTORY),
+        {},
+        {"is_lost": True},
+        {"left_history_at": 0, "notified_at": 6},
+        {"left_history_at": 0, "follows_loss": True},
+        {"is_lost": True, "left_history_at": 4},
     ],
 )
-def test_open_plain_stream_misses_a_mark_only_after_a_loss_without_history(
-    surface, facts, allowance
-):
-    assert judge(surface, Stage.OPEN, **facts) is allowance
+def test_an_open_stream_is_covered_without_notification_or_history(surface, facts):
+    assert judge(surface, Stage.OPEN, **facts) is None
+    assert judge(Surface.LIVE, Stage.OPEN, **facts) is None
 
 
 @pytest.mark.parametrize("stage", AFTER_ARRIVAL)
-def test_live_covers_a_request_if_the_mark_is_retained_until_the_response(stage):
+def test_live_covers_a_request_if_the_channel_keeps_any_event(stage):
     assert judge(Surface.LIVE, stage) is None
     assert judge(Surface.LIVE, stage, is_lost=True) is None
-    assert judge(Surface.LIVE, stage, left_history_at=3) is None
-    assert judge(Surface.LIVE, stage, left_history_at=1) is Allowance.LEFT_HISTORY
-
-
-def test_live_covers_an_open_stream_without_notification_or_history():
-    assert judge(Surface.LIVE, Stage.OPEN, is_lost=True, left_history_at=0) is None
-    assert judge(Surface.LIVE, Stage.OPEN, follows_loss=True, is_skipped=True) is None
+    assert judge(Surface.LIVE, stage, left_history_at=0.001) is None
+    assert judge(Surface.LIVE, stage, left_history_at=0) is Allowance.NEVER_STORED
 
 
 def test_live_does_not_cover_a_wrapper():

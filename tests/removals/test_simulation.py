@@ -51,10 +51,11 @@ def test_a_planted_defect_is_caught(defect, seeds, failures):
         assert failure in result.stdout, result.stdout + result.stderr
 
 
-def test_a_plain_gateway_can_skip_a_mark_as_it_repairs_an_earlier_loss():
+def test_a_plain_gateway_does_not_skip_a_mark_as_it_repairs_an_earlier_loss():
     result = simulate("--seed 853")
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "1 skipped in a repair" in result.stdout
+    result = simulate("--without end_at_gap --seed 853")
+    assert "disclosure at open" in result.stdout
 
 
 def test_a_run_without_removals_fails():

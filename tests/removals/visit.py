@@ -165,6 +165,5 @@ class Visit(Exchange):
             notified_at=notified_at,
             is_lost=broker in mark.lost_for,
             follows_loss=broker in mark.follows_loss_for,
-            is_skipped=broker in mark.skipped_by,
             is_other_channel=mark.channel != note.channel,
         )

@@ -182,7 +182,8 @@ export class Subscriptions {
           showStatus();
         },
         onError: (error) => {
-          if (error.status !== 403) console.warn(error);
+          // Signatures expire in normal use, and the next request renews them.
+          if (error.status !== 403 && error.code !== "token_expired") console.warn(error);
           if (!error.fatal || !error.status) return;
           // After a 403, the page has new signatures. Other refusals can end with a deploy.
           this.#refusals++;

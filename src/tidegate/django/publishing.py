@@ -14,7 +14,9 @@ from tidegate.capture.django.query_log import hide_statements
 from tidegate.capture.django.recording import Recording
 from tidegate.capture.django.transactions import open_transaction
 from tidegate.capture.recording import is_capturing
+from tidegate.django.conf import read_settings
 from tidegate.django.databases import list_aliases
+from tidegate.gateway.publish.reauthorization import check_history_keeps_marks
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -50,6 +52,7 @@ def publish(
         InvalidEvent: the type is reserved.
         UnknownPayload: the data cannot be encoded.
         PayloadTooLarge: the data is too large.
+        ConfigError: ``reauthorize`` is set, and the channel keeps no history.
         SchemaMismatch: the migration has not run.
         ImproperlyConfigured: the app is not installed, or the database carries no events.
     """
@@ -57,7 +60,14 @@ def publish(
 
     event = LiveEvent(channel, type, data)
     frame = build_explicit_frame(event, reauthorize=reauthorize)
+    if reauthorize:
+        check_reauthorize(channel)
     write_frames(using or list_aliases()[0], [(event, frame)])
+
+
+def check_reauthorize(channel: str) -> None:
+    """Raise `ConfigError` if a channel or a template belongs to a namespace without history."""
+    check_history_keeps_marks(read_settings().options.get("namespaces", ()), channel)
 
 
 def store_captured(database: DjangoDatabase, events: Sequence[tuple[LiveEvent, Frame]]) -> None:

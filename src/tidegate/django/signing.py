@@ -1,14 +1,16 @@
-"""Signs channel names for one session."""
+"""Signs channel names for one session, or else for one user."""
 
 from __future__ import annotations
 
 import secrets
-from typing import Any, Final
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from django.contrib.auth import HASH_SESSION_KEY, SESSION_KEY
 from django.contrib.sessions.backends import signed_cookies
-from django.core.signing import TimestampSigner
+from django.core.exceptions import SynchronousOnlyOperation
+from django.core.signing import BadSignature, TimestampSigner, b62_decode
 
 from tidegate.django.conf import read_settings
 
@@ -21,17 +23,27 @@ class _Signer(TimestampSigner):  # type: ignore[misc]
         return str(super().signature(value, key))[:22]
 
 
+class SignedChannel(NamedTuple):
+    """A channel's name, and the Unix time at which its signature expires."""
+
+    name: str
+    expires: float
+
+
 def sign_channel(request: Any, channel: str) -> tuple[str, str]:
     """Return the quoted name and its signature. Both are safe in an HTML comment."""
     quoted = quote(channel, safe=":@")
-    return quoted, _build_signer(request, signing=True).sign(quoted)[len(quoted) + 1 :]
+    holder = _identify_session(request, signing=True) or _identify_user(request)
+    return quoted, _build_signer(holder).sign(quoted)[len(quoted) + 1 :]
 
 
-def verify_channels(request: Any, signed: list[str]) -> list[str]:
+def verify_channels(request: Any, signed: list[str]) -> list[SignedChannel]:
     """Return the channels in ``NAME.SIGNATURE`` strings. Raises Django's ``BadSignature``."""
-    signer = _build_signer(request, signing=False)
-    max_age = read_lifetime()
-    return [unquote(signer.unsign(text, max_age=max_age)) for text in signed]
+    session = _identify_session(request, signing=False)
+    if not session and (user := _identify_user(request)):
+        with suppress(BadSignature):  # the page may be an anonymous one
+            return _verify(_build_signer(user), signed)
+    return _verify(_build_signer(session), signed)
 
 
 def read_lifetime() -> float:
@@ -39,8 +51,29 @@ def read_lifetime() -> float:
     return 2 * read_settings().max_age
 
 
-def _build_signer(request: Any, *, signing: bool) -> _Signer:
-    return _Signer(sep=".", salt=f"tidegate.django:{_identify_session(request, signing=signing)}")
+def _build_signer(holder: str) -> _Signer:
+    return _Signer(sep=".", salt=f"tidegate.django:{holder}")
+
+
+def _verify(signer: _Signer, signed: list[str]) -> list[SignedChannel]:
+    lifetime = read_lifetime()
+    channels = []
+    for text in signed:
+        name = unquote(signer.unsign(text, max_age=lifetime))
+        _, signed_at, _ = text.rsplit(".", 2)
+        channels.append(SignedChannel(name, b62_decode(signed_at) + lifetime))
+    return channels
+
+
+def _identify_user(request: Any) -> str:
+    """Name a user whom middleware has logged in without a session, as from a token's cookie."""
+    if hasattr(request, "auth"):
+        return ""  # an API framework logs the user in per view, and the stream's view has no login
+    try:
+        key = getattr(getattr(request, "user", None), "pk", None)
+    except SynchronousOnlyOperation:
+        return ""  # an async view has not loaded the user, so its page cannot depend on the user
+    return "" if key is None else f"user:{key}"
 
 
 def _identify_session(request: Any, *, signing: bool) -> str:

@@ -348,32 +348,29 @@ async def test_mark_in_a_new_epoch_ends_a_joining_stream(h):
         assert "secret" not in client.data
 
 
-@pytest.mark.parametrize("has_mark", [False, True])
-async def test_mark_that_a_resync_skips_ends_a_live_stream(h, has_mark):
+@pytest.mark.parametrize("has_later_message", [False, True])
+async def test_lost_mark_that_has_left_the_history_ends_a_live_stream(h, has_later_message):
     async with connect(h, "small:a") as client:
         h.broker.holding = True
+        await publish_mark(h, "small:a")
         await h.publish("small:a", *range(5))
-        if has_mark:
-            await publish_mark(h, "small:a")
         h.broker.holding = False
-        await h.publish("small:a", "later")
-        await asyncio.sleep(1)
+        if has_later_message:
+            await h.publish("small:a", "later")
+        await asyncio.sleep(11)  # otherwise the idle check finds the gap
         assert client.types == ["stream_open", "state_resync_required"]
-        assert client.complete == has_mark
+        assert client.complete
 
 
-@pytest.mark.parametrize("has_mark", [False, True])
-async def test_mark_whose_message_follows_the_resync_ends_a_live_stream(h, has_mark):
-    async with connect(h, "small:a") as client:
+async def test_lost_messages_that_the_history_has_end_no_stream(h):
+    async with connect(h, "a") as client:
         h.broker.holding = True
-        if has_mark:
-            await publish_mark(h, "small:a")
-        await h.publish("small:a", *range(5))
-        await asyncio.sleep(11)  # the idle check finds the gap
-        assert client.types == ["stream_open", "state_resync_required"]
-        h.broker.release()
+        await h.publish("a", *range(5))
+        h.broker.holding = False
+        await h.publish("a", "later")
         await asyncio.sleep(1)
-        assert client.complete == has_mark
+        assert "later" in client.data
+        assert not client.complete
 
 
 @pytest.mark.parametrize("has_mark", [False, True])
@@ -775,6 +772,7 @@ async def test_live_keeps_channels_after_a_late_mark_only_if_deferred(is_deferre
             query=None,
             results=None,
             loops=None,
+            logouts=None,
             authorized_at=clock(),
         )
         client = Client(headers=EVENT_SOURCE)

@@ -89,7 +89,6 @@ class BrokerAppender:
         intercepted: ``publish`` is application code, which must see every event.
         record: called with the results of events that bypass ``publish``.
         watch: called with those of them that no checkpoint covers, to detect their loss.
-        inspect: called with the events that bypass ``publish``, once they are sent.
     """
 
     def __init__(
@@ -103,7 +102,6 @@ class BrokerAppender:
         intercepted: bool = False,
         record: Callable[[_Results], None] | None = None,
         watch: Callable[[Sequence[PublishRequest], _Results], None] | None = None,
-        inspect: Callable[[Sequence[PublishRequest]], None] | None = None,
     ) -> None:
         self._broker = broker
         self._namespaces = namespaces
@@ -113,7 +111,6 @@ class BrokerAppender:
         self._intercepted = intercepted
         self._record = record
         self._watch = watch
-        self._inspect = inspect
         self._nonce = secrets.token_hex(8)
 
     @property
@@ -177,8 +174,6 @@ class BrokerAppender:
                     self._record(some)
                 if self._watch is not None and append.expected is None:
                     self._watch(append.items, some)
-                if self._inspect is not None:
-                    self._inspect(append.items)
             return [_keep_errors(some) for some in results]
 
         # Brokers with checkpoints pace their own deliveries, and `publish` paces the others.
