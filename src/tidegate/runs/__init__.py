@@ -20,6 +20,7 @@ Module                Part
 ``follow_stream.py``  Sends those successive runs to a client as SSE
 ``sync.py``           The blocking methods of `Runs` and `Run`
 ``blocking.py``       Carries a synchronous view's call to the gateway's event loop
+``tenants.py``        Keeps a run in its caller's schema under django-tenants
 ``shutdown.py``       Ends a node's runs by one deadline
 ====================  ================================================================
 """
