@@ -1,4 +1,4 @@
-"""The guide's project on django-tenants, and a database for each tenant."""
+"""The guide's project on django-tenants."""
 
 from pathlib import Path
 
@@ -25,8 +25,40 @@ class Firm(TenantMixin): pass
 class Domain(DomainMixin): pass
 """,
     "notes/llm.py": """
-async def answer(question):
-    yield f"about {question}"
+from django.contrib.auth.models import User
+
+async def answer(request):
+    user = await User.objects.aget()
+    yield f"about {request.POST['question']} for {user.email}"
+
+def answer_sync(question):
+    yield f"about {question} for {User.objects.get().email}"
+
+def save(status, output):
+    User.objects.get().note_set.create(text="".join(output))
+""",
+    "notes/views.py": """
+from concurrent.futures import ThreadPoolExecutor
+from django.http import HttpResponse
+from notes.llm import answer_sync, save
+from tidegate.django import get_gateway
+
+def ask(request, chat_id):
+    source = answer_sync(request.POST["question"])
+    get_gateway().runs.sync.start(chat_id, source, user=request.POST.get("user", 1), on_end=save)
+    return HttpResponse(status=202)
+
+async def ask_from_loop(request, chat_id):
+    return ask(request, chat_id)
+
+def read(request, chat_id):
+    run = get_gateway().runs.sync.get(chat_id, user=request.GET.get("user", 1))
+    return run.sync.stream(request) if run else HttpResponse(status=404)
+
+def find_in_task(request, chat_id):
+    runs = get_gateway().runs
+    run = ThreadPoolExecutor().submit(runs.sync.get, chat_id, user=request.GET["user"]).result()
+    return HttpResponse(status=200 if run else 404)
 """,
     "asgi.py": """
 from tidegate.django.asgi import get_asgi_application
@@ -35,7 +67,7 @@ application = get_asgi_application()
     "urls.py": """
 from django.http import HttpResponse
 from django.shortcuts import render
-from notes import async_views
+from notes import async_views, views
 from notes.live import follow_notes
 from tidegate.django.runtime import get_runtime
 
@@ -63,6 +95,10 @@ urlpatterns[:0] = [
     path("revoke", revoke),
     path("ask/<int:chat_id>", async_views.ask),
     path("read/<int:chat_id>", async_views.read),
+    path("sync/ask/<int:chat_id>", views.ask),
+    path("sync/read/<int:chat_id>", views.read),
+    path("loop/ask/<int:chat_id>", views.ask_from_loop),
+    path("task/<int:chat_id>", views.find_in_task),
     path("live/", include("tidegate.django.urls")),
 ]
 """,
@@ -73,7 +109,6 @@ from django.core.checks import run_checks
 from django.core.management import call_command
 from django.test import override_settings
 from firms.models import Domain, Firm
-from notes.models import Note
 from tidegate.django import broadcasts
 
 call_command("makemigrations", "firms", "notes")
@@ -82,19 +117,13 @@ for schema, host in ("north", "127.0.0.1"), ("south", "localhost"):
     firm = Firm.objects.create(schema_name=schema)
     Domain.objects.create(domain=host, tenant=firm)
     with firm:
-        User.objects.create_user("ada", password="password")
+        User.objects.create_user("ada", f"ada@{schema}", "password")
 
 def check(databases=()):  # for None, Django would inspect every database
     return [(issue.id, issue.obj) for issue in run_checks(tags=["tidegate"], databases=databases)]
 
 broadcasts("firms")(Firm)
 assert check(databases=["default"]) == []
-broadcasts("notes")(Note)
-assert check() == [("tidegate.W006", Note)]
-assert check(databases=["default"]) == [("tidegate.W006", Note)]
-with override_settings(TENANT_APPS=[]):
-    assert check() == []
-    assert check(databases=["default"]) == [("tidegate.W006", Note)]
 for invalid in "no.such.function", 7:
     with override_settings(TIDEGATE={"USER_ID": invalid}):
         assert check() == [("tidegate.E001", None)]
@@ -102,15 +131,12 @@ for invalid in "no.such.function", 7:
 
 
 def adapt_async_views():
-    """Return the async views of docs/guides/views.md, changed as the guide to tenants says."""
+    """Return the async views of docs/guides/views.md, which name no tenant, with an `on_end`."""
     listings = {fence.name: fence.text for fence in fences(ROOT / "docs/guides/views.md")}
     views = listings["async_views.py"].replace(
-        "runs.start(chat_id, answer(), user=user.pk)",
-        'start_answer(runs, request, chat_id, answer(request.POST["question"]))',
+        "answer(), user=user.pk", "answer(request), user=user.pk, on_end=sync_to_async(save)"
     )
-    views = views.replace("user=user.pk", "user=await identify_user(request)")
-    imports = "from notes.answers import identify_user, start_answer\nfrom notes.llm import answer"
-    return f"{imports}\n{views}"
+    return f"from asgiref.sync import sync_to_async\nfrom notes.llm import answer, save\n{views}"
 
 
 def set_up_guide(project, *, limits_calls=False):
@@ -155,43 +181,38 @@ def test_the_guide(create_project, limits_calls):
 
 
 @pytest.mark.backends
-def test_tenants_with_equal_ids_have_their_own_runs(create_project):
+@pytest.mark.parametrize(
+    ("server_name", "routes"),
+    [
+        ("asgi", [("/ask", "/read"), ("/sync/ask", "/read"), ("/ask", "/sync/read")]),
+        ("runserver", [("/sync/ask", "/sync/read"), ("/loop/ask", "/sync/read")]),
+    ],
+    ids=["asgi", "wsgi"],
+)
+def test_tenants_with_equal_ids_have_their_own_runs(create_project, server_name, routes):
     project = create_project("postgres")
     set_up_guide(project)
     project.configure('DATABASES["default"]["ATOMIC_REQUESTS"] = False')  # for async views
     with (
-        project.serve("asgi") as server,
+        project.serve(server_name) as server,
         log_in(server, "ada") as north,
         log_in(str(server).replace("127.0.0.1", "localhost"), "ada") as south,
     ):
-        assert post(north, "/ask/1", question="salaries") == 202
-        assert "about salaries" in north.get("/read/1").text
-        assert south.get("/read/1").status_code == 404
-        assert post(south, "/ask/1", question="lunch") == 202
-        for client, own, other in (south, "lunch", "salaries"), (north, "salaries", "lunch"):
-            for path in "/read/1", "/":  # The page lists what `on_end` has saved.
-                text = client.get(path).text
-                assert f"about {own}" in text
-                assert other not in text
+        for key, (ask, read) in enumerate(routes):
+            assert post(north, f"{ask}/{key}", question=f"pay {key}") == 202
+            assert south.get(f"{read}/{key}").status_code == 404
+            assert post(south, f"{ask}/{key}", question=f"lunch {key}") == 202
+            for client, own, other in (
+                (south, f"lunch {key} for ada@south", "ada@north"),
+                (north, f"pay {key} for ada@north", "ada@south"),
+            ):
+                for path in f"{read}/{key}", "/":  # The page lists what `on_end` has saved.
+                    text = client.get(path).text
+                    assert own in text
+                    assert other not in text
 
-
-def test_a_database_for_each_tenant(create_project):
-    project = create_project("sqlite")
-    project.adopt()
-    project.configure('DATABASES["south"] = DATABASES["default"] | {"NAME": "south.db"}')
-    output = project.execute("""
-from django.contrib.auth.models import User
-from django.core.management import call_command
-from tidegate.django import broadcasts
-from tidegate.testing import capture_published
-
-broadcasts(["own:{@database}:{id}", "mixed:{@schema}"])(User)
-with capture_published() as events:
-    for alias in "default", "south":
-        call_command("migrate", database=alias)
-        User.objects.using(alias).create()
-print(*(event.channel for event in events))
-""")
-    assert "own:default:1 mixed:main own:south:1 mixed:main" in output
-    assert output.count("is in several databases") == 1
-    assert 'Use "mixed:{@database}:{@schema}"' in output
+        # An id with its own schema is valid without a tenant, but not in another tenant.
+        assert post(north, "/sync/ask/9", question="pay", user="1@north") == 202
+        assert north.get("/task/9?user=1@north").status_code == 200
+        assert north.get("/sync/read/9?user=1").status_code == 404
+        assert south.get("/sync/read/9?user=1@north").status_code == 404

@@ -86,6 +86,11 @@ def check_explicit_name(name: object) -> None:
         checked_name(name)
 
 
+def escape_value(text: str) -> str:
+    """Return a value as it appears in a name that has several fields."""
+    return _ESCAPE_LIKE.sub("%25", text).replace(":", "%3A")
+
+
 def _hash(text: str) -> str:
     return "~" + hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()
 
@@ -127,6 +132,6 @@ class ChannelTemplate:
             if value is None or not (text := format(value)):
                 return None
             if len(values) > 1:  # otherwise ("a:b", "c") and ("a", "b:c") would share a channel
-                text = _ESCAPE_LIKE.sub("%25", text).replace(":", "%3A")
+                text = escape_value(text)
             name += text + literal
         return name

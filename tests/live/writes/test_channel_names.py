@@ -7,7 +7,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapped, Session, mapped_column
 
-from tests.live.helpers import on_postgres, on_sqlite, take_events
+from tests.live.helpers import on_postgres, take_events
 from tidegate import Live, channel_name
 from tidegate.errors import ConfigError, InvalidChannelName
 from tidegate.live.channels import encode_channel
@@ -68,21 +68,3 @@ def test_a_stale_session_publishes_to_the_stored_owner(engine, models):
         stale.commit()
     data = {"id": str(key), "text": "private"}
     assert take_events(engine) == [(f"user:{second}", "note.updated", data)]
-
-
-@on_sqlite
-@pytest.mark.parametrize(
-    ("templates", "collides"),
-    [
-        (["user:{title}", "user:{title}:billing"], True),
-        (["user:{title}", "user:all"], True),
-        (["pair:{title}-{title}"], True),
-        (["user:{id}", "user:{id}:billing", "user:all", "pair:{id}-{title}"], False),
-        (["user:{title}", "user:{id}", "billing:{title}", "a:{title}:{title}"], False),
-    ],
-)
-def test_ambiguous_templates_are_reported(engine, models, caplog, templates, collides):
-    live = Live(engine)
-    for template in templates:
-        live.watch(models.Item, template)
-    assert caplog.text.count("the same name") == collides

@@ -1,11 +1,21 @@
 """Channels of tenants that each have a schema, in SQLAlchemy."""
 
+import uuid
+
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Mapped, Session, mapped_column
 
-from tests.live.helpers import async_url, collect_misses, item, on_postgres, on_sqlite, take_events
+from tests.live.helpers import (
+    async_url,
+    collect_misses,
+    item,
+    list_event_sources,
+    on_postgres,
+    on_sqlite,
+    take_events,
+)
 from tidegate import Live, channel_name
 from tidegate.errors import ConfigError
 
@@ -20,8 +30,8 @@ def watch(engine, models):
     prefix = engine.url.database if engine.dialect.name == "mysql" else ""
     schemas = [f"{prefix}north", f"{prefix}South"]
 
-    def watch(template=TEMPLATE):
-        Live(engine).watch(models.Item, template)
+    def watch(template=TEMPLATE, **options):
+        Live(engine).watch(models.Item, template, **options)
         own = [models.User.__table__, models.Item.__table__]
         metadata = models.Base.metadata
         metadata.create_all(engine, set(metadata.tables.values()) - set(own))
@@ -145,7 +155,7 @@ def test_hook_takes_the_tenant_from_a_statements_options(engine, models, watch):
 
 @on_postgres
 def test_first_statement_publishes_if_a_hook_sets_the_path(engine, models, watch):
-    for owner, schema in enumerate(watch("user:{owner_id}"), 1):
+    for owner, schema in enumerate(watch("user:{owner_id}", allow_shared_channels=True), 1):
         with engine.begin() as connection:
             set_in_hook(connection, schema)
             connection.execute(sa.insert(models.Item).values(id=1, owner_id=owner))
@@ -172,14 +182,120 @@ def test_unmigrated_tenant_can_still_write(engine, models, watch, switch):
     assert misses == {("items", "permission")}
 
 
-def test_shared_channel_is_logged_once(engine, models, watch, caplog):
-    for schema in watch([TEMPLATE, "owner:{owner_id}"]) * 2:
+def changed(owner, count=1):
+    return f"user:{owner}", "item.changed", {"count": count}
+
+
+def test_shared_channel_gets_no_values_from_the_first_write_on(engine, models, watch, caplog):
+    schemas = watch([TEMPLATE, "user:{owner_id}"], fields=["title"])
+    for key, schema in enumerate(schemas * 2, 1):
+        with engine.begin() as connection:
+            translate(connection, schema)
+            connection.execute(sa.insert(models.Item).values(id=key, owner_id=1, title="private"))
+        own = f"user:{schema}:1", "item.created", {"id": key, "title": "private"}
+        assert take_events(engine) == [own, changed(1)]
+    (record,) = caplog.records
+    assert record.levelname == "ERROR"
+    assert 'Use "user:{@schema}:{owner_id}"' in record.message
+
+
+def test_every_kind_of_write_notifies_a_shared_channel(engine, models, watch):
+    north, _ = watch("user:{owner_id}", fields=["title"])
+    with Session(engine) as session, session.begin():
+        translate(session.connection(), north)
+        session.add_all([models.Item(id=1, owner_id=1), models.Item(id=2, owner_id=1)])
+        session.flush()
+        session.execute(sa.update(models.Item).values(owner_id=2))
+        session.delete(session.get(models.Item, 1))
+    assert take_events(engine) == [changed(1), changed(1), changed(1, 2), changed(2, 2), changed(2)]
+
+
+def test_suppressed_row_does_not_hide_another_on_a_shared_channel(engine, models, watch):
+    north, _ = watch("user:{owner_id}")
+    with Session(engine) as session, session.begin():
+        translate(session.connection(), north)
+        with Live(engine).suppress():
+            session.add(models.Item(id=1, owner_id=1))
+        session.add(models.Item(id=2, owner_id=1))
+    assert take_events(engine) == [changed(1)]
+
+
+def test_removal_is_announced_on_a_shared_channel(engine, models, watch):
+    for schema in watch("user:{owner_id}", reauthorize=True):
         with engine.begin() as connection:
             translate(connection, schema)
             connection.execute(sa.insert(models.Item).values(owner_id=1))
-        assert caplog.messages or engine.dialect.name != "postgresql"  # at the first write
-    (message,) = caplog.messages
-    assert 'Use "owner:{@schema}:{owner_id}"' in message
+        with engine.connect() as connection:
+            query = "SELECT frame FROM {}"
+            sources = list_event_sources(engine)
+            (frame,) = (
+                row for name in sources for row in connection.scalars(sa.text(query.format(name)))
+            )
+        assert b"reauthorize" in bytes(frame)
+        assert take_events(engine) == [changed(1)]
+
+
+def test_allowed_shared_channel_keeps_its_values(engine, models, watch, caplog):
+    for schema in watch("user:{owner_id}", allow_shared_channels=True):
+        with engine.begin() as connection:
+            translate(connection, schema)
+            connection.execute(sa.insert(models.Item).values(id=1, owner_id=1))
+    assert take_events(engine) == [item("created", 1)] * 2
+    assert not caplog.records
+
+
+def test_channel_with_a_uuid_keeps_its_values(engine, models, watch):
+    class Note(models.Base):
+        __tablename__ = "notes"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        owner: Mapped[uuid.UUID]
+
+    Live(engine).watch(Note, ["owner:{owner}", "note:{id}"])
+    for schema in watch():
+        with engine.begin() as connection:
+            translate(connection, schema)
+            Note.__table__.create(connection)
+            connection.execute(sa.insert(Note).values(id=1, owner=uuid.uuid4()))
+    assert [event[1] for event in take_events(engine)] == ["note.created", "note.changed"] * 2
+
+
+def test_copies_of_the_main_schemas_table_are_backups(engine, models, watch, caplog):
+    north, _ = watch("user:{owner_id}")
+    with engine.begin() as connection:
+        models.User.__table__.create(connection)
+        models.Item.__table__.create(connection)
+        connection.execute(sa.insert(models.User).values(id=1))
+        connection.execute(sa.insert(models.Item).values(id=1, owner_id=1))
+    assert take_events(engine) == [item("created", 1)]
+    assert not caplog.records
+
+    for key, schema in enumerate([north, None], 2):  # until a copy is written too
+        with engine.begin() as connection:
+            translate(connection, schema)
+            connection.execute(sa.insert(models.Item).values(id=key, owner_id=1))
+    assert take_events(engine) == [changed(1)] * 2
+
+
+def test_only_schema_with_the_table_is_no_tenant(engine, models, watch, caplog):
+    north, _ = watch("user:{owner_id}")
+    with engine.begin() as connection:  # so that no other test's table on the server is a copy
+        connection.exec_driver_sql(f"ALTER TABLE {north}.items ADD c{uuid.uuid4().hex} text")
+        translate(connection, north)
+        connection.execute(sa.insert(models.Item).values(id=1, owner_id=1))
+    assert take_events(engine) == [item("created", 1)]
+    assert not caplog.records
+
+
+def test_tenants_with_different_columns_are_noticed_at_the_second(engine, models, watch):
+    schemas = watch("user:{owner_id}")
+    with engine.begin() as connection:
+        other = connection.dialect.identifier_preparer.quote(schemas[1])
+        connection.exec_driver_sql(f"ALTER TABLE {other}.items ADD sku text")
+    for schema in schemas:
+        with engine.begin() as connection:
+            translate(connection, schema)
+            connection.execute(sa.insert(models.Item).values(id=1, owner_id=1))
+    assert take_events(engine)[1:] == [changed(1)]
 
 
 @on_postgres

@@ -1,17 +1,95 @@
-"""Checks a channel template's paths when it is declared, before all classes may exist."""
+"""Checks channel templates when they are declared, before all classes may exist."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Protocol
+from uuid import UUID
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from tidegate.capture.collisions import refuse_collisions
 from tidegate.capture.sqlalchemy import internals
 from tidegate.errors import ConfigError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from sqlalchemy.orm import Mapper, RelationshipProperty
+
+    from tidegate.capture.collisions import Domain
+    from tidegate.capture.models import ModelEvents
+
+
+class _Declared(Protocol):
+    """What this module needs of `graph.Declaration`, which depends on it."""
+
+    mapper: Mapper[Any]
+    events: ModelEvents
+
+
+def refuse_shared_channels(declarations: Iterable[_Declared]) -> None:
+    """Raise `ConfigError` if the templates can give rows of different owners one channel."""
+    templates = []
+    for declaration in declarations:
+        events = declaration.events
+        if not events.allow_shared_channels:
+            domains = find_domains(declaration.mapper, events.channel_fields)
+            templates += [(template, domains) for template in events.templates]
+    refuse_collisions(templates)
+
+
+def find_domains(mapper: Mapper[Any], paths: Iterable[str]) -> dict[str, Domain]:
+    """Return the values that each path can put into a channel's name."""
+    return {path: _find_domain(mapper, path) for path in paths}
+
+
+def list_untyped(mapper: Mapper[Any], paths: Iterable[str]) -> list[str]:
+    """Return the paths whose type depends on a class that is not defined yet."""
+    untyped = []
+    for path in paths:
+        with suppress(ConfigError):
+            if _awaits_type(follow_path(mapper, path)[1]):
+                untyped.append(path)
+    return untyped
+
+
+def _awaits_type(column: Any) -> bool:
+    if column is None:
+        return True
+    return bool(column.foreign_keys) and isinstance(column.type, sa.types.NullType)
+
+
+def _find_domain(mapper: Mapper[Any], path: str) -> Domain:
+    try:
+        _, column = follow_path(mapper, path)
+    except ConfigError:  # `graph` decides whether the path is valid
+        return None
+    if _awaits_type(column):
+        return int  # as most keys are; the templates are checked again once the type is known
+    kind = column.type
+    if isinstance(kind, sa.TypeDecorator):
+        kind = _find_stored_type(kind)
+    if isinstance(kind, sa.Uuid):  # also if its values are strings
+        return UUID
+    if isinstance(kind, sa.Enum):
+        if kind.enum_class is None:
+            return frozenset(kind.enums)
+        return frozenset(format(member.value) for member in kind.enum_class)
+    with suppress(NotImplementedError):
+        python_type: type = kind.python_type
+        return python_type
+    return None
+
+
+def _find_stored_type(kind: sa.TypeDecorator[Any]) -> sa.types.TypeEngine[Any]:
+    """Return a custom type's base on PostgreSQL, where the usual ``GUID`` types choose a UUID."""
+    from sqlalchemy.dialects import postgresql  # noqa: PLC0415 - slow to import
+
+    with suppress(Exception):  # it may support only its own database
+        return kind.load_dialect_impl(postgresql.dialect())  # type: ignore[no-untyped-call]
+    return kind.impl_instance
 
 
 def follow_path(mapper: Mapper[Any], path: str) -> tuple[list[Mapper[Any]], Any]:
@@ -41,6 +119,8 @@ def follow_path(mapper: Mapper[Any], path: str) -> tuple[list[Mapper[Any]], Any]
 
 
 def _find_target(relation: RelationshipProperty[Any]) -> Mapper[Any] | None:
+    if relation.parent.configured:
+        return relation.mapper
     argument = relation.argument
     found = [
         mapper

@@ -28,7 +28,6 @@ from django.test import TestCase, TransactionTestCase, tag
 from django.test.utils import CaptureQueriesContext, isolate_apps
 
 from tidegate.capture.django import raw_sql
-from tidegate.capture.django.graph import Declaration
 from tidegate.django import broadcasts, publish, suppress
 from tidegate.errors import ConfigError, SchemaMismatch
 from tidegate.testing import capture_published
@@ -394,13 +393,9 @@ class Values(TestCase):
             with pytest.raises(ConfigError, match=message):
                 broadcasts(channel, **options)(Line)
 
-    def test_colliding_templates_are_reported(self):
+    def test_project_passes_the_checks(self):
         found = {message.id for message in checks.run_checks(tags=["tidegate"])}
         assert found <= {"tidegate.W001", "tidegate.I001"}  # no URLs, and SQLite's default mode
-        options = {"fields": [], "name": None, "ignore": [], "bulk": True}
-        watch = Declaration(Note, ["user:{team}", "user:{team}:billing"], **options)
-        with mock.patch("tidegate.capture.django.warnings.list_declarations", return_value=[watch]):
-            assert "tidegate.W004" in [check.id for check in checks.run_checks(tags=["tidegate"])]
 
 
 class Commits(TransactionTestCase):

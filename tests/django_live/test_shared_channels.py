@@ -1,0 +1,189 @@
+"""Django templates that would give different users or tenants one channel."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = """
+import json
+import django
+from django.conf import settings
+
+def sqlite(name, **more):
+    return {{"ENGINE": "django.db.backends.sqlite3", "NAME": name, **more}}
+
+class Router:
+    def __init__(self, written):
+        self.written = written
+    def db_for_write(self, model, **hints):
+        return self.written
+
+SECRET_KEY = "test"
+INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth", "tidegate.django", "shop"]
+DATABASES = {{"default": sqlite("main.db")}}
+{settings}
+settings.configure(**{{name: value for name, value in globals().items() if name.isupper()}})
+django.setup()
+
+from django.core.management import call_command
+from shop.models import Note
+from tidegate.testing import capture_published
+
+def write(*aliases):
+    for alias in aliases:
+        call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
+    with capture_published() as events:
+        for alias in aliases:
+            Note.objects.using(alias).create()
+    print(json.dumps([[event.channel, event.type] for event in events]))
+
+{program}
+"""
+MODELS = """
+from django.db import models
+from tidegate.django import broadcasts
+
+@broadcasts({arguments})
+class Note(models.Model):
+    owner = models.{field}
+"""
+FIRMS = """
+from django.db import models
+class Firm(models.Model):
+    schema_name = models.TextField(unique=True)
+    plan = models.TextField()
+class Country(models.Model):
+    pass
+"""
+TENANTS = """
+INSTALLED_APPS += ["firms"]
+SHARED_APPS = ["firms", "django.contrib.auth"]
+TENANT_APPS = ["shop"]
+TENANT_MODEL = "firms.Firm"
+"""
+NUMBER = "IntegerField(default=1)"
+USER = 'ForeignKey("auth.User", models.CASCADE)'
+FIRM = 'ForeignKey("firms.Firm", models.CASCADE)'
+PAIR = '["user:{owner}", "user:{owner}:billing"]'
+CREATED = ["user:1", "note.created"]
+CHANGED = ["user:1", "note.changed"]
+
+
+@pytest.fixture
+def run(tmp_path):
+    def run(arguments='"user:{owner}"', field=NUMBER, settings="", program=""):
+        sources = {"shop": MODELS.format(arguments=arguments, field=field), "firms": FIRMS}
+        for app, source in sources.items():
+            (tmp_path / app).mkdir()
+            (tmp_path / app / "__init__.py").touch()
+            (tmp_path / app / "models.py").write_text(source)
+        command = [sys.executable, "-c", SCRIPT.format(settings=settings, program=program)]
+        return subprocess.run(
+            command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False
+        )
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("arguments", "field", "settings"),
+    [
+        (PAIR, USER, ""),
+        (PAIR, "DateField()", ""),
+        (PAIR, 'TextField(choices=[("a", "A"), ("b", "B")])', ""),
+        (f"{PAIR}, allow_shared_channels=True", "TextField()", ""),
+        ('"user:{@schema}:{owner}"', NUMBER, TENANTS),
+        ('"user:{owner}", allow_shared_channels=True', NUMBER, TENANTS),
+        ('"user:{owner}"', "UUIDField()", TENANTS),
+        ('"user:{owner}"', USER, TENANTS),
+        ('["firm:{owner}", "schema:{owner.schema_name}"]', FIRM, TENANTS),
+        ('"user:{owner}"', NUMBER, f'{TENANTS}SILENCED_SYSTEM_CHECKS = ["tidegate.W006"]'),
+        ('"user:{owner}"', NUMBER, f"{TENANTS}TENANT_APPS = []"),
+    ],
+)
+def test_unambiguous_project_starts(run, arguments, field, settings):
+    done = run(arguments, field, settings)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("arguments", "field", "settings", "message"),
+    [
+        (PAIR, "TextField()", "", "can give the same name"),
+        (PAIR.replace("owner", "owner__username"), USER, "", "can give the same name"),
+        ('"user:{owner}"', NUMBER, TENANTS, 'Use "user:{@schema}:{owner}"'),
+        ('"notes"', NUMBER, TENANTS, 'Use "notes:{@schema}"'),
+        ('"plan:{owner.plan}"', FIRM, TENANTS, "several schemas"),
+        ('"in:{owner}"', FIRM.replace("Firm", "Country"), TENANTS, "several schemas"),
+        ('"user:{owner}"', USER, f'{TENANTS}TENANT_APPS += ["django.contrib.auth"]', "schemas"),
+    ],
+)
+def test_ambiguous_project_is_refused(run, arguments, field, settings, message):
+    error = run(arguments, field, settings).stderr.splitlines()[-1]
+    assert error.startswith("tidegate.errors.ConfigError")
+    assert message in error
+    assert "allow_shared_channels=True" in error
+
+
+def test_later_declaration_is_refused(run):
+    program = 'from tidegate.django import broadcasts; broadcasts("user:all")(Note)'
+    done = run(field="TextField()", program=program)
+    assert "'user:{owner}' and 'user:all' can give the same name" in done.stderr
+
+
+def add_databases(*aliases):
+    return f'DATABASES |= {{alias: sqlite(alias + ".db") for alias in {aliases}}}\n'
+
+
+@pytest.mark.parametrize(
+    ("settings", "aliases"),
+    [
+        (add_databases("archive", "logs"), ["default"]),
+        (add_databases("archive"), ["archive"]),
+        (add_databases("archive") + 'DATABASES["replica"] = sqlite("main.db")', ["archive"]),
+        (add_databases("primary", "copy") + 'DATABASE_ROUTERS = [Router("primary")]', ["primary"]),
+        (add_databases("archive", "old") + 'TIDEGATE = {"DATABASES": ["archive"]}', ["archive"]),
+        ('DATABASES["again"] = sqlite("main.db")', ["default", "again"]),
+    ],
+    ids=["unused", "archive", "replica", "routed", "without_events", "second_connection"],
+)
+def test_databases_that_are_no_tenants_keep_their_events(run, settings, aliases):
+    done = run(settings=settings, program=f"write(*{aliases})")
+    assert json.loads(done.stdout) == [CREATED] * len(aliases), done.stderr
+    assert not done.stderr
+
+
+def test_fixture_in_two_databases_shows_no_tenants(run, tmp_path):
+    (tmp_path / "notes.json").write_text('[{"model": "shop.note", "pk": 1, "fields": {}}]')
+    program = """
+for alias in "default", "archive":
+    call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
+    call_command("loaddata", "notes.json", database=alias, verbosity=0)
+write("default")
+"""
+    done = run(settings=add_databases("archive"), program=program)
+    assert json.loads(done.stdout) == [CREATED], done.stderr
+
+
+def test_first_write_to_a_tenants_database_sends_no_values(run):
+    done = run(settings=add_databases("north", "south"), program='write("north")')
+    assert json.loads(done.stdout) == [CHANGED], done.stderr
+    assert 'Use "user:{@database}:{owner}"' in done.stderr
+
+
+def test_second_database_ends_the_values_of_templates_without_it(run):
+    done = run(
+        '["own:{@database}", "mixed:{@schema}"]',
+        settings=add_databases("south"),
+        program='write("default", "south", "default")',
+    )
+    assert json.loads(done.stdout) == [
+        *(["own:default", "note.created"], ["mixed:main", "note.created"]),
+        *(["own:south", "note.created"], ["mixed:main", "note.changed"]),
+        *(["own:default", "note.created"], ["mixed:main", "note.changed"]),
+    ]
+    assert done.stderr.count("is in several databases") == 1
