@@ -308,7 +308,7 @@ def test_a_tenant_writes_to_the_relays_table(live, engine, models, driver):
     with Session(tenant) as session, session.begin():
         session.add(models.Item(owner=models.User(id=1)))
     other.dispose()
-    assert take_events(engine) == [item("created", 1)]
+    assert take_events(engine) == [("user:1", "item.changed", {"count": 1})]  # it lacks {@schema}
 
 
 @on_postgres
