@@ -9,7 +9,8 @@ class Shelf(models.Model):
     pass
 
 
-@broadcasts(["owner:{owner}", "shelf:{shelf}"], fields=["price"])
+# The tests write it to the database "archive" too, which is no tenant.
+@broadcasts(["owner:{owner}", "shelf:{shelf}"], fields=["price"], allow_shared_channels=True)
 class Copy(models.Model):
     id = models.UUIDField(primary_key=True, default=uuid.uuid4)
     owner = models.IntegerField(null=True)
