@@ -160,7 +160,7 @@ def test_databases_that_are_no_tenants_keep_their_events(run, settings, aliases)
 def test_fixture_in_two_databases_shows_no_tenants(run, tmp_path):
     (tmp_path / "notes.json").write_text('[{"model": "shop.note", "pk": 1, "fields": {}}]')
     program = """
-for alias in "default", "archive":
+for alias in "archive", "default":
     call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
     call_command("loaddata", "notes.json", database=alias, verbosity=0)
 write("default")
