@@ -50,12 +50,7 @@ LOG_HELPERS = {
 # Modules that log a text which other code has built, with a fragment of each such text.
 BUILT_ELSEWHERE = {
     "backends/nats/connection.py": ["NATS cannot store more in"],
-    "capture/sqlalchemy/warnings.py": [
-        "can give different values the same name",
-        "can give the same name",
-    ],
-    "capture/tenants.py": ["does not tell them apart"],
-    "django/service.py": ["can give the same name", "through the database's ON DELETE action"],
+    "django/service.py": ["through the database's ON DELETE action"],
     "events/bus.py": [
         "is never used",
         "so the sink is ignored",
@@ -89,10 +84,7 @@ SELF_EXPLANATORY = {
     "capture/misses.py": ["without an event on every affected channel"],
     "capture/models.py": ["carries only its primary key"],
     "capture/raw_sql.py": ["Raw SQL wrote the watched table"],
-    "capture/sqlalchemy/warnings.py": [
-        "can give different values the same name",
-        "makes the database write",
-    ],
+    "capture/sqlalchemy/warnings.py": ["makes the database write"],
     "capture/unwatched.py": [
         "read tables that nothing watches",
         "the page follows none of their channels",
@@ -226,7 +218,6 @@ TRACEBACKS = {
 # stands for one message, so that a new message cannot pass by containing the same words.
 SHARED_FRAGMENTS = {
     "Live updates are not running": 2,
-    "can give the same name": 2,
     "sends unfiltered values": 2,
     "on_end of": 3,
     "The id sequence of": 2,
