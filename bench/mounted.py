@@ -38,7 +38,7 @@ def serve_mounted(broker: str, *flags: str) -> AbstractContextManager[ServedProc
 
 
 def create_gateway(broker: str) -> tuple[Starlette, Gateway]:
-    gateway = Gateway(broker)
+    gateway = Gateway(broker, allow_unauthenticated=True)
 
     @asynccontextmanager
     async def lifespan(_: Starlette) -> AsyncIterator[None]:

@@ -33,7 +33,7 @@ async def test_channel_keeps_meta(mapping):
 @pytest.mark.parametrize("mapping", [frozendict, MappingProxyType])
 async def test_gateway_publishes_data_meta_and_tags(mapping):
     async with (
-        Gateway("memory:") as gateway,
+        Gateway("memory:", allow_unauthenticated=True) as gateway,
         SseClient(gateway).stream("/v1/stream?channel=a") as stream,
     ):
         data = freeze({"text": {"half": "\ud83d"}})

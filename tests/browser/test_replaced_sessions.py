@@ -55,7 +55,7 @@ async def test_browsers_read_a_whole_second_run(page):
     (load,) = (
         fence for fence in fences(ROOT / "docs/reference/sessions.md") if fence.name == "load.js"
     )
-    sessions = Sessions()
+    sessions = Sessions(allow_unauthenticated=True)
     with serve_second_run(sessions) as url:
         await page.goto(f"{url}/capabilities")
         await page.add_script_tag(content=load.text)
@@ -74,7 +74,7 @@ async def test_browsers_read_a_whole_second_run(page):
     ("ring_size", "seen"), [(6, ["state new", *"cdefg"]), (5, ["load_failed"])]
 )
 async def test_position_0_of_a_pages_own_load_is_the_runs_start(page, ring_size, seen):
-    with serve_second_run(Sessions(ring_size=ring_size)) as url:
+    with serve_second_run(Sessions(ring_size=ring_size, allow_unauthenticated=True)) as url:
         await page.goto(f"{url}/capabilities")
         await page.add_script_tag(content='const load = () => ({ state: "new", position: 0 });')
         assert await page.evaluate(READ_WITH_CLIENT, {"lastEventId": "2"}) == seen

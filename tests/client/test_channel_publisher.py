@@ -171,7 +171,8 @@ def test_exactly_one_of_url_and_broker():
 
 async def test_real_gateway_stores_each_event_once():
     gateway = Gateway(
-        namespaces=[Namespace(name="room"), Namespace(name="last", recovery="latest")]
+        namespaces=[Namespace(name="room"), Namespace(name="last", recovery="latest")],
+        allow_unauthenticated=True,
     )
 
     @asynccontextmanager

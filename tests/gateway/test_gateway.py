@@ -205,7 +205,7 @@ async def test_from_config_reads_a_file(tmp_path):
         """
     )
     environ = {"TIDEGATE__GATEWAY__MAX_BODY_BYTES": "5000"}
-    async with Gateway.from_config(file, environ=environ) as gateway:
+    async with Gateway.from_config(file, environ=environ, allow_unauthenticated=True) as gateway:
         assert gateway.node.name == "one"
         for number in range(3):
             await gateway.publish("room:1", "m", number)
@@ -559,7 +559,7 @@ async def test_invalid_channel_is_rejected_by_every_method(name):
 
 def test_standalone_app_starts_in_its_lifespan(caplog):
     caplog.set_level(logging.ERROR)
-    gateway = Gateway()
+    gateway = Gateway(allow_unauthenticated=True)
     with (
         serve_app(gateway) as url,
         httpx.Client(base_url=str(url), trust_env=False) as client,

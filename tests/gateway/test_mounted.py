@@ -29,18 +29,6 @@ async def admin(request, channels):
     return Grant.everything()
 
 
-@pytest.mark.parametrize(
-    ("options", "warnings"),
-    [({}, 1), ({"allow_unauthenticated": True}, 0), ({"authorize": admin}, 0)],
-)
-def test_missing_authorization_is_logged_once(caplog, options, warnings):
-    with client_for(Gateway.from_config(environ={}, **options)) as client:
-        assert "SECURITY" not in caplog.text
-        for _ in range(2):
-            assert client.get("/v1/channels/a").is_success
-    assert caplog.text.count("SECURITY") == warnings
-
-
 @pytest.mark.parametrize("broker", ["memory:", "sqlite:///{}/history"])
 def test_a_second_lifespan_serves_streams(tmp_path, broker):
     gateway = Gateway(broker.format(tmp_path), authorize=admin)
@@ -113,7 +101,7 @@ def test_an_event_above_16_mib_is_delivered_if_the_limits_allow_it():
 def test_several_workers_without_a_shared_broker_log_a_warning(command, workers):
     words = command.format("tidegate.gateway.gateway:Gateway").split()
     with serve_command(
-        sys.executable, "-m", *words, "--workers", str(workers), alive="/v1/channels"
+        sys.executable, "-m", *words, "--workers", str(workers), alive="/v1/client.js"
     ) as server:
         pass
     assert ("will miss events" in server.output) == (workers > 1)

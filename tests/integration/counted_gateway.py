@@ -93,7 +93,9 @@ class CountedBroker:
 def make_app(broker_url: str, history_size: int) -> Starlette:
     """Create a gateway application whose channels are all in one namespace."""
     broker = CountedBroker(broker_from_url(broker_url))
-    gateway = Gateway(broker, namespaces=[Namespace(history_size=history_size)])
+    gateway = Gateway(
+        broker, namespaces=[Namespace(history_size=history_size)], allow_unauthenticated=True
+    )
 
     async def healthz(_: Request) -> JSONResponse:
         return JSONResponse({"status": "alive"})

@@ -16,7 +16,7 @@ from tidegate.stream import STATE_KEY, Drain, EventStream
 def make_app() -> FastAPI:
     """Create an application with a bare channel at /bare and sessions at /live."""
     channel = Channel("bare", max_subscribers=10_000)
-    sessions = Sessions()
+    sessions = Sessions(allow_unauthenticated=True)
     seconds = float(os.environ.get("DRAIN_SECONDS", "0"))
 
     @asynccontextmanager

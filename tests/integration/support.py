@@ -65,7 +65,7 @@ def serve_sessions(**options: Any) -> Iterator[Service]:
 
     Clients reconnect at once, unless ``options`` set another delay.
     """
-    sessions = Sessions(**{"retry_ms": 1, **options})
+    sessions = Sessions(allow_unauthenticated=True, **{"retry_ms": 1, **options})
 
     @asynccontextmanager
     async def lifespan(_: Starlette):

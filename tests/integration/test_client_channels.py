@@ -43,7 +43,7 @@ class Served:
 
 @contextmanager
 def serve_gateway(broker="memory:", **options):
-    gateway = Gateway(broker, retry_ms=1, **options)
+    gateway = Gateway(broker, retry_ms=1, allow_unauthenticated=True, **options)
 
     @asynccontextmanager
     async def lifespan(_):

@@ -19,7 +19,7 @@ TEXTS = ["one", "two\nid: forged\n\né€😀", "three"]
 
 @pytest.fixture(scope="module")
 def site():
-    gateway = Gateway(open_to_all=True, drain_seconds=0)
+    gateway = Gateway(open_to_all=True, drain_seconds=0, allow_unauthenticated=True)
     runs = Runs(gateway)
 
     async def answer():

@@ -150,7 +150,7 @@ def test_every_server_metric_tracks_client_activity(tmp_path):
 @pytest.mark.parametrize("http", [DetachProtocol, "httptools"], ids=["detached", "asgi"])
 def test_mounted_gateway_reports_broker_faults(http):
     broker = HeldBroker()
-    gateway = Gateway(broker)
+    gateway = Gateway(broker, allow_unauthenticated=True)
 
     @asynccontextmanager
     async def lifespan(_):

@@ -71,7 +71,7 @@ def test_unknown_format_lists_the_valid_ones(server):
 
 @pytest.mark.parametrize("kind", ["channel", "gateway"])
 def test_clients_that_fall_behind_their_group_stay_raw(kind):
-    gateway, channel = Gateway(), Channel("room")
+    gateway, channel = Gateway(allow_unauthenticated=True), Channel("room")
     publish = channel.publish if kind == "channel" else lambda *a: gateway.publish("room", *a)
 
     async def app(scope, receive, send):

@@ -109,7 +109,7 @@ def test_workers_share_events_tickets_metrics_and_the_drain(server, http, tmp_pa
     assert server.process.wait(50) == 0
     assert all(map(gone, workers))
     assert server.output.count("Tidegate serves") == 1
-    assert not re.search("Traceback|SECURITY|local to one process", server.output)
+    assert not re.search("Traceback|local to one process", server.output)
 
 
 def test_killed_workers_are_replaced_and_drain_when_the_supervisor_is_killed(server, http):

@@ -60,7 +60,7 @@ async def test_on_loopback_a_broken_host_is_refused():
 async def test_host_of_allowed_origin_is_accepted():
     origins = ("https://a.example", "https://b.example:8443")
     for host in ("a.example", "b.example:8443"):
-        assert code(await ask(host=host, allow_origins=origins)) == "inside"
+        assert code(await ask(host=host, allow_origins=origins, dev=True)) == "inside"
     answer = await ask(host="c.example", allow_origins=("*",), token="t", headers=BEARER)
     assert code(answer) == (403, "host_not_allowed")
 

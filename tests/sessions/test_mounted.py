@@ -34,7 +34,7 @@ def burst(server, sessions, count):
 
 
 def test_a_second_lifespan_streams_and_resyncs_a_qwen_client():
-    sessions = Sessions()
+    sessions = Sessions(allow_unauthenticated=True)
     headers = ["Last-Event-ID: 1"]
     for restarted in (False, True):
         with mount(sessions) as server:
@@ -48,7 +48,7 @@ def test_a_second_lifespan_streams_and_resyncs_a_qwen_client():
 @PROTOCOLS
 @pytest.mark.parametrize("clients", [1, 3])
 def test_a_burst_larger_than_backlog_and_socket_reaches_every_reader(http, clients):
-    sessions = Sessions()
+    sessions = Sessions(allow_unauthenticated=True)
     with mount(sessions, http=http) as server, ExitStack() as stack:
         streams = [stack.enter_context(open_stream(server.address, EVENTS)) for _ in range(clients)]
         for stream in streams:
@@ -62,7 +62,7 @@ def test_a_burst_larger_than_backlog_and_socket_reaches_every_reader(http, clien
 
 @PROTOCOLS
 def test_a_client_with_a_full_socket_is_evicted_within_the_ring(http):
-    sessions = Sessions(ring_size=1_000_000)
+    sessions = Sessions(ring_size=1_000_000, allow_unauthenticated=True)
     with (
         mount(sessions, http=http) as server,
         open_stream(server.address, EVENTS, receive_buffer=4096) as client,
@@ -74,20 +74,19 @@ def test_a_client_with_a_full_socket_is_evicted_within_the_ring(http):
 
 
 @pytest.mark.parametrize(
-    ("options", "status", "warnings"),
+    ("options", "status"),
     [
-        ({}, 202, 1),
-        ({"allow_unauthenticated": True}, 202, 0),
-        ({"authorize": lambda request: request.path_params["session_id"] == "a"}, 202, 0),
-        ({"authorize": lambda _: None}, 403, 0),
-        ({"authorize": lambda _: asyncio.sleep(0, False)}, 403, 0),
+        ({}, 403),
+        ({"allow_unauthenticated": True}, 202),
+        ({"authorize": lambda request: request.path_params["session_id"] == "a"}, 202),
+        ({"authorize": lambda _: None}, 403),
+        ({"authorize": lambda _: asyncio.sleep(0, False)}, 403),
     ],
 )
-def test_a_mount_authorizes_or_warns_once(caplog, options, status, warnings):
+def test_a_mount_authorizes_each_request(options, status):
     with mount(Sessions(**options)) as server, httpx.Client(trust_env=False, timeout=30) as http:
         for _ in range(2):
             assert http.post(server + EVENTS, json={"type": "a"}).status_code == status
-    assert caplog.text.count("SECURITY") == warnings
 
 
 @pytest.mark.slow
@@ -114,7 +113,7 @@ def test_the_python_client_reads_a_whole_second_run():
     def add_token(text, event):
         return text + event.data if event.type == "token" else text
 
-    sessions = Sessions()
+    sessions = Sessions(allow_unauthenticated=True)
     with mount(sessions) as server:
         server.call(lambda: sessions.run("a", tokens("ab"), close=True))
         server.call(lambda: sessions.run("a", tokens("cdefg"), close=True))
@@ -133,7 +132,7 @@ def test_a_closed_session_makes_room_after_its_slow_readers(http, clients):
     def create():
         return httpx.post(f"{server}/session", trust_env=False, timeout=30).status_code
 
-    sessions = Sessions(max_sessions=1)
+    sessions = Sessions(max_sessions=1, allow_unauthenticated=True)
     with mount(sessions, http=http) as server, ExitStack() as stack:
         streams = [stack.enter_context(open_stream(server.address, EVENTS)) for _ in range(clients)]
         for stream in streams:

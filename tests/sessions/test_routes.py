@@ -135,7 +135,9 @@ async def test_a_bad_client_id_is_refused(client, sessions):
 
 async def test_publish_resets_the_idle_timer(client):
     now = [0.0]
-    async with Sessions(idle_seconds=100, clock=lambda: now[0]) as sessions:
+    async with Sessions(
+        idle_seconds=100, clock=lambda: now[0], allow_unauthenticated=True
+    ) as sessions:
         sessions.create("a")
         async with connect(sessions) as client:
             now[0] = 90.0
@@ -229,7 +231,9 @@ async def test_head_matches_get_without_subscribing(client, sessions):
 
 async def test_the_idle_time_begins_when_a_stream_ends():
     now = [0.0]
-    async with Sessions(idle_seconds=100, clock=lambda: now[0]) as sessions:
+    async with Sessions(
+        idle_seconds=100, clock=lambda: now[0], allow_unauthenticated=True
+    ) as sessions:
         sessions.create("a")
         exchange = Exchange(path="/session/a/events")
         task = exchange.start(sessions)
@@ -337,7 +341,10 @@ async def test_capabilities_name_features_and_limits_but_no_byte_caps(client):
 
 
 async def test_capabilities_include_extra_features():
-    async with Sessions(features=["channels"]) as sessions, connect(sessions) as client:
+    async with (
+        Sessions(features=["channels"], allow_unauthenticated=True) as sessions,
+        connect(sessions) as client,
+    ):
         features = (await client.get("/capabilities")).json()["features"]
     assert features[0] == "session_events"
     assert features[-1] == "channels"
@@ -381,7 +388,7 @@ async def test_internal_error_hides_its_cause(sessions):
 
 def mounted(path="/live", **options):
     """Return sessions, and an application that has them at `path`."""
-    sessions = Sessions(**options)
+    sessions = Sessions(allow_unauthenticated=True, **options)
 
     @asynccontextmanager
     async def lifespan(_):
@@ -483,7 +490,9 @@ async def test_provider_failures_become_error_responses(provided, status, code, 
     async def provide_later(session_id):
         return provide(session_id)
 
-    async with Sessions(snapshot=provide_later if awaited else provide) as sessions:
+    async with Sessions(
+        snapshot=provide_later if awaited else provide, allow_unauthenticated=True
+    ) as sessions:
         sessions.create("a")
         async with connect(sessions) as client:
             answer = await client.post("/session/a/load")

@@ -27,7 +27,7 @@ _FRAME = (
 
 
 def create_mounted() -> ASGIApp:
-    gateway = Gateway(open_to_all=True)
+    gateway = Gateway(open_to_all=True, allow_unauthenticated=True)
 
     @asynccontextmanager
     async def lifespan(_: Starlette) -> AsyncIterator[None]:

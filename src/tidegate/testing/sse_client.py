@@ -93,8 +93,9 @@ class SseClient:
     in one event loop.
 
     A started `Gateway` is an ASGI app too, as in
-    ``SseClient(gateway).stream("/v1/stream?channel=room:1")``. A live query sends events of the
-    type ``query_result``, whose value is ``event.data["data"]["result"]``.
+    ``SseClient(gateway).stream("/v1/stream?channel=room:1")``. It needs ``authorize=`` or
+    ``allow_unauthenticated=True`` for that. A live query sends events of the type
+    ``query_result``, whose value is ``event.data["data"]["result"]``.
 
     Args:
         target: an ASGI app, or a URL such as ``http://127.0.0.1:8000``; that needs httpx.

@@ -24,9 +24,9 @@ def who(access, **headers):
         return denied.status
 
 
-def test_default_config_grants_full_access():
-    assert build_access(AccessConfig()).grant_now(scope()).admin
-    assert who(build_access(AccessConfig(), everyone=False)) == 401
+def test_default_config_grants_nothing():
+    assert who(build_access(AccessConfig())) == 401
+    assert build_access(AccessConfig(), everyone=True).grant_now(scope()).admin
 
 
 def test_configured_credentials_are_required():
@@ -57,7 +57,8 @@ PRIVATE, PUBLIC = private_pem(private_key()), public_pem(private_key())
         ({"config": AccessConfig(jwt_key=PRIVATE)}, True),
         ({"config": AccessConfig(jwt_key=PUBLIC, ticket_key=KEY)}, True),
         ({"config": AccessConfig(), "secret": "t"}, True),
-        ({"config": AccessConfig()}, True),
+        ({"config": AccessConfig(), "everyone": True}, True),
+        ({"config": AccessConfig()}, False),
         # Of these everybody knows all that there is, or somebody does.
         ({"config": AccessConfig(jwt_key=PUBLIC)}, False),
         ({"config": AccessConfig(api_keys=(KEY,))}, False),

@@ -180,7 +180,9 @@ def test_event_streams_are_disabled_without_a_bus(served):
 
 async def test_event_streams_are_listed_or_give_503(caplog):
     streams = Streams()
-    app = Gateway(stream_inspector=EventBus(transports=[streams]).stream_inspector)
+    app = Gateway(
+        stream_inspector=EventBus(transports=[streams]).stream_inspector, allow_unauthenticated=True
+    )
     transport = httpx.ASGITransport(app)
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         answer = await client.get("/v1/events/streams")

@@ -11,7 +11,7 @@ from tidegate import Gateway
 
 async def publish_and_read(channel, data, **options):
     async with (
-        Gateway(**options) as gateway,
+        Gateway(allow_unauthenticated=True, **options) as gateway,
         httpx.AsyncClient(
             transport=httpx.ASGITransport(gateway), base_url="http://localhost"
         ) as http,

@@ -44,14 +44,18 @@ class AccessPolicy:
         try:
             return self._access.grant_now(scope, channels)
         except NoCredentials:
-            return self._anonymous_grant(channels)
+            if not self._has_anonymous(channels):
+                raise
+            return Grant()
 
     async def grant(self, request: Request, channels: Sequence[str] = ()) -> Grant:
         """Like `Access.grant`, but admit anonymous clients to anonymous namespaces."""
         try:
             return await self._access.grant(request, channels)
         except NoCredentials:
-            return self._anonymous_grant(channels)
+            if not self._has_anonymous(channels):
+                raise
+            return Grant()
 
     def may(self, grant: Grant, right: Right, name: str) -> bool:
         """Return whether the grant or the channel's namespace allows the operation."""
@@ -110,12 +114,12 @@ class AccessPolicy:
             tags=_merge_tags(requested.tags, grant.tags),
         )
 
-    def _anonymous_grant(self, channels: Iterable[str]) -> Grant:
+    def _has_anonymous(self, channels: Iterable[str]) -> bool:
         for name in channels:
             options = self._find_namespace(name)
             if options is not None and options.anonymous:
-                return Grant()
-        raise NoCredentials
+                return True
+        return False
 
     def _has_snapshots(self, name: str) -> bool:
         """Return whether the channel can send snapshots, which tags do not filter."""
