@@ -129,7 +129,7 @@ async def test_continued_ids_are_not_counted_as_publications():
 
 
 async def test_cursor_0_is_the_end_of_a_run_without_events():
-    async with Sessions() as sessions:
+    async with Sessions(allow_unauthenticated=True) as sessions:
         await sessions.run("chat", tokens("ab"), close=True)
         await sessions.run("chat", tokens(""))
         sessions.get("chat").channel.close(keep_history=True)
@@ -166,7 +166,7 @@ async def test_a_snapshot_at_0_replaces_a_snapshot_at_the_start():
 
 
 async def test_the_session_that_closed_first_makes_room():
-    async with Sessions(max_sessions=4) as sessions:
+    async with Sessions(max_sessions=4, allow_unauthenticated=True) as sessions:
         for name in "abcd":
             sessions.create(name)
         await sessions.run("b", tokens("x"), close=True)
@@ -194,7 +194,7 @@ async def test_a_closed_session_stays_while_it_has_a_run():
 
 @pytest.mark.parametrize("is_late", [True, False])
 async def test_a_closed_session_stays_while_it_has_a_stream(is_late):
-    async with Sessions(max_sessions=1) as sessions:
+    async with Sessions(max_sessions=1, allow_unauthenticated=True) as sessions:
         sessions.create("chat")
         if is_late:
             await sessions.run("chat", tokens("x"), close=True)

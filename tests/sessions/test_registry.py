@@ -149,7 +149,7 @@ async def test_diagnostics_name_their_session():
 
 
 async def test_exit_ends_streams_runs_and_channels():
-    sessions = Sessions()
+    sessions = Sessions(allow_unauthenticated=True)
     async with sessions:
         session = sessions.create("a")
         run = sessions.start("a", forever())

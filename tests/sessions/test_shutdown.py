@@ -127,7 +127,12 @@ async def test_a_session_without_a_run_closes_at_once(terminate, caplog):
 
 @pytest.mark.parametrize("place", ["sessions", "stream", "state", "mounted"])
 async def test_an_explicit_drain_does_not_wait(terminate, place):
-    async with Drain() as drain, Sessions(drain=drain if place == "sessions" else None) as sessions:
+    async with (
+        Drain() as drain,
+        Sessions(
+            drain=drain if place == "sessions" else None, allow_unauthenticated=True
+        ) as sessions,
+    ):
         answer = Answer(sessions)
         state = {STATE_KEY: sessions.drain} if place == "state" else {}
         client = Client(path="/session/chat/events", state=state)
