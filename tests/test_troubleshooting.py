@@ -137,7 +137,6 @@ SELF_EXPLANATORY = {
     ],
     "events/outbox/sessions.py": ["no longer has Session._flushing"],
     "gateway/access/access.py": [
-        "this Gateway has no authorization",
         "authorize must return a Grant or None",
     ],
     "gateway/brokers/memory.py": ["idempotency keys fill half of max_history_bytes"],
