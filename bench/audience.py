@@ -27,7 +27,7 @@ from bench.streams.programs import build
 from tests.support.databases import postgres_server
 from tests.support.redis_servers import HOST, free_port
 from tests.support.servers import serve_command
-from tidegate import Channel, EventStream, Live
+from tidegate import Channel, EventStream, Live, bind
 from tidegate.stream.descriptors import raise_limit
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def _add_shared_routes(
 
     @live.channels(app, "/query")
     async def follow_query() -> list[str]:
-        return [count_and_load.bind()]
+        return [bind(count_and_load)]
 
     @app.post("/pub")
     def rename_last(title: Annotated[bytes, Body()]) -> None:

@@ -17,7 +17,7 @@ from fastapi import FastAPI
 from bench.harness import Benchmark, Goal, Options, Report, Table
 from tests.support.redis_servers import free_port
 from tests.support.servers import serve_command
-from tidegate import Live
+from tidegate import Live, bind
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,7 +41,7 @@ def create_app() -> Any:
 
     @live.channels(app, "/feed/{user}")
     async def follow_feed(user: int) -> list[str]:
-        return [read_feed.bind(user)]
+        return [bind(read_feed, user)]
 
     @app.post("/posts")
     def add_post() -> None:

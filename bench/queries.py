@@ -21,7 +21,7 @@ from bench.harness import Benchmark, Goal, Options, Report, Table, read_cpu_seco
 from tests.support.databases import postgres_server
 from tests.support.redis_servers import HOST, free_port
 from tests.support.servers import serve_command
-from tidegate import Live
+from tidegate import Live, bind
 from tidegate.stream.descriptors import raise_limit
 
 if TYPE_CHECKING:
@@ -70,11 +70,11 @@ def create_app() -> Any:
 
     @live.channels(app, "/lots/{auction}")
     async def follow_lots(auction: int) -> list[str]:
-        return [list_lots.bind(auction)]
+        return [bind(list_lots, auction)]
 
     @live.channels(app, "/own/{user}")
     async def follow_own_lots(user: int) -> list[str]:
-        return [list_own_lots.bind(1, user)]
+        return [bind(list_own_lots, 1, user)]
 
     @app.post("/bid/{lot}")
     def bid(lot: int) -> None:

@@ -14,9 +14,8 @@ from pydantic import BaseModel
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, registry
 
 from bench.harness import Benchmark, Goal, Options, Report, Table
-from tidegate.queries.response_models import build_response_model
-from tidegate.queries.serialization.annotation_filter.filtering import encode_annotated
-from tidegate.queries.serialization.validation import encode_response
+from tidegate.queries.models.compiling import ModelChoice
+from tidegate.queries.serialization.validation import encode_with_pydantic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -97,10 +96,13 @@ def _run(options: Options) -> Report:
     repeats = options.size(51, 1)
     lines: list[list[Any]] = []
     for name, (annotation, result) in _load_results(count).items():
-        model = build_response_model(annotation, by_alias=True)
-        validated = _measure_ms(partial(encode_response, model, result, "bench"), repeats)
-        annotated = _measure_ms(partial(encode_annotated, _annotate(annotation), result), repeats)
-        lines.append([name, validated, annotated])
+        function = _annotate(annotation)
+        line: list[Any] = [name]
+        for response_model in annotation, None:
+            model = ModelChoice(response_model, by_alias=None).find(function, "bench")
+            assert model is not None
+            line.append(_measure_ms(partial(encode_with_pydantic, model, result), repeats))
+        lines.append(line)
     table = Table(f"Encoding {count} rows", ["", "response_model, ms", "annotation, ms"], lines)
     # The whole encoding is an upper bound of what the model adds.
     slowest = max(line[1] for line in lines)

@@ -11,7 +11,8 @@ import sqlalchemy as sa
 
 from tests.live.helpers import read_stream
 from tests.queries.query_clients import receive, serve
-from tidegate import EventBus, Gateway
+from tidegate import EventBus, Gateway, bind
+from tidegate.errors import ConfigError
 from tidegate.events import RawEvent
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
@@ -132,6 +133,12 @@ class Public(pydantic.BaseModel):
     id: int
     name: str
 
+@dataclasses.dataclass
+class Page[T]:
+    items: list[T]
+
+type Unknown = list[Missing]
+
 class Computed(Public):
     _session: Session | None = None
 
@@ -160,25 +167,57 @@ def evaluate(run, tmp_path):
     engine.dispose()
 
 
+def declare(annotation):
+    return f"def read(key: int, session: Session = None) -> {annotation}:\n    return value\n"
+
+
 @pytest.mark.parametrize(
-    ("annotation", "value", "expected", "warns"),
+    ("annotation", "value", "expected"),
     [
-        ("list[Public]", [ROW], [ANN], False),
-        ("Sequence[Public]", [ROW], [ANN], False),
-        ("QuerySet[Public]", [ROW], [ANN], False),
-        ("Annotated[list[Public], pydantic.AfterValidator(lambda _: [])]", [ROW], [], False),
-        ("list[Missing]", [ROW], [ROW], True),
-        ("tidegate.absent.Model", ROW, ROW, True),
-        ("Team", {"owner": ROW, "other": 1}, {"owner": ANN}, True),
-        ("Keys", {"owner": ROW, "other": 1}, {"owner": ANN}, True),
-        ("Struct", {"owner": ROW, "other": 1}, {"owner": ANN}, True),
-        ("Computed", ROW, {"id": 1, "name": "***", "label": "member"}, True),
+        ("list[Public]", [ROW], [ANN]),
+        ("list['Public']", [ROW], [ANN]),
+        ("Page[Public]", {"items": [ROW]}, {"items": [ANN]}),
+        ("Annotated[list[Public], pydantic.AfterValidator(lambda _: [])]", [ROW], []),
+        ("Computed", ROW, {"id": 1, "name": "***", "label": "member"}),
     ],
 )
-def test_a_return_annotation_filters_or_warns(evaluate, caplog, annotation, value, expected, warns):
-    source = f"def read(key: int, session: Session = None) -> {annotation}:\n    return value\n"
-    assert evaluate(source, value) == expected
-    assert ("Missing in its" in caplog.text or "absent.Model in its" in caplog.text) == warns
+def test_a_return_annotation_may_name_a_later_class(evaluate, annotation, value, expected):
+    assert evaluate(declare(annotation), value) == expected
+
+
+@pytest.mark.parametrize(
+    "annotation",
+    [
+        "Sequence[Public]",
+        "QuerySet[Public]",
+        "list[Missing]",
+        "tidegate.absent.Model",
+        "Team",
+        "Keys",
+        "Struct",
+        "Unknown",
+    ],
+)
+def test_an_unresolved_return_annotation_is_refused(run, annotation):
+    program = run("@Live.query('news')\n" + declare(annotation) + MODELS)
+    with pytest.raises(ConfigError, match=r"cannot be resolved.*outside TYPE_CHECKING"):
+        bind(program.read, 1)
+
+
+LATER_MODEL = """
+class Roster(pydantic.BaseModel):
+    members: list[Public]
+
+@Live.query("news", response_model=Roster)
+def read():
+    return {"members": [row]}
+"""
+
+
+def test_a_response_model_may_name_a_later_class(run):
+    with pytest.raises(ConfigError, match="'Public' is not defined"):
+        bind(run(LATER_MODEL, row=ROW).read)
+    assert bind(run(LATER_MODEL + MODELS, row=ROW).read).channels == ("news",)
 
 
 DECORATED = """
@@ -192,7 +231,7 @@ def with_session(function):
 @live.query("list:{key}")
 def read(key: Missing, session: Session) -> Later: ...
 
-class Later: ...
+class Later(TypedDict): ...
 """
 
 
@@ -200,4 +239,4 @@ def test_a_decorator_above_a_query_can_be_bound(run):
     program = run(
         "import sqlalchemy\nlive = Live(sqlalchemy.create_engine('sqlite://'))" + DECORATED
     )
-    assert [*program.read.bind(7).channels] == ["list:7"]
+    assert [*bind(program.read, 7).channels] == ["list:7"]

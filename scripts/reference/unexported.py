@@ -28,7 +28,6 @@ UNEXPORTED_TYPES = {
     "tidegate": [
         Unexported("gateway.hosting.hosted.HostedGateway", "sync"),
         Unexported("gateway.hosting.hosted.SyncGateway"),
-        Unexported("queries.declaration.Query"),
         Unexported("live.options.MaxStreams"),
         Unexported("config.namespace.Recovery"),
         Unexported("config.namespace.SlowPolicy"),

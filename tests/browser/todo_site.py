@@ -8,7 +8,7 @@ import sqlalchemy as sa
 
 from tests.support.redis_servers import free_port
 from tests.support.servers import serve_command
-from tidegate import Live
+from tidegate import Live, bind
 
 MODULE = "tests.browser.todo_site"
 PAGE = "<!doctype html><ul></ul><button>Load more</button><main></main>"
@@ -70,7 +70,7 @@ def add_routes(app, **options):
 
     @live.channels(app, "/todos/live")
     def follow_todos():
-        return [list_todos.bind(3)]
+        return [bind(list_todos, 3)]
 
     @live.channels(app, "/live")
     def follow_changes():
@@ -97,7 +97,7 @@ def create_fastapi():
 
     @live.channels(app, "/first/{limit}")
     def follow_first(limit: int):
-        return [list_todos.bind(limit)]
+        return [bind(list_todos, limit)]
 
     return app
 

@@ -9,7 +9,7 @@ from django.core.wsgi import get_wsgi_application
 from django.db import connection
 from django.test import RequestFactory
 from django.urls import get_resolver, path
-from tidegate.django import query, stream
+from tidegate.django import bind, query, stream
 
 call_command("migrate", verbosity=0)
 User.objects.all().delete()
@@ -22,8 +22,8 @@ class PublicGroup:
 @dataclasses.dataclass
 class PublicUser:
     username: str
-    is_authenticated: bool
-    groups: list[PublicGroup]
+    is_authenticated: bool = False
+    groups: list[PublicGroup] = dataclasses.field(default_factory=list)
 
 USERS = {
     "loaded": User.objects.prefetch_related("groups"),
@@ -43,7 +43,7 @@ async def list_users_async(kind) -> list[PublicUser]:
 def follow(request):
     connection.cursor().execute("CREATE TEMP TABLE tenant (name)")  # ends with the connection
     function = list_users_async if "async" in request.GET else list_users
-    return stream(request, [function.bind(request.GET["kind"])])
+    return stream(request, [bind(function, request.GET["kind"])])
 
 get_resolver().url_patterns.insert(0, path("users", follow))
 application = get_wsgi_application()
@@ -60,14 +60,16 @@ def get(parameters):
 def read(parameters):
     deadline = time.monotonic() + 60
     while "query_result" not in (text := get(parameters).content.decode()):
+        if "query_failed" in text:
+            return "failed"
         assert time.monotonic() < deadline, text
     return json.loads(text.rpartition("data: ")[2].splitlines()[0])["data"]["result"]
 
 loaded = {"username": "ada", "is_authenticated": True, "groups": [{"name": "staff"}]}
 assert read("kind=loaded") == read("kind=loaded&async") == [loaded]
-assert read("kind=lazy") == read("kind=lazy&async") == [{"is_authenticated": True}]
-assert read("kind=values") == [{"username": "ada"}]
-assert read("kind=tuples") == [[None, "ada"]]
+assert read("kind=lazy") == read("kind=lazy&async") == "failed"
+assert read("kind=values") == [{"username": "ada", "is_authenticated": False, "groups": []}]
+assert read("kind=tuples") == "failed"
 assert get("kind=").status_code == get("kind=" + "x" * 9000).status_code == 400
 print("checked")
 """
@@ -78,4 +80,5 @@ def test_models_are_filtered_and_a_bad_argument_gives_a_400(create_project):
     project.adopt()
     output = project.execute(SCRIPT)
     assert "checked" in output
-    assert "leaves out User.groups, because it is not loaded" in output
+    assert "prefetch_related" in output
+    assert "private" not in output

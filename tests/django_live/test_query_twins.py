@@ -5,7 +5,7 @@ import pytest
 pytestmark = pytest.mark.slow
 
 SET_UP = """
-import datetime, json, logging, time
+import datetime, json, logging, time, warnings
 from typing import Annotated
 import pydantic
 from django.contrib.auth.models import Group, Permission, User
@@ -17,7 +17,8 @@ from django.utils.translation import gettext_lazy
 from ninja import Field, ModelSchema, Router, Schema
 from ninja.testing import TestClient
 from pydantic.alias_generators import to_camel
-from tidegate.django import query, stream
+from tidegate.django import bind, query, stream
+from tidegate.errors import ConfigError
 
 call_command("migrate", verbosity=0)
 User.objects.all().delete()
@@ -101,7 +102,10 @@ def read_query(load, annotation=None, **options):
         return load()
 
     read.__annotations__ = {"return": annotation}
-    bound.append(query("users", **options)(read).bind())
+    try:
+        bound.append(bind(query("users", **options)(read)))
+    except ConfigError as error:
+        return f"refused: {error}"
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
         environ = RequestFactory().get("/follow", SERVER_NAME="127.0.0.1").environ
@@ -124,8 +128,7 @@ def compare(schema, load):
         assert "private" not in str(route), route
         sent = read_query(load, response_model=schema, response_model_by_alias=by_alias)
         assert sent == route, (schema, sent, route)
-    annotated = read_query(load, schema)
-    assert annotated != "failed" and "private" not in str(annotated), (schema, annotated)
+        assert read_query(load, schema, response_model_by_alias=by_alias) == route, schema
 
 for schema in Plain, Dated, Resolved, Inherited, Method, Serialized, Camel, Nested, FromModel:
     compare(list[schema], load_users)
@@ -154,15 +157,9 @@ class Article(Schema):
     readers: list[Plain] = []
     by_role: dict[str, Plain] = {}
     keys: Keys | None = None
-    email: Annotated[str, pydantic.AfterValidator(lambda email: "***")] | None = None
     token: pydantic.SecretStr | None = None
     reply: "Article | None" = None
     boss: str = Field(None, validation_alias="absent.name")
-    label: Annotated[str, pydantic.AfterValidator(lambda label: label + "!")] = ""
-
-    @staticmethod
-    def resolve_label(article):
-        return "new"
 
 def assign(instance, **values):
     for name, value in values.items():
@@ -173,14 +170,14 @@ row = User.objects.values().get()
 guest = assign(Open.from_orm(ada), note="private")
 values = {
     "author": row, "editor": Full.from_orm(ada), "guest": guest, "readers": [ada, row],
-    "by_role": {"owner": row}, "keys": row, "email": ada.email,
+    "by_role": {"owner": row}, "keys": row,
     "reply": assign(Article(), author=row),
 }
 articles = [
     Article(),
     assign(Article(), **values),
     Article().model_copy(update=values),
-    Article.model_construct(label="new!", **values),
+    Article.model_construct(**values),
 ]
 compare(list[Article], lambda: articles)
 compare(Article | None, lambda: articles[1])
@@ -191,11 +188,10 @@ for options in {"annotation": list[Article]}, {"response_model": list[Article]}:
     sent = read_query(lambda: [assign(Article(), token="private")], **options)
     assert sent[0]["token"] == "**********", sent
 
-# A plain schema keeps its keys, and still leaves out what is not loaded.
-assert read_query(User.objects.all, list[Nested]) == [{"id": ada.id, "username": "ada"}]
-assert [*read_query(load_users, list[Camel])[0]] == ["id", "username", "email", "first_name"]
-tuples = read_query(lambda: User.objects.values_list("email", "id", "username"), list[Resolved])
-assert tuples == [["***", ada.id, "ada"]]
+# Nothing is loaded, and a tuple has no names.
+assert read_query(User.objects.all, list[Nested]) == "failed"
+tuples = lambda: User.objects.values_list("email", "id", "username")
+assert read_query(tuples, list[Resolved]) == "failed"
 assert read_query(User.objects.all, response_model=list[Nested]) == "failed"
 
 # A model that is not Ninja's reads related managers and lazy translations too.
@@ -217,7 +213,39 @@ from rest_framework import serializers
 class UserSerializer(serializers.Serializer):
     username = serializers.CharField()
 
-assert read_query(lambda: User.objects.values("id"), list[UserSerializer]) == [{"id": ada.id}]
+assert "cannot be used" in read_query(User.objects.values, list[UserSerializer])
+assert "cannot be used" in read_query(User.objects.values, list[User])
+data = lambda: UserSerializer(User.objects.all(), many=True).data
+assert read_query(data) == [{"username": "ada"}]
+
+# Without a model, chosen columns are sent, and rows are not.
+import dataclasses, msgspec
+from collections.abc import Sequence
+from typing import Any
+from django.db.models import QuerySet
+from django.utils.functional import SimpleLazyObject
+
+class Untyped(Schema):
+    items: Any
+
+@dataclasses.dataclass
+class Listing:
+    items: list[GroupId]
+
+class MemberStruct(msgspec.Struct):
+    label: str
+    groups: list[msgspec.defstruct("GroupStruct", [("id", int)])]
+
+ids = [{"id": ada.id}]
+assert read_query(lambda: User.objects.values("id"), QuerySet[User]) == ids
+assert read_query(lambda: {"items": User.objects.values("id")}, Untyped) == {"items": ids}
+assert read_query(lambda: Listing(User.objects.all()), Listing) == {"items": ids}
+assert read_query(User.objects.all, Sequence[GroupId]) == ids
+del member["password"]
+assert read_query(load_users, list[MemberStruct]) == [member]
+for rows in User.objects.all, lambda: [SimpleLazyObject(lambda: ada)], lambda: ada.groups:
+    for annotation in None, Untyped:
+        assert read_query(lambda: {"items": rows()}, annotation) == "failed"
 print("checked")
 """
 
@@ -283,35 +311,23 @@ assert read_query(load_users, response_model=list[WithStatus]) == [{"status": 20
 
 # -- instances
 
+from types import SimpleNamespace as Row
+from typing import Any
+
+Mask = Annotated[str, pydantic.AfterValidator(lambda text: "***")]
+
 class Halved(Schema):
     id: float
-    name: str | None = Field(None, validation_alias="get_short_name")
 
     @staticmethod
     def resolve_id(user):
         return user.id / 2
 
-class Extended(Halved):
-    email: str
-
-class HalvedPage(Schema):
-    items: list[Halved]
-    count: int
-
-    @staticmethod
-    def resolve_count(page):
-        return len(page["items"])
-
-class Unmasked(Resolved):
-    @staticmethod
-    def resolve_email(user):
-        return user.email
-
 class HiddenByType(Plain):
-    email: Annotated[str, pydantic.AfterValidator(lambda email: "***")]
+    email: Mask
 
-class ShownByType(HiddenByType):
-    email: str
+class HiddenInList(Plain):
+    email: list[Mask] = []
 
 class HiddenByMethod(Plain):
     email: str
@@ -320,312 +336,82 @@ class HiddenByMethod(Plain):
     def hide(cls, email):
         return "***"
 
-class ShownByMethod(HiddenByMethod):
-    @pydantic.field_validator("email")
-    def hide(cls, email):
-        return email
-
-class Post(Schema):
-    author: Halved
-
-    @pydantic.field_serializer("author")
-    def keep(self, author):
-        return author
-
-class PlainPage(pydantic.BaseModel):
-    items: list[Halved]
-
-class Open(Plain):
-    model_config = pydantic.ConfigDict(extra="allow")
-
-class OpenSubclass(Open):
-    pass
-
-class OpenPost(Post):
-    author: Open
-
-with_extra = OpenSubclass.from_orm(ada)
-with_extra.email = ada.email
-halved = {"id": ada.id / 2, "name": "Ada"}
-masked = {"id": ada.id, "username": "ada", "email": "***"}
-for schema, result, expected in [
-    (list[Halved], [Halved.from_orm(ada), ada], [halved, halved]),
-    (list[Halved], [Extended.from_orm(ada)], [halved]),
-    (Halved | None, Halved.from_orm(ada), halved),
-    (HalvedPage, {"items": [Halved.from_orm(ada)]}, {"items": [halved], "count": 1}),
-    (list[Resolved], [Unmasked.from_orm(ada)], [masked]),
-    (list[HiddenByType], [ShownByType.from_orm(ada)], [masked]),
-    (list[HiddenByMethod], [ShownByMethod.from_orm(ada)], [masked]),
-    (list[Post], [{"author": Extended.from_orm(ada)}], [{"author": halved}]),
-    (PlainPage, {"items": [Halved.from_orm(ada)]}, {"items": [halved]}),
-    (OpenPost, {"author": with_extra}, {"author": {"id": ada.id, "username": "ada"}}),
-]:
-    for options in {"annotation": schema}, {"response_model": schema}:
-        sent = read_query(lambda: result, **options)
-        assert sent == expected, (options, sent)
-
-class Tagged(Halved):
-    tags: Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split(","))]
-
-ada.tags = "a,b"
-tagged = Tagged.from_orm(ada)
-for options in {"annotation": list[Tagged]}, {"response_model": list[Tagged]}:
-    assert read_query(lambda: [tagged], **options) == [{**halved, "tags": ["a", "b"]}]
-    for field in "id", "name", "tags":
-        changed = tagged.model_copy(update={field: {"password": "private"}})
-        sent, logged = read_with_log(lambda: [changed], **options)
-        assert sent == "failed" and f"{field} (" in logged, (sent, logged)
-        assert "private" not in logged, logged
-
-# A route fails on these instances, so their values stand.
-import json
-
-Price = Annotated[float, pydantic.AfterValidator(lambda cents: cents / 100)]
-Mask = Annotated[str, pydantic.AfterValidator(lambda text: "***")]
-
-class Owner(Schema):
-    id: int
-
-class Account(Owner):
-    password: str
-
-class Aliased(Schema):
-    price: Price = Field(validation_alias="cents")
-
-class Sibling(Schema):
-    cents: Price
-    owner: Owner | None
-    resolve_owner = staticmethod(lambda user: user.last_login)
-
-class Parsed(Schema):
-    settings: pydantic.Json[dict[str, int]]
-    layout: Annotated[dict, pydantic.BeforeValidator(json.loads)]
-    owners: list[Owner] = []
-
-class Adjusted(Aliased):
-    @pydantic.model_validator(mode="after")
-    def add_fee(self):
-        self.price += 1
-        return self
-
-# A route has a request, so it accepts these instances, and masks an assigned value.
-class Viewed(Schema):
-    email: Mask
-    path: str
-
-    @staticmethod
-    def resolve_path(user, context):
-        return context["request"].path
-
-class ViewedWithFallback(Viewed):
-    @staticmethod
-    def resolve_path(user, context):
-        try:
-            return context["request"].path
-        except KeyError:
-            return user.username
-
-class Contact(Schema):
-    email: Mask
-    title: str = Field(validation_alias="heading")
-
-class ContactWithHeading(Contact):  # has what the alias reads, so a route accepts it too
-    heading: str
-
-contact = ContactWithHeading(email="", heading="a").model_copy(update={"email": "private"})
-ada.cents = 1250
-parsed = Parsed(settings='{"a": 1}', layout='{"b": 2}')
-secret = {"id": 1, "password": "private"}
-for option in "annotation", "response_model":
-    assert read_query(lambda: [contact], **{option: list[Contact]})[0]["email"] == "***"
-    for instance, expected in [
-        (Aliased.from_orm(ada), {"price": 12.5}),
-        (Sibling.from_orm(ada), {"cents": 12.5, "owner": None}),
-        (parsed, {"settings": {"a": 1}, "layout": {"b": 2}, "owners": []}),
-    ]:
-        sent = read_query(lambda: [instance], **{option: list[type(instance)]})
-        assert sent == [expected], (option, sent)
-    for instance in [
-        Sibling.from_orm(ada).model_copy(update={"owner": secret}),
-        parsed.model_copy(update={"owners": ["private"]}),
-        parsed.model_copy(update={"owners": "private"}),
-        parsed.model_copy(update={"owners": secret}),
-        parsed.model_copy(update={"layout": {"owner": Account(**secret)}}),
-        Viewed.model_construct(email="private", path="/"),
-        ViewedWithFallback.model_construct(email="private", path="/"),
-    ]:
-        sent, _ = read_with_log(lambda: [instance], **{option: list[type(instance)]})
-        assert "private" not in str(sent), (option, sent)
-assert read_query(lambda: [Adjusted.from_orm(ada)], list[Adjusted]) == [{"price": 13.5}]
-
-# A dict in an untyped place does not decide how often a validator runs.
-from collections.abc import Sequence
-from typing import Any, Literal
-from typing_extensions import TypeAliasType
-from ninja.orm.fields import AnyObject
-
-class Labeled(Schema):
-    label: Any
-
-def create_product(annotation, options):
-    schema = pydantic.create_model("Product", __base__=Aliased, options=(annotation, ...))
-    return schema(cents=1250, options=options)
-
-size = {"size": [{"eu": 40}]}
-for option in "annotation", "response_model":
-    for annotation, options in [
-        (Any, size),
-        (AnyObject | None, [size]),
-        (list, [size]),
-        (list[Any] | Owner, [size]),
-        (Sequence[Any], [size]),
-        (list[Any] | list[str] | Literal["all"], [size]),
-        (TypeAliasType("Options", list[Any]), [size]),
-        (tuple[Owner, Any], [{"id": 1}, size]),
-        (dict[str, list[AnyObject]], {"a": [size]}),
-        (list[Labeled], [{"label": size}]),
-    ]:
-        product = create_product(annotation, options)
-        sent = read_query(lambda: [product], **{option: list[type(product)]})
-        assert sent == [{"price": 12.5, "options": options}], (option, annotation, sent)
-    for annotation, assigned in [
-        (tuple[Owner, Any] | None, (secret, size)),
-        (list[Any] | Owner | None, secret),
-    ]:
-        product = create_product(annotation, None).model_copy(update={"options": assigned})
-        sent, _ = read_with_log(lambda: [product], **{option: list[type(product)]})
-        assert "private" not in str(sent), (option, annotation, sent)
-
-# What a resolver has returned was validated once, as by the route, whatever its type.
-import enum
-
-class Role(enum.StrEnum):
-    OWNER = "owner"
-
-class Avatar(Schema):
-    model_config = pydantic.ConfigDict(extra="allow")
-    url: Annotated[str, pydantic.AfterValidator(lambda path: "/media/" + path)]
-    badge: Halved | None = None
-    source: pydantic.FileUrl | None = None
-    token: pydantic.SecretStr | None = None
-
-class Card(Schema):
-    avatars: list[pydantic.SerializeAsAny[Avatar]]
-    by_size: dict[str, Avatar]
-    settings: pydantic.Json[dict[str, int]]
-    role: Annotated[Role, pydantic.BeforeValidator({1: "owner"}.get)]
-
-    resolve_avatars = staticmethod(lambda user: [{"url": "a.png", "source": "file:///a"}])
-    resolve_by_size = staticmethod(lambda user: {})
-    resolve_settings = staticmethod(lambda user: '{"size": 1}')
-    resolve_role = staticmethod(lambda user: 1)
-
-class FullAvatar(Avatar):
-    password: str
-
-card = Card.from_orm(ada)
-expected = {
-    "avatars": [{"url": "/media/a.png", "badge": None, "source": "file:///a", "token": None}],
-    "by_size": {}, "settings": {"size": 1}, "role": "owner",
-}
-keys = {"url": "a.png", "password": "private"}
-for options in {"annotation": list[Card]}, {"response_model": list[Card]}:
-    sent = read_query(lambda: [card], **options)
-    assert sent == [expected], sent
-    for update in [
-        {"avatars": [keys]},
-        {"avatars": [FullAvatar(**keys)]},
-        {"avatars": [card.avatars[0].model_copy(update={"password": "private"})]},
-        {"avatars": [card.avatars[0].model_copy(update={"badge": keys})]},
-        {"avatars": [card.avatars[0].model_copy(update={"token": "private"})]},
-        {"by_size": {"small": keys}},
-    ]:
-        sent, _ = read_with_log(lambda: [card.model_copy(update=update)], **options)
-        assert "private" not in str(sent), (update, sent)
-
-class Short(Schema):
-    name: str
-
-    @staticmethod
-    def resolve_name(user):
-        return user.first_name
-
-class Long(Short):  # the resolver of `Short` fails on its instances
+class HiddenByModel(Plain):
     email: str
 
-    @staticmethod
-    def resolve_name(user):
-        return user.username
+    @pydantic.model_validator(mode="after")
+    def hide(self):
+        self.email = "***"
+        return self
 
-assert read_query(lambda: [Long.from_orm(ada)], list[Short]) == [{"name": "ada"}]
+with warnings.catch_warnings(action="ignore"):
+    class HiddenByOldMethod(Plain):
+        email: str
 
-class ForAll(ForStaff):
-    @staticmethod
-    def resolve_email(user):
-        return user.email
+        @pydantic.validator("email")
+        def hide(cls, email):
+            return "***"
 
-for options in {"annotation": list[ForStaff]}, {"response_model": list[ForStaff]}:
-    sent, logged = read_with_log(lambda: [ForAll.from_orm(ada)], **options)
-    assert sent == "failed" and "asks for the request" in logged, (sent, logged)
+class ShownByType(HiddenByType):
+    email: str
+
+class Untyped(Schema):
+    items: Any
+
+hidden = HiddenByType, HiddenInList, HiddenByMethod, HiddenByModel, HiddenByOldMethod
+for schema in Resolved, *hidden:
+    instance = schema.model_construct(id=1, username="ada", email="private")
+    page = pydantic.create_model("Page", __base__=Schema, item=schema)
+    plain_page = pydantic.create_model("PlainPage", item=schema)
+    for model, result in [
+        (list[schema], [instance]),
+        (schema | None, instance),
+        (list[schema | Plain], [instance]),
+        (page, Row(item=instance)),
+        (plain_page, plain_page.model_construct(item=instance)),
+        (Untyped, {"items": [instance]}),
+    ]:
+        for option in "annotation", "response_model":
+            sent, logged = read_with_log(lambda: result, **{option: model})
+            assert sent == "failed" and "Return rows or dicts" in logged, (model, sent, logged)
+            assert "private" not in logged, logged
+
+class WithSecret(Plain):  # pydantic's own validators change no value twice
+    token: pydantic.SecretStr
+    link: pydantic.HttpUrl
+
+class Extended(Halved):
+    email: str
+
+masked = {"id": ada.id, "username": "ada", "email": "***"}
+linked = {"id": 1, "username": "ada", "token": "**********", "link": "https://example.org/"}
+for schema, result, expected in [
+    (list[Halved], [ada], [{"id": ada.id / 2}]),
+    (Halved, Halved.from_orm(ada), {"id": ada.id / 2}),
+    (Halved, Extended.from_orm(ada), {"id": ada.id / 2}),
+    (Page, Page(items=[ada], count=1), {"items": [masked], "count": 1}),
+    (list[HiddenByType], [ShownByType.from_orm(ada)], [masked]),
+    (list[WithSecret], [WithSecret(**linked | {"token": "private"})], [linked]),
+]:
+    for option in "annotation", "response_model":
+        sent = read_query(lambda: result, **{option: schema})
+        assert sent == expected, (option, schema, sent)
+
+class Overriding(Plain):
+    def model_dump(self, **options):
+        return {}
+
+page = Page(items=[], count=1)
+page.items = [User.objects.values().get()]
+assert read_query(lambda: page, response_model=Page) == "failed"
+assert read_query(lambda: Overriding.from_orm(ada), Overriding) == "failed"
 
 # -- keys
 
-def serialize_with(change):
-    class Changed(ForeignKey):
-        @pydantic.model_serializer(mode="wrap")
-        def change_fields(self, handler):
-            fields = handler(self)
-            change(fields)
-            return fields
-
-    return Changed
-
-sent, logged = read_with_log(load_permissions, response_model=list[ForeignKey])
-assert [*sent[0]] == ["codename", "content_type_id"]
-assert logged.count("response_model_by_alias=False") == 1
-for by_alias in True, False:
-    options = {"response_model": list[ForeignKey], "response_model_by_alias": by_alias}
-    assert read_with_log(load_permissions, **options)[1] == ""
-assert read_with_log(load_users, response_model=list[Resolved]) == ([masked], "")
-
-for change in (
-    lambda fields: fields.pop("content_type", None),
-    lambda fields: fields.update(content_type=None),
-    lambda fields: fields.pop("content_type", None) or fields.pop("codename"),
-):
-    schema = dict[str, list[serialize_with(change)]]
-    load = lambda: {"items": load_permissions()}
-    sent, logged = read_with_log(load, response_model=schema)
-    assert sent == "failed" and "response_model_by_alias=False" in logged, (sent, logged)
-    assert read_query(load, response_model=schema, response_model_by_alias=True) != "failed"
-
-for change in (
-    lambda fields: fields.pop("codename"),
-    lambda fields: fields.pop("content_type_id"),
-    lambda fields: fields.update({key.upper(): fields.pop(key) for key in [*fields]}),
-):
-    sent, logged = read_with_log(load_permissions, response_model=list[serialize_with(change)])
-    assert sent != "failed" and "unlike its Ninja route" in logged, (sent, logged)
-
-class Crossed(Schema):
-    author: Plain = Field(alias="user")
-    user: str | None = Field(None, alias="login")
-
-assert read_query(lambda: {"user": ada}, response_model=Crossed)["user"]["id"] == ada.id
-
-for annotation, value, replacement in [
-    (Plain, ada, None), (Plain, ada, "anonymous"), (int, 1, None), (list[Plain], [ada], []),
-]:
-    class Anonymous(Schema):
-        author: annotation = Field(alias="user")
-
-        @pydantic.model_serializer(mode="wrap")
-        def hide(self, handler):
-            fields = handler(self)
-            return {"author": replacement} if "author" in fields else fields
-
-    sent, logged = read_with_log(lambda: {"user": value}, response_model=Anonymous)
-    assert sent == "failed" and "response_model_by_alias=False" in logged, (sent, logged)
+for option in "annotation", "response_model":
+    for schema in list[ForeignKey], dict[str, list[Camel]]:
+        assert "response_model_by_alias=False" in read_query(list, **{option: schema})
+    assert read_with_log(load_users, **{option: list[Resolved]}) == ([masked], "")
 
 # -- files
 
@@ -633,167 +419,10 @@ class WithFile(Schema):
     image: str
 
 User.image = FieldFile(None, FileField(), "cover.png")
-sent, logged = read_with_log(load_users, list[WithFile])
+sent, logged = read_with_log(lambda: [ada.image])
 assert sent == "failed" and "Ninja schema as response_model" in logged, (sent, logged)
 assert read_query(load_users, response_model=list[WithFile]) == [{"image": "/cover.png"}]
 print("checked")
-"""
-
-ASSIGNED = """
-from copy import deepcopy
-from types import SimpleNamespace as Row
-from typing import Any
-from pydantic import AfterValidator
-
-def drop_token(config):
-    return {key: config[key] for key in config if key != "token"}
-
-def delete_token(config):
-    del config["token"]
-    return config
-
-def divide(quote):
-    return {"price": quote["price"] / 100}
-
-def divide_in_place(quote):
-    quote["price"] /= 100
-    return quote
-
-def hash_token(config):
-    config["token"] = "#" + config["token"][:3]
-    return config
-
-def pop_token(config):
-    assert config.pop("token", None)
-    return config
-
-def hide_size(config):
-    assert config["size"] < 10
-    return {"size": 0}
-
-def ask_for_request(text, info):
-    return text if info.context is None else info.context["request"].path
-
-def run_statement(value):
-    User.objects.count()
-    return value
-
-def checked_by(validator, annotation=Any):
-    return Annotated[annotation, AfterValidator(validator)]
-
-class Accepted(Schema):  # a route accepts its instances
-    pass
-
-class Rejected(Schema):
-    team: str = Field(validation_alias="team_name")
-
-class Resolving(Schema):
-    resolve_value = staticmethod(lambda row: row.value)
-
-class RejectedResolving(Rejected, Resolving):
-    pass
-
-class Constant(Schema):
-    resolve_value = staticmethod(lambda row: 1250)
-
-class Querying(Schema):
-    resolve_value = staticmethod(lambda row: run_statement(row.value))
-
-class Guessing(Schema):
-    @staticmethod
-    def resolve_value(row, context):
-        try:
-            return context["request"].price
-        except (KeyError, TypeError):
-            return row.value
-
-class Hook(Schema):
-    config: checked_by(drop_token)
-    price: Price
-
-class RejectedHook(Hook, Rejected):
-    pass
-
-def check(base, annotation, stored, expected, *, assigned=None, warns):
-    for option in "annotation", "response_model":
-        schema = pydantic.create_model("Item", __base__=base, value=(annotation, ...))
-
-        def load():
-            items = [schema.from_orm(Row(team_name="a", value=deepcopy(stored))) for _ in "ab"]
-            if assigned is not None:
-                for item in items:
-                    item.value = deepcopy(assigned)
-            return items
-
-        sent, logged = read_with_log(load, **{option: list[schema]})
-        case = option, base, annotation, sent, logged
-        assert sent != "failed" and [item["value"] for item in sent] == [expected] * 2, case
-        assert logged.count("Item.value") == (1 if warns else 0), case
-        assert ("return rows or dicts" in logged) == warns and "private" not in logged, case
-
-config = {"size": 1, "token": "private"}
-public = {"size": 1}
-check(Rejected, Mask, "a", "***", warns=False)
-check(RejectedResolving, checked_by(drop_token), config, public, warns=False)
-check(Rejected, Owner | None, None, {"id": 1}, assigned=secret, warns=False)
-check(Constant, Price, 0, 12.5, warns=False)
-for base in Accepted, Resolving:
-    check(base, Mask, "a", "***", assigned="private", warns=False)
-    check(base, checked_by(drop_token), {}, public, assigned=config, warns=False)
-for base in Rejected, RejectedResolving:
-    check(base, Mask, "a", "private", assigned="private", warns=True)
-    check(base, Price, 1250, 12.5, warns=True)
-    for masked in checked_by(drop_token), checked_by(drop_token, dict), checked_by(delete_token):
-        check(base, masked, config, public, assigned=config, warns=True)
-    check(base, list[checked_by(drop_token)], [], [public], assigned=[config], warns=True)
-    for divided in checked_by(divide), checked_by(divide_in_place, dict):
-        check(base, divided, {"price": 1250}, {"price": 12.5}, warns=True)
-    rounded = checked_by(lambda quote: {"price": quote["price"] // 100})
-    check(base, rounded, {"price": 1250}, {"price": 12}, warns=True)
-    for validator in hide_size, lambda config: {"size": 0}:
-        check(base, checked_by(validator), public, {"size": 0}, assigned=public, warns=True)
-    hook = Hook(config={}, price=1250).model_copy(update={"config": config})
-    check(base, list[Hook], [], [{"config": public, "price": 12.5}], assigned=[hook], warns=True)
-
-# A change in place stays, even if a third validation would repeat it or fail.
-hashed = {"size": 1, "token": "#pri"}
-check(Rejected, checked_by(hash_token), config, hashed, assigned=config, warns=True)
-check(Rejected, list[checked_by(hash_token)], [], [hashed], assigned=[config], warns=True)
-check(Rejected, checked_by(pop_token), config, public, assigned=config, warns=True)
-check(RejectedResolving, checked_by(divide_in_place), {"price": 1250}, {"price": 12.5}, warns=True)
-
-class Node(Schema):
-    parent: Any = Field(None, exclude=True)
-
-node = Node()
-node.parent = node
-assert read_query(lambda: [node], response_model=list[Node]) == [{}]
-
-# Looking for a change fails no query, and an attempt that lacked something confirms nothing.
-check(Querying, Price, 1250, 12.5, warns=True)
-check(Guessing, Price, 1250, 12.5, warns=True)
-check(Resolving, checked_by(run_statement), public, public, warns=True)
-check(RejectedResolving, checked_by(lambda tags: tags.append("a") or tags), [], ["a"], warns=True)
-check(Resolving, checked_by(ask_for_request), "a", "a", warns=True)
-
-hook = RejectedHook(config={}, price=1250, team_name="a").model_copy(update={"config": config})
-for option in "annotation", "response_model":
-    sent = read_query(lambda: [hook], **{option: list[RejectedHook]})
-    assert sent == [{"team": "a", "config": public, "price": 12.5}], sent
-
-# A route does not validate an instance that is the whole result.
-for option in "annotation", "response_model":
-    for annotation, value, warns in (
-        (Mask, "***", False),
-        (checked_by(ask_for_request), "a", False),
-        (Mask, "private", True),
-        (checked_by(hash_token), config, True),
-    ):
-        schema = pydantic.create_model("Whole", __base__=Schema, value=(annotation, ...))
-        whole = schema.model_construct(value=deepcopy(value))
-        sent, logged = read_with_log(lambda: whole, **{option: schema})
-        assert sent == {"value": value} and ("Whole.value" in logged) == warns, (sent, logged)
-print("checked assignments")
 """
 
 
@@ -802,14 +431,13 @@ def test_a_query_matches_its_ninja_route(create_project):
     project.adopt()
     output = project.execute(SET_UP + TWINS)
     assert "checked" in output
-    assert output.count("cannot read the fields of UserSerializer") == 1
     assert "private" not in output
 
 
 def test_requests_instances_and_keys_of_ninja_schemas(create_project):
     project = create_project("sqlite")
     project.adopt()
-    assert "checked assignments" in project.execute(SET_UP + DIFFERENCES + ASSIGNED)
+    assert "checked" in project.execute(SET_UP + DIFFERENCES)
 
 
 LAZY_NINJA = """

@@ -15,7 +15,7 @@ VIEWS = """
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Permission
 from django.utils import translation
-from tidegate.django import get_gateway, query, stream
+from tidegate.django import bind, get_gateway, query, stream
 
 unread = []  # keeps them from the garbage collector, as a traceback does
 
@@ -30,7 +30,7 @@ async def read_one_async():
     return await sync_to_async(read_one)()
 
 def first(request, kind):
-    return stream(request, [(read_one_async if kind == "async" else read_one).bind()])
+    return stream(request, [bind(read_one_async if kind == "async" else read_one)])
 
 def news(request):
     with translation.override("de"):  # like a tenant that the view selects

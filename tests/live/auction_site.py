@@ -68,7 +68,7 @@ def grant_teams(user, teams):
 def build_sqlalchemy(framework, url, max_age):
     from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-    from tidegate import Live
+    from tidegate import Live, bind
 
     class Base(DeclarativeBase):
         id: Mapped[int] = mapped_column(primary_key=True)
@@ -102,7 +102,7 @@ def build_sqlalchemy(framework, url, max_age):
         return execute(sa.select(Lot.id, Lot.price).filter_by(auction=auction).order_by(Lot.id))
 
     def lots(number: int):
-        return [list_lots.bind(number)]
+        return [bind(list_lots, number)]
 
     def teams(number: int):
         rows = execute(sa.select(Member.team).filter_by(user=number))
@@ -157,7 +157,7 @@ def build_django(framework, url, max_age):
     from django.contrib.auth.models import User
     from rest_framework.authtoken.models import Token
 
-    from tidegate.django import broadcasts, get_gateway, query, stream
+    from tidegate.django import bind, broadcasts, get_gateway, query, stream
     from tidegate.django.asgi import get_asgi_application
 
     @broadcasts("auction:{auction}")
@@ -191,7 +191,7 @@ def build_django(framework, url, max_age):
         return list_lots(auction)
 
     async def lots(request, number):
-        return stream(request, [(list_lots_async if number else list_lots).bind(number)])
+        return stream(request, [bind(list_lots_async if number else list_lots, number)])
 
     def teams(request, number):
         own = Member.objects.filter(user=number).values_list("team", flat=True)

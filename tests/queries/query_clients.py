@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from fastapi import FastAPI
 
 from tests.support.servers import serve_app
-from tidegate import Live
+from tidegate import Live, bind
 from tidegate.gateway import Grant
 from tidegate.stream import DetachProtocol
 
@@ -44,7 +44,7 @@ def serve(engine, function=None, http="auto", every=None, listener=None, **optio
     @live.channels(app, "/{key}")
     async def choose(key: int):
         caller.set("ada")
-        return Grant(user="ada", subscribe=["user:ada", query.bind(key)])
+        return Grant(user="ada", subscribe=["user:ada", bind(query, key)])
 
     with serve_app(app, http=http, listener=listener) as site.url:
         yield site

@@ -15,10 +15,18 @@ from sqlalchemy import orm
 from tests.live.helpers import read_stream
 from tests.queries.query_clients import receive
 from tests.support.servers import serve_app
-from tidegate import Live
+from tidegate import Live, bind
+from tidegate.errors import ConfigError
 
+FAILED = "query_failed"
 ANN = {"id": 1, "name": "Ann"}
 ROW = ANN | {"secret": "private"}
+
+
+class Refused(str):
+    """The text of a `ConfigError`, which `evaluate` returns in place of a result."""
+
+    __slots__ = ()
 
 
 class Public(pydantic.BaseModel):
@@ -56,7 +64,11 @@ def site(tmp_path_factory):
 
         read.__qualname__ = f"read{next(numbers)}"  # failures are logged once per name
         read.__annotations__ = {} if annotation is None else {"return": annotation}
-        return send(live.query("news", **options)(read).bind())
+        try:
+            query = bind(live.query("news", **options)(read))
+        except ConfigError as error:
+            return Refused(error)
+        return send(query)
 
     with serve_app(app) as url:
         yield SimpleNamespace(send=send, evaluate=evaluate)
@@ -99,10 +111,6 @@ def declare_tables(kind):
         secret: orm.Mapped[str]
         team_id: orm.Mapped[int] = orm.mapped_column(sa.ForeignKey("team.id"))
         team: orm.Mapped[Team] = orm.relationship(back_populates="members", **unset)
-
-        @property
-        def team_size(self):
-            return len(self.team.members)
 
     return Team, Member
 

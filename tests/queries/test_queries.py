@@ -16,7 +16,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 from tests.live.helpers import on_postgres, on_sqlite, read_stream
 from tests.queries.query_clients import TIMEOUT, caller, on_each_writer, poll, receive, serve
 from tests.support.servers import open_stream, read_until, serve_app, wait_until
-from tidegate import Live, Namespace
+from tidegate import Live, Namespace, bind
 from tidegate.errors import ConfigError
 from tidegate.live.streams.grants import select_channels, to_grant
 from tidegate.stream import DetachProtocol
@@ -90,7 +90,7 @@ def test_a_result_that_finds_a_viewer_busy_reaches_it_later(live):
     is_busy = threading.Event()
     may_send = asyncio.Event()
     query = live.query("list")(lambda: values[-1])
-    live.channels(app)(lambda: [query.bind()])
+    live.channels(app)(lambda: [bind(query)])
 
     async def delay_second_result(scope, receive, send):
         async def send_slowly(message):
@@ -144,7 +144,7 @@ def test_viewers_receive_only_their_own_results_and_events(live):
     app = FastAPI()
     values = {"red": "none", "blue": "none"}
     query = live.query("team:{team}")(lambda team: values[team])
-    live.channels(app, "/{user}/{team}")(lambda user, team: [f"user:{user}", query.bind(team)])
+    live.channels(app, "/{user}/{team}")(lambda user, team: [f"user:{user}", bind(query, team)])
     publish = live.gateway.sync.publish
     with (
         serve_app(app) as url,
@@ -244,7 +244,7 @@ def test_an_async_function_runs_in_the_servers_loop_and_spares_its_session(engin
 def test_flask_applications_share_no_result(live):
     query = live.query("news")(lambda: flask.current_app.name)
     for name in "first", "second":
-        live.channels(app := flask.Flask(name))(query.bind)
+        live.channels(app := flask.Flask(name))(lambda: bind(query))
         get = app.test_client().get
         wait_until(lambda get=get: "query_result" in get("/live").text, TIMEOUT)
         assert f'"result":"{name}"' in get("/live").text
@@ -360,7 +360,7 @@ def test_an_async_function_is_cancelled_under_flask(engine):
         finally:
             cancelled.set()
 
-    live.channels(app := flask.Flask("site"))(read.bind)
+    live.channels(app := flask.Flask("site"))(lambda: [bind(read)])
     wait_until(lambda: "query_failed" in app.test_client().get("/live").text, TIMEOUT)
     live.close()
     assert cancelled.wait(TIMEOUT)
@@ -404,7 +404,7 @@ def test_polls_share_a_result_and_carry_it_once(engine):
         (lambda query: [query], r"list_posts is not bound.*bind\(list_posts"),
         (lambda query: [query(1)], r"invalid channel name \[.*\n.*as in \[bind"),
         (lambda query: query(1), r"invalid channel name \{.*\n.*as in \[bind"),
-        (lambda query: [query.bind()], r"Cannot bind .*list_posts: missing .* 'key'"),
+        (lambda query: [bind(query)], r"Cannot bind .*list_posts: missing .* 'key'"),
     ],
     ids=["unbound", "called", "returned", "no_arguments"],
 )
@@ -425,11 +425,11 @@ def test_keyword_arguments_with_other_values_share_no_result():
     def read(**filters):
         return filters
 
-    assert read.bind(owner=1, page=2) == read.bind(page=2, owner=1)
+    assert bind(read, owner=1, page=2) == bind(read, page=2, owner=1)
     filters = [{"owner": 1, "page": 2}, {"owner": 2, "page": 2}, {"owner": 2, "page": 1}]
-    assert len({read.bind(**values) for values in filters}) == len(filters)
+    assert len({bind(read, **values) for values in filters}) == len(filters)
     with pytest.raises(TypeError, match="type dict"):
-        read.bind(where={"owner": 1})
+        bind(read, where={"owner": 1})
 
 
 def test_arguments_are_compared_by_type_and_value(models):
@@ -440,18 +440,18 @@ def test_arguments_are_compared_by_type_and_value(models):
     noon = dt.datetime(2026, 1, 1, 12, tzinfo=dt.UTC)
     elsewhere = noon.astimezone(dt.timezone(dt.timedelta(hours=1)))
     values = [1, True, 1.0, "1", Decimal(1), Decimal("1.0"), (1,), (True,), noon, elsewhere]
-    assert len({read.bind(1, value) for value in values * 2}) == len(values)
-    assert (read(3), read.bind(1)) == (3, read.bind(option=None, key=1))
+    assert len({bind(read, 1, value) for value in values * 2}) == len(values)
+    assert (read(3), bind(read, 1)) == (3, bind(read, option=None, key=1))
     for value in models.User(id=1), [1], ({},):
         with pytest.raises(TypeError, match="primary key"):
-            read.bind(1, value)
+            bind(read, 1, value)
     with pytest.raises(TypeError, match="never be updated"):
-        read.bind((1, 2))
+        bind(read, (1, 2))
     for arguments, advice in ((None,), "never be updated"), ((1, "x" * 9000), "Pass a key"):
         with pytest.raises(ValueError, match=advice):
-            read.bind(*arguments)
+            bind(read, *arguments)
     with pytest.raises(ValueError, match="one query"):
-        select_channels(to_grant([read.bind(1), read.bind(2)]))
+        select_channels(to_grant([bind(read, 1), bind(read, 2)]))
     with pytest.raises(ConfigError, match="not a parameter"):
         Live.query("list:{other}")(read)
     with pytest.raises(ConfigError, match="max_bytes"):

@@ -1,4 +1,4 @@
-"""`bind(function, ...)` runs what it is given. The earlier method skips no decorator unnoticed."""
+"""`bind(function, ...)` runs what it is given."""
 
 import functools
 
@@ -43,11 +43,15 @@ def test_a_decorator_applies_under_any_name(site, decorate):
     assert site.send(bind(queries["public"], 1)) == ANN
 
 
-def test_both_forms_share_a_result():
+def test_equal_arguments_share_a_result():
     query = declare()
     public = drop("secret")(query)
-    assert bind(query, 1) == bind(query, key=1) == query.bind(1)
-    assert bind(public, 1) == public.bind(1) != bind(query, 1)
+    assert bind(query, 1) == bind(query, key=1)
+    assert bind(public, 1) == bind(public, key=1) != bind(query, 1)
+
+
+def test_a_query_has_no_method_that_could_skip_a_proxy():
+    assert not hasattr(hide_secret(declare()), "bind")
 
 
 def test_two_proxies_of_one_query_share_no_result():
@@ -94,40 +98,6 @@ def test_a_method_is_refused_unless_it_is_static():
         bind(Reports().read, 1)
 
 
-def test_the_method_warns_once_about_a_proxy_that_it_skips(caplog):
-    query = declare()
-    unrelated = hide_secret(declare())
-    query.bind(1)
-    assert bind(unrelated, 1).call() == ANN
-    assert not caplog.messages
-
-    public = hide_secret(query)
-    public.bind(1)
-    public.bind(2)
-    (warning,) = caplog.messages
-    assert "Call tidegate.bind(function, ...)" in warning
-
-
-def copy_items(wrapper, wrapped, **_):
-    vars(wrapper).update(vars(wrapped).items())
-    return wrapper
-
-
-def rename_variables(outer, wrapped, **_):
-    vars(outer).update(vars(wrapped))
-    return outer
-
-
-@pytest.mark.parametrize("update_wrapper", [copy_items, rename_variables])
-def test_a_change_in_functools_stops_only_the_method(monkeypatch, update_wrapper):
-    with monkeypatch.context() as patch:
-        patch.setattr(functools, "update_wrapper", update_wrapper)
-        public = drop("secret")(declare())
-    with pytest.raises(ConfigError, match="this version of Python"):
-        public.bind(1)
-    assert bind(public, 1).call() == ANN
-
-
 @pytest.mark.slow
 def test_a_decorator_above_a_cache_is_not_taken_for_one():
     def cached(function):
@@ -151,5 +121,5 @@ def test_a_decorator_above_a_cache_is_not_taken_for_one():
         return {"name": "Ann", "email": "ann@example.com"}
 
     query = Live.query("user:{key}")
-    assert cached(query(read_user)).bind(1).call()["name"] == "Ann"
-    assert "email" not in redact(cached(query(read_user))).bind(1).call()
+    assert bind(cached(query(read_user)), 1).call()["name"] == "Ann"
+    assert "email" not in bind(redact(cached(query(read_user))), 1).call()

@@ -1,12 +1,13 @@
 """pydantic 2 still runs the validators of pydantic 1, so they can mask a value."""
 
-import json
 import warnings
 
 import pydantic
 import pytest
 
-from tidegate.queries.serialization.annotation_filter.filtering import encode_annotated
+from tests.queries import query_models
+
+site = query_models.site
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", pydantic.PydanticDeprecatedSince20)
@@ -33,8 +34,5 @@ class Inherited(MaskedField):
 
 
 @pytest.mark.parametrize("model", [MaskedField, MaskedRoot, Inherited])
-def test_a_deprecated_validator_masks_its_field(model):
-    def read() -> model:
-        return {"card": "1111222233334444"}
-
-    assert json.loads(encode_annotated(read, read())) == {"card": "4444"}
+def test_a_deprecated_validator_masks_its_field(site, model):
+    assert site.evaluate(model, lambda: {"card": "1111222233334444"}) == {"card": "4444"}

@@ -5,6 +5,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import scoped_session, sessionmaker
 
+from tidegate import bind
 from tidegate.testing import capture_published
 
 pytestmark = pytest.mark.slow
@@ -38,7 +39,7 @@ def test_a_poll_releases_a_login_that_has_only_read(live, engine, models, login)
         seen.append((session().in_transaction(), state.persistent, state.expired))
         return response
 
-    live.channels(app)(lambda: [query.bind()])
+    live.channels(app)(lambda: [bind(query)])
     try:
         assert app.test_client().get("/live").status_code == 200
     finally:
@@ -56,7 +57,7 @@ def site(live, engine):
     app = flask.Flask("site")
     app.testing, app.session = True, scoped_session(sessionmaker(engine))
     query = live.query("news")(lambda: 0)
-    live.channels(app)(lambda: [query.bind()])
+    live.channels(app)(lambda: [bind(query)])
     app.teardown_appcontext(lambda _: app.session.remove())
     app.after_request(lambda response: app.session.commit() or response)
     app.poll = lambda: app.test_client().get("/live").status_code

@@ -1,15 +1,11 @@
-"""A query's `response_model`, and the annotations that hide values, fail or cannot filter."""
+"""A query's `response_model`, and the models that hide values or fail."""
 
 import dataclasses
-import datetime as dt
 import functools
-import sys
-from collections.abc import Sequence
 from types import MappingProxyType, SimpleNamespace
 from typing import Annotated, Any, NamedTuple, Protocol, TypedDict
 
 import attrs
-import msgspec
 import numpy as np
 import pydantic
 import pytest
@@ -20,9 +16,9 @@ from pydantic.alias_generators import to_camel
 from sqlalchemy import orm
 
 from tests.queries import query_models
-from tests.queries.query_models import ANN, ROW, Private, Public, PublicTeam
+from tests.queries.query_models import ANN, FAILED, ROW, Private, Public, PublicTeam
 from tests.support.values import freeze
-from tidegate import Live
+from tidegate import Live, bind
 from tidegate.errors import ConfigError
 
 site = query_models.site
@@ -30,7 +26,6 @@ tables = query_models.tables
 
 STARS = "**********"
 MASKED = ANN | {"secret": STARS}
-FAILED = "query_failed"
 
 
 class Masked(Public):
@@ -47,26 +42,6 @@ class CamelMasked(Camel):
     best_friend: Camel | None = None
 
 
-class CamelByDefault(CamelMasked):
-    model_config = ConfigDict(serialize_by_alias=True)
-
-
-class Checked(BaseModel):
-    """Has everything that looks like a hook, and hides nothing."""
-
-    id: Annotated[int, Field(gt=5)]
-    link: pydantic.HttpUrl
-    seen: pydantic.AwareDatetime
-    tags: Sequence[pydantic.StrictStr]
-    data: pydantic.JsonValue
-    absent: int = 7
-    _cache: int = pydantic.PrivateAttr(0)
-
-    @pydantic.computed_field
-    def url(self) -> str:
-        return "/"
-
-
 class Keys(TypedDict):
     id: int
     name: str
@@ -74,17 +49,6 @@ class Keys(TypedDict):
 
 class MaskedKeys(Keys):
     secret: SecretStr
-
-
-@attrs.define
-class Attrs:
-    id: int
-    name: str
-
-
-class Struct(msgspec.Struct, rename={"name": "fullName"}, tag="member"):
-    id: int
-    name: str
 
 
 class Columns(NamedTuple):
@@ -130,131 +94,142 @@ def add_envelope(function):
     return call
 
 
-CHECKED = {"id": 1, "link": "none", "seen": "never", "tags": [1], "data": {"a": 1}}
 CAMEL = {"firstName": "Ann", "apiKey": "private", "bestFriend": {"firstName": "Bob"}}
-SNAKE = {"first_name": "Ann", "api_key": STARS, "best_friend": {"first_name": "Bob"}}
 
 
 @pytest.mark.parametrize(
     ("annotation", "value", "expected"),
     [
-        (Checked, CHECKED | {"secret": "private"}, CHECKED),
-        (Camel, SimpleNamespace(first_name="Ann"), {"first_name": "Ann"}),
-        (Camel, CAMEL, {"firstName": "Ann"}),
-        (CamelMasked, CAMEL, CAMEL | {"apiKey": STARS}),
-        (CamelMasked, SNAKE | {"api_key": "private"}, SNAKE),
-        (CamelMasked, CamelMasked(**CAMEL), SNAKE),
-        (
-            CamelByDefault,
-            CamelByDefault(**CAMEL),
-            {"firstName": "Ann", "apiKey": STARS, "bestFriend": {"first_name": "Bob"}},
-        ),
         (list[Keys], [ROW], [ANN]),
         (list[MaskedKeys], [ROW], [MASKED]),
-        (list[Attrs], [ROW, Private(**ROW), Attrs(**ANN)], [ANN] * 3),
-        (Struct, ROW, ANN),
-        (Struct, Struct(**ANN), {"type": "member", "id": 1, "fullName": "Ann"}),
-        (
-            Struct,
-            {"type": "member", "fullName": "Ann", "x": 1},
-            {"type": "member", "fullName": "Ann"},
-        ),
-        (list[Masked], ROW, MASKED),
+        (list[Masked], ROW, FAILED),
         (Masked | dict[str, str], {"error": "none"}, {"error": "none"}),
-        (list[Public], {"id": 1, "secret": "private", "tags": []}, {"id": 1}),
+        (list[Public], {"id": 1, "secret": "private", "tags": []}, FAILED),
         (Public, Salted(**ANN), ANN),
         (PublicHolder, Holder(items=[Salted(**ANN)]), {"items": [ANN]}),
         (list[Masked], [(1, "Ann", "private")], FAILED),
         (list[Masked], ["private"], FAILED),
-        (list[Masked], Columns(**ROW), [1, "Ann", STARS]),
-        (list[Public], Columns(**ROW), [1, "Ann", None]),
+        (list[Masked], [Columns(**ROW)], [MASKED]),
+        (list[Public], [Columns(**ROW)], [ANN]),
         (list[SecretStr], {"key": "private"}, FAILED),
         (Masked, {"secret": "private"}, FAILED),
         (Initialized, MappingProxyType(ROW), {"secret": STARS}),
         (MaskedData, ROW | {"data": np.array([1])}, {"secret": STARS, "data": [1]}),
     ],
 )
-def test_an_annotation_keeps_keys_and_hides_values(site, caplog, annotation, value, expected):
+def test_an_annotation_hides_values(site, caplog, annotation, value, expected):
     assert site.evaluate(annotation, lambda: value) == expected
     assert site.evaluate(annotation, lambda: freeze(value)) == expected
     assert "private" not in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("annotation", "value", "data", "page"),
-    [
-        (list[Public], [ROW], [ANN], {}),
-        (list[Masked], [ROW], [MASKED], {}),
-        (list[Keys], [ROW], [ANN], {"number": 1}),
-        (Keys, ROW, ANN, {"number": 1}),
-    ],
-)
-def test_a_decorators_envelope_stays(site, annotation, value, data, page):
-    def read():
-        return value
+def test_the_model_describes_a_decorators_envelope_too(site):
+    class Envelope(BaseModel):
+        data: list[Masked]
 
-    read.__annotations__ = {"return": annotation}
-    sent = site.send(add_envelope(Live.query("news")(read)).bind())
-    assert sent == {"data": data, "ok": True, "columns": ["id"], "page": page}
+    def read() -> list[Masked]:
+        return [ROW]
+
+    assert site.send(bind(add_envelope(Live.query("news")(read)))) == FAILED
+    described = Live.query("news", response_model=Envelope)(read)
+    assert site.send(bind(add_envelope(described))) == {"data": [MASKED]}
 
 
-def test_an_instances_own_mask_is_never_skipped(site, caplog):
-    class Hiding(Masked):
-        @pydantic.field_serializer("name")
-        def hide(self, _):
-            return "***"
-
-    class Overriding(Private):
-        def model_dump(self, **options):
-            return super().model_dump(**{"exclude": {"name"}, **options})
-
-    assert site.evaluate(Masked, lambda: Hiding(**ROW)) == FAILED
-    assert "returns a Hiding" in caplog.text
-    assert site.evaluate(Public, lambda: Overriding(**ROW)) == {"id": 1}
+class Excluding(Private):
+    secret: str = Field(exclude=True)
 
 
-def test_a_default_in_place_of_a_named_value_is_logged(site, caplog):
-    class Nickname(BaseModel):
-        model_config = ConfigDict(alias_generator=to_camel)
-        nick_name: str | None = None
+class Hiding(Private):
+    @pydantic.field_serializer("secret")
+    def hide(self, _):
+        return "***"
 
-    assert site.evaluate(Nickname, lambda: {"nickName": "Ann"}) == {"nickName": "Ann"}
-    assert not caplog.messages
-    assert site.evaluate(Nickname, lambda: {"nick_name": "Ann"}) == {"nick_name": None}
-    assert "default of Nickname.nick_name" in caplog.text
+
+type HiddenText = Annotated[str, pydantic.PlainSerializer(lambda _: "***")]
+
+
+class HidingByType(Private):
+    secret: HiddenText
+    other: HiddenText = ""
+
+
+class HidingWhole(Private):
+    @pydantic.model_serializer
+    def hide(self):
+        return ANN
+
+
+class Overriding(Private):
+    def model_dump(self, **options):
+        return super().model_dump(**{"exclude": {"secret"}, **options})
+
+
+class Unrelated(BaseModel):
+    secret: str
+
+
+class UnrelatedKeys(TypedDict):
+    secret: str
+
+
+@attrs.define
+class UnrelatedAttrs:
+    secret: str
+
+
+class Aliased(BaseModel):
+    token: str = Field(validation_alias="secret")
+
+
+class PrivateHolder(BaseModel):
+    member: Private
+
+
+class UnrelatedHolder(sqlmodel.SQLModel):
+    member: Unrelated
+
+
+@pytest.mark.parametrize("cls", [Excluding, Hiding, HidingByType, HidingWhole, Overriding])
+def test_an_annotation_never_skips_an_instances_own_mask(site, caplog, cls):
+    instance = cls(**ROW)
+    for annotation in Private, Unrelated, UnrelatedKeys, UnrelatedAttrs, Aliased:
+        assert site.evaluate(list[annotation], lambda: [instance]) == FAILED
+        assert f"returns a {cls.__name__}" in caplog.messages[-1]
+    assert site.evaluate(PrivateHolder, lambda: SimpleNamespace(member=instance)) == FAILED
+    assert site.evaluate(UnrelatedHolder, lambda: {"member": instance}) == FAILED
+    assert site.evaluate(tuple[cls, Unrelated], lambda: (instance, instance)) == FAILED
+    for annotation, value in (None, instance), (cls, instance), (Holder, {"items": instance}):
+        sent = site.evaluate(annotation, lambda value=value: value)
+        assert "private" not in str(sent)
+        assert (sent == FAILED) == (cls is Overriding and annotation is not None)
+    assert "private" not in caplog.text
+    assert respond(site, Unrelated, lambda: instance) == {"secret": "private"}  # as in FastAPI
+
+
+@pytest.mark.parametrize("cls", [Excluding, Hiding, HidingByType])
+def test_only_a_mask_that_would_be_lost_fails_the_query(site, cls):
+    class Inherited(cls):
+        pass
+
+    instance = Inherited(**ROW)
+    own = instance.model_dump()
+    assert site.evaluate(Public, lambda: instance) == ANN
+    assert site.evaluate(cls, lambda: instance) == own
+    assert site.evaluate(Unrelated | Inherited, lambda: instance) == own
+    assert site.evaluate(PrivateHolder, lambda: PrivateHolder(member=instance)) == FAILED
+
+
+def test_an_annotation_does_not_choose_the_keys_of_an_untyped_instance(site):
+    class Popping(CamelMasked):
+        @pydantic.model_serializer(mode="wrap")
+        def hide(self, handler):
+            return {key: value for key, value in handler(self).items() if key != "first_name"}
+
+    assert "Ann" not in str(site.evaluate(Holder, lambda: {"items": Popping(**CAMEL)}))
 
 
 class Interface(Protocol):
     id: int
-
-
-@dataclasses.dataclass
-class Unresolved:
-    id: int
-    friends: list[Missing]  # noqa: F821
-
-
-@pytest.mark.parametrize(
-    ("annotation", "value", "name"),
-    [
-        (list[Interface], [ROW, ROW], "Interface"),
-        (list[Unresolved], [{"id": 1, "friends": [ROW]}] * 2, "Missing"),
-        ("tuple[Public, Missing]", [ANN, "text"], "Missing"),
-        ("list[schemas.Public]", [ROW], "schemas.Public"),
-        ("Missing[str]", "text", "Missing"),
-        ("QuerySet[Public]", [ANN], None),
-        (dict[str, Any], ROW, None),
-        (dt.date | None, "2020-01-02", None),
-    ],
-)
-def test_an_annotation_that_cannot_filter_warns_once(site, caplog, annotation, value, name):
-    def read(_):
-        return value
-
-    read.__annotations__ = {"return": annotation}
-    query = Live.query("news")(read)
-    assert site.send(query.bind(1)) == site.send(query.bind(2)) == value
-    assert [name in message for message in caplog.messages] == ([True] if name else [])
 
 
 def test_each_declaration_has_its_own_response_model(site):
@@ -263,12 +238,10 @@ def test_each_declaration_has_its_own_response_model(site):
 
     public = Live.query("news", response_model=Public)(read)
     private = Live.query("news", response_model=Private)(read)
-    assert public.bind() == public.bind() != private.bind()
+    assert bind(public) == bind(public) != bind(private)
     assert public() == ROW
-    assert site.send(public.bind()) == ANN
-    assert site.send(functools.wraps(public)(lambda: public() | {"id": 2}).bind()) == ANN | {
-        "id": 2
-    }
+    assert site.send(bind(public)) == ANN
+    assert site.send(bind(functools.wraps(public)(lambda: public() | {"id": 2}))) == ANN | {"id": 2}
 
 
 def test_a_response_model_applies_to_an_async_function(site):
@@ -277,8 +250,8 @@ def test_a_response_model_applies_to_an_async_function(site):
 
     by_alias = Live.query("news", response_model=Camel)(read)
     by_name = Live.query("news", response_model=Camel, response_model_by_alias=False)(read)
-    assert site.send(by_alias.bind()) == {"firstName": "Ann"}
-    assert site.send(by_name.bind()) == {"first_name": "Ann"}
+    assert site.send(bind(by_alias)) == {"firstName": "Ann"}
+    assert site.send(bind(by_name)) == {"first_name": "Ann"}
 
 
 def reject(value):
@@ -309,7 +282,7 @@ def test_a_failure_names_the_field_without_its_value(site, caplog, secret, value
     assert not any(record.exc_info for record in caplog.records)
 
 
-@pytest.mark.parametrize("model", ["Public", [Public], Interface, list[Struct]])
+@pytest.mark.parametrize("model", ["Public", [Public], Interface])
 def test_an_unusable_response_model_is_refused(model):
     with pytest.raises(ConfigError, match=r"response_model=list\[PublicMember\]"):
         Live.query("news", response_model=model)
@@ -319,12 +292,6 @@ def test_an_unusable_response_model_is_refused(model):
 def test_a_result_of_another_type_gets_advice(site, caplog, value, advice):
     assert respond(site, Public, lambda: value) == FAILED
     assert advice in caplog.text
-
-
-def test_a_response_model_needs_pydantic(monkeypatch):
-    monkeypatch.setitem(sys.modules, "pydantic", None)
-    with pytest.raises(ConfigError, match="pip install"):
-        Live.query("news", response_model=list[int])
 
 
 def test_a_response_model_runs_no_statement(site, tables, caplog):
@@ -344,14 +311,13 @@ def test_a_response_model_runs_no_statement(site, tables, caplog):
     assert len(tables.statements) == 2
 
 
-def test_an_unread_result_needs_all(site, tables, caplog):
+def test_only_a_model_reads_an_unread_result(site, tables, caplog):
     def read():
         return orm.Session(tables.engine).scalars(sa.select(tables.Member))
 
-    assert site.evaluate(list[Public], read) == FAILED
+    assert site.evaluate(None, read) == FAILED
     assert "Call .all()" in caplog.text
-    assert "annotation" not in caplog.messages[0]
-    assert respond(site, list[Public], read) == [ANN]
+    assert site.evaluate(list[Public], read) == respond(site, list[Public], read) == [ANN]
 
 
 @pytest.mark.parametrize("keeps_session", [False, True])
@@ -399,5 +365,5 @@ def test_bind_shortens_an_unknown_keyword():
     wrapper = functools.wraps(query)(lambda *args: [query(*args)])
     for function in query, wrapper:
         with pytest.raises((TypeError, ConfigError), match="unexpected keyword") as raised:
-            function.bind(1, **{"x" * 5000: 1})
+            bind(function, 1, **{"x" * 5000: 1})
         assert len(str(raised.value)) < 400

@@ -17,7 +17,7 @@ from fastapi import FastAPI
 from tests.live.helpers import on_sqlite, read_stream
 from tests.queries.query_clients import CLIENT, TIMEOUT, on_each_writer, poll, receive, serve
 from tests.support.servers import serve_app, wait_until
-from tidegate import Live
+from tidegate import Live, bind
 
 pytestmark = on_sqlite
 on_streams_and_polls = pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_sync_passes_the_routes_authorization(live, query):
     members = {"ada"}
     counter = itertools.count()
     count = live.query("team:1")(lambda: next(counter))
-    live.channels(app)(lambda: [count.bind()] if members else None)
+    live.channels(app)(lambda: [bind(count)] if members else None)
     with serve_app(app) as url, follow(f"{url}/live{query}") as viewer:
         members.clear()
         seen = viewer.sync()
@@ -182,7 +182,7 @@ def serve_queue(engine):
         site.calls.append(user)
         return site.release.wait(TIMEOUT)
 
-    live.channels(app, "/{user}")(lambda user: [read.bind(user)])
+    live.channels(app, "/{user}")(lambda user: [bind(read, user)])
     with serve_app(app) as site.url, ExitStack() as site.streams:
         site.open = lambda user: site.streams.enter_context(read_stream(f"{site.url}/{user}"))
         for user in range(11):

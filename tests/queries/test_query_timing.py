@@ -45,8 +45,8 @@ def test_functions_take_turns_and_leave_time_between_evaluations(live, monkeypat
         return release.is_set()
 
     other = live.query("other")(lambda: len(calls))
-    live.channels(app, "/other")(lambda: [other.bind()])
-    live.channels(app, "/own/{user}")(lambda user: [personal.bind(user)])
+    live.channels(app, "/other")(lambda: [bind(other)])
+    live.channels(app, "/own/{user}")(lambda user: [bind(personal, user)])
     with serve_app(app) as url, ExitStack() as stack:
         paths = [*(f"own/{user}" for user in range(60)), "other"]
         *crowd, last = [
@@ -71,8 +71,8 @@ def test_blocked_bindings_leave_a_slot_to_another_function(live):
     app, started, release = FastAPI(), [], threading.Event()
     blocked = live.query("crowd")(lambda user: started.append(user) or release.wait(TIMEOUT))
     other = live.query("other")(release.is_set)
-    live.channels(app, "/other")(lambda: [other.bind()])
-    live.channels(app, "/own/{user}")(lambda user: [blocked.bind(user)])
+    live.channels(app, "/other")(lambda: [bind(other)])
+    live.channels(app, "/own/{user}")(lambda user: [bind(blocked, user)])
     with serve_app(app) as url, ExitStack() as stack:
         with read_stream(f"{url}/other") as frames:
             assert receive(frames) is False
@@ -87,7 +87,7 @@ def test_blocked_bindings_leave_a_slot_to_another_function(live):
 def test_a_followed_result_ages_without_a_channel(live):
     app, counter = FastAPI(), itertools.count()
     query = live.query(every=0.1)(lambda: next(counter))
-    live.channels(app)(lambda: [query.bind()])
+    live.channels(app)(lambda: [bind(query)])
     with serve_app(app) as url:
         with read_stream(f"{url}/live") as frames:
             assert [receive(frames) for _ in range(3)] == [0, 1, 2]
@@ -237,7 +237,7 @@ def test_a_member_removed_during_the_authorization_gets_no_result(live):
         is_member = "ada" in members
         members.clear()
         live.gateway.sync.publish("team:1", "member.deleted", reauthorize=True)
-        return [query.bind()] if is_member else None
+        return [bind(query)] if is_member else None
 
     with serve_app(app) as url:
         with httpx.stream("GET", f"{url}/live", timeout=TIMEOUT) as response:
@@ -258,24 +258,24 @@ def test_an_argument_that_cannot_be_bound_gives_a_400(live, framework):
         "keyword": "a",
     }
 
-    def bind(parameters):
+    def choose(parameters):
         if parameters["room"] == "keyword":
-            return [query.bind(room="a", unknown="b")]
-        return [query.bind(rooms[parameters["room"]])]
+            return [bind(query, room="a", unknown="b")]
+        return [bind(query, rooms[parameters["room"]])]
 
     def choose_in_litestar(request: Request) -> list:
-        return bind(request.query_params)
+        return choose(request.query_params)
 
     with ExitStack() as stack:
         if framework == "flask":
-            live.channels(app := flask.Flask("site"))(lambda: bind(flask.request.args))
+            live.channels(app := flask.Flask("site"))(lambda: choose(flask.request.args))
             stack.callback(live.close)
             url, get = "", app.test_client().get
         else:
             if framework == "fastapi":
-                live.channels(app := FastAPI())(lambda room: bind({"room": room}))
+                live.channels(app := FastAPI())(lambda room: choose({"room": room}))
             elif framework == "starlette":
-                live.channels(app := Starlette())(lambda request: bind(request.query_params))
+                live.channels(app := Starlette())(lambda request: choose(request.query_params))
             else:
                 live.channels(app := Litestar(logging_config=None))(choose_in_litestar)
             url, get = stack.enter_context(serve_app(app)), stack.enter_context(httpx.Client()).get

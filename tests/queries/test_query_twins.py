@@ -45,7 +45,7 @@ from typing_extensions import TypedDict
 from tests.live.helpers import read_stream
 from tests.queries.query_clients import receive
 from tests.support.servers import serve_app
-from tidegate import Live
+from tidegate import Live, bind
 
 T = TypeVar("T")
 PRIVATE = "private"
@@ -468,7 +468,7 @@ def site(tmp_path_factory):
     live.channels(app)(lambda: bound[-1:])
 
     def read_query(query):
-        bound.append(query.bind())
+        bound.append(bind(query))
         with read_stream(f"{url}/live", verify=False) as frames:
             return receive(frames)
 
@@ -485,9 +485,8 @@ def site(tmp_path_factory):
         route = read_route(read)
         assert PRIVATE not in str(route)
         assert read_query(live.query("news", response_model=schema)(read)) == route
-        annotated = read_query(live.query("news")(read))
-        assert annotated != "query_failed"
-        assert PRIVATE not in str(annotated)
+        annotated = live.query("news", response_model_by_alias=True)(read)
+        assert read_query(annotated) == route
 
     with serve_app(app) as url, httpx.Client(timeout=60, trust_env=False) as client:
         yield SimpleNamespace(
@@ -516,31 +515,16 @@ def test_a_query_of_another_result_matches_its_route(site, name):
     site.compare(*OTHER_RESULTS[name])
 
 
-class OpenTheme(Theme, extra="allow"):
-    pass
-
-
 class Profile(BaseModel):
     theme: Theme | None = None
-    any_theme: pydantic.SerializeAsAny[Theme] | None = None
-    open_theme: OpenTheme | None = None
-    keys: ThemeKeys | None = None
-    email: MaskedText | None = None
 
 
-def list_changed_profiles() -> list[Profile]:
-    """Return instances with values that pydantic has not validated."""
-    assigned = Profile(open_theme=OpenTheme(theme="dark"))
-    assigned.theme = SETTINGS
-    assigned.open_theme.note = "assigned"
-    values = {"any_theme": TypedExtras(**SETTINGS), "keys": SETTINGS, "email": PRIVATE}
-    return [assigned, Profile().model_copy(update=values), Profile.model_construct(theme=SETTINGS)]
-
-
-@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")  # from the route
-def test_a_query_of_changed_instances_matches_its_route(site):
-    query = site.live.query("news", response_model=list[Profile])(list_changed_profiles)
-    assert site.read_query(query) == site.read_route(list_changed_profiles)
+def test_a_dict_that_is_assigned_in_place_of_a_model_fails_the_query(site, caplog):
+    profile = Profile()
+    profile.theme = SETTINGS
+    query = site.live.query("news", response_model=list[Profile])(lambda: [profile])
+    assert site.read_query(query) == "query_failed"
+    assert PRIVATE not in caplog.text
 
 
 def test_another_model_does_not_skip_an_instances_exclude_if(site, caplog):
@@ -552,5 +536,5 @@ def test_another_model_does_not_skip_an_instances_exclude_if(site, caplog):
         return ExcludedIf(**COLUMNS)
 
     assert site.read_query(read) == "query_failed"
-    assert "whose serializers or exclusions Validated" in caplog.text
+    assert "whose serializers or exclusions" in caplog.text
     assert PRIVATE not in caplog.text

@@ -10,7 +10,7 @@ from fastapi import FastAPI
 from tests.live.helpers import on_sqlite, read_stream
 from tests.queries.query_clients import TIMEOUT, receive
 from tests.support.servers import serve_app, wait_until
-from tidegate import Live, Namespace
+from tidegate import Live, Namespace, bind
 
 
 @contextmanager
@@ -26,7 +26,7 @@ def serve_team(engine, **options):
 
     @live.channels(app, "/{user}")
     async def choose(user: int):
-        return [f"user:{user}", read_tasks.bind(user)]
+        return [f"user:{user}", bind(read_tasks, user)]
 
     with serve_app(app) as site.url, ExitStack() as streams:
 

@@ -12,7 +12,7 @@ from django.http import HttpResponse, JsonResponse
 from django.urls import path
 
 from tests.wsgi_push import site_common as common
-from tidegate.django import get_gateway, publish, query, stream
+from tidegate.django import bind, get_gateway, publish, query, stream
 
 settings.configure(
     SECRET_KEY="only for tests",
@@ -76,7 +76,7 @@ def count_events():
 
 
 def follow(request):
-    queries = [count_events.bind()] if "query" in request.GET else []
+    queries = [bind(count_events)] if "query" in request.GET else []
     return stream(request, common.log_in(request.GET, *queries))
 
 

@@ -5,7 +5,7 @@ from flask import Flask, jsonify, request
 from flask_sqlalchemy import SQLAlchemy
 
 from tests.wsgi_push import site_common as common
-from tidegate import Live
+from tidegate import Live, bind
 
 app = Flask(__name__)
 app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite:///" + common.SETUP["database"]
@@ -26,7 +26,7 @@ def channels():
     if "query" not in request.args:
         return common.log_in(request.args)
     db.session.execute(sa.text("SELECT 1"))
-    return common.log_in(request.args, count_events.bind())
+    return common.log_in(request.args, bind(count_events))
 
 
 @app.after_request

@@ -7,7 +7,7 @@ from django.http import HttpResponse
 from django.template import engines
 from django.urls import include, path
 
-from tidegate.django import broadcasts, query, stream
+from tidegate.django import bind, broadcasts, query, stream
 from tidegate.gateway import Grant
 
 PAGE = engines["django"].from_string(
@@ -37,7 +37,7 @@ def follow_room(request, room):
 
 
 def follow_query(request, room):
-    return stream(request, [list_items.bind(room)])
+    return stream(request, [bind(list_items, room)])
 
 
 def write(_request, room, n):
