@@ -185,8 +185,12 @@ class PrivateHolder(BaseModel):
     member: Private
 
 
+class UnrelatedBase(sqlmodel.SQLModel):
+    secret: str
+
+
 class UnrelatedHolder(sqlmodel.SQLModel):
-    member: Unrelated
+    member: UnrelatedBase
 
 
 @pytest.mark.parametrize("cls", [Excluding, Hiding, HidingByType, HidingWhole, Overriding])
