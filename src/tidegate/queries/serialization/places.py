@@ -150,8 +150,19 @@ class Place:
         if kind not in core_schemas.WITH_FIELDS and serializer.get("type") == "function-plain":
             self._add_serialized(self.create(serializer.get("return_schema", _ANY)))
             return
+        if kind in ("any", "function-plain", "is-instance"):
+            # Validation says nothing, but ``SkipValidation`` still dumps by the declared type.
+            if "schema" in serializer:
+                self._add(serializer["schema"])
+            else:
+                self.is_open = True
+            return
         if _dumps_by_own_class(node):
             self.is_open = True
+        self._unwrap(node)
+
+    def _unwrap(self, node: Node) -> None:
+        kind = node["type"]
         if kind in _INNER_KEYS:
             self._add(node.get(_INNER_KEYS[kind], _ANY))
         elif kind == "definition-ref":
@@ -164,8 +175,6 @@ class Place:
             choices = node["choices"]
             for choice in choices.values() if isinstance(choices, dict) else choices:
                 self._add(choice[0] if isinstance(choice, tuple) else choice)
-        elif kind in ("function-plain", "is-instance"):
-            self._add(serializer.get("schema", _ANY))
         else:
             self.options.append(node)
 
@@ -185,7 +194,7 @@ class Place:
 
 def _dumps_by_own_class(node: Node) -> bool:
     serializer = node.get("serialization", {})
-    if "any" in (node["type"], serializer.get("type")):  # the latter is ``SerializeAsAny``
+    if serializer.get("type") == "any":  # ``SerializeAsAny``
         return True
     if node["type"] != "json-or-python" and serializer.get("schema") == _ANY:
         return True  # a type variable's bound
