@@ -44,7 +44,6 @@ OUT_OF_SCOPE = (
 LOG_HELPERS = {
     "live/pages/refresh_warnings.py": "_log_once",
     "live/pages/session_changes.py": "_log_once",
-    "queries/serialization/annotation_filter/filtering.py": "_warn",
 }
 
 # Modules that log a text which other code has built, with a fragment of each such text.
@@ -170,13 +169,6 @@ SELF_EXPLANATORY = {
         "This process pushes to its limit of",
     ],
     "live/wsgi/request_context.py": ["cannot inspect this Flask's contexts"],
-    "queries/serialization/annotation_filter/filtering.py": [
-        "returns a dict where its annotation names a collection",
-        "sends the default of",
-    ],
-    "queries/serialization/ninja.py": ["cannot tell whether ….… was validated"],
-    "queries/serialization/validation.py": ["sends aliases as keys, unlike its Ninja route"],
-    "queries/wrappers.py": ["has a wrapt decorator under another name"],
     "runs/body.py": ["where a failed answer can look"],
     "runs/runs.py": ["the event loop was blocked for"],
     "runs/sources.py": ["the source of a run has not closed within"],
