@@ -19,6 +19,7 @@ from django.contrib.auth.decorators import login_required
 from django.db import transaction
 from django.http import HttpResponse
 from tidegate.django import publish, stream
+from tidegate.django.runs import get_runs
 from tidegate.gateway import Grant
 
 reached, released = threading.Event(), threading.Event()
@@ -60,12 +61,25 @@ def news(request):
         pause()
     return stream(request, Grant(user=request.user.username, subscribe=["news"]))
 
+@transaction.non_atomic_requests
+async def answers(request):
+    from tidegate.integrations import ai_sdk
+    from tidegate.integrations.django import DeferredResponse
+    response = await ai_sdk.follow(await get_runs(request), request, "chat", user="shared")
+    return DeferredResponse(response, request)
+
+@transaction.non_atomic_requests
+async def ask(request):
+    await (await get_runs(request)).start("chat", ["answer"], user="shared")
+    return HttpResponse()
+
 def is_loaded(request):
     return HttpResponse(str("tidegate.live.service" in sys.modules))
 
 urlpatterns[:0] = [
     path("gate/<step>", gate), path("leave", leave), path("leave/async", leave_async),
     path("say", say), path("news", news), path("is_loaded", is_loaded),
+    path("answers", answers), path("ask", ask),
 ]
 """
 
@@ -166,6 +180,24 @@ def test_a_logout_between_a_views_check_and_its_stream(serve, is_following):
         frames = streams.enter_context(follow(ada, "/news?slow"))
         logout.join()
         assert not keeps_reading(frames, bob)
+
+
+def test_a_logout_ends_the_followers_of_runs(serve):
+    def keeps_following(lines):
+        for _ in range(50):
+            bob.get("/ask").raise_for_status()
+            if not any("runId" in line for line in lines):
+                return False
+        return True
+
+    with (
+        serve() as (ada, bob),
+        ada.stream("GET", "/answers") as own,
+        bob.stream("GET", "/answers") as other,
+    ):
+        assert post(ada, "/logout") == 302
+        assert not keeps_following(own.iter_lines())
+        assert keeps_following(other.iter_lines())
 
 
 def test_a_new_login_keeps_its_stream(serve):
