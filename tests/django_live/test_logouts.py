@@ -89,12 +89,15 @@ def serve(create_project):
     """Returns a function that starts a server, and yields the clients of Ada and Bob."""
 
     @contextmanager
-    def serve(server="asgi", settings="", database="sqlite"):
+    def serve(server="asgi", settings="", database="sqlite", *, has_runs=False):
         project = create_project(database)
         project.set_up()
         project.configure(settings)
         with Path("urls.py").open("a") as urls:
             urls.write(VIEWS)
+        if has_runs:
+            asgi = Path("asgi.py")
+            asgi.write_text(asgi.read_text().replace("django.core.asgi", "tidegate.django.asgi"))
         with project.serve(server) as url, log_in(url, "ada") as ada, log_in(url, "bob") as bob:
             ada.project = project
             yield ada, bob
@@ -191,7 +194,7 @@ def test_a_logout_ends_the_followers_of_runs(serve):
         return True
 
     with (
-        serve() as (ada, bob),
+        serve(has_runs=True) as (ada, bob),
         ada.stream("GET", "/answers") as own,
         bob.stream("GET", "/answers") as other,
     ):
