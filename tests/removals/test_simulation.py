@@ -58,6 +58,11 @@ def test_a_plain_gateway_does_not_skip_a_mark_as_it_repairs_an_earlier_loss():
     assert "disclosure at open" in result.stdout
 
 
+def test_a_mark_that_leaves_the_history_while_a_stream_joins():
+    result = simulate("--seed 167 224 599")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_a_run_without_removals_fails():
     result = simulate("--seeds 0")
     assert result.returncode == 1
