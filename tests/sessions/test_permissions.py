@@ -8,6 +8,9 @@ from contextlib import asynccontextmanager
 import httpx
 import pytest
 from starlette.applications import Starlette
+from starlette.authentication import SimpleUser, UnauthenticatedUser
+from starlette.exceptions import HTTPException
+from starlette.responses import RedirectResponse
 from starlette.routing import Mount
 
 from tidegate.gateway import Grant
@@ -125,3 +128,17 @@ async def test_an_expired_grant_is_refused():
 async def test_a_stream_ends_when_its_grant_expires():
     async with asyncio.timeout(30), visit(Grant.everything(expires=time.time() + 0.5)) as client:
         assert "token_expired" in (await client.get("/session/a/events")).text
+
+
+@pytest.mark.parametrize(
+    ("result", "status"),
+    [
+        (UnauthenticatedUser(), 403),
+        (RedirectResponse("/login"), 403),
+        (HTTPException(401), 403),
+        (SimpleUser("ada"), 204),
+        ("ada", 204),
+    ],
+)
+async def test_a_true_value_that_means_a_refusal_is_one(result, status):
+    assert await get_status(None, "DELETE", "/session/a", authorize=lambda _: result) == status

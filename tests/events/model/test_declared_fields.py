@@ -10,6 +10,7 @@ import pydantic
 import pytest
 
 from tidegate.errors import UnknownPayload
+from tidegate.events import RawEvent, event
 from tidegate.events.model.declaration import Declaration
 
 
@@ -49,8 +50,8 @@ class PrivateModel(pydantic.BaseModel):
     password_hash: str
 
 
-def encode(event):
-    return json.loads(Declaration("member.joined", type(event), None, ()).encode(event))
+def encode(made):
+    return json.loads(Declaration("member.joined", type(made), None, ()).encode(made))
 
 
 def build_dataclass(hint, value):
@@ -90,6 +91,12 @@ def test_a_field_holds_only_what_its_class_declares(build, value, hint, wrap):
 @pytest.mark.parametrize("value", [Login("secret", "ann"), PrivateModel(**PRIVATE_DICT)])
 def test_another_class_is_narrowed(hint, value):
     assert encode(build_dataclass(hint, value)) == {"member": {"name": "ann"}}
+
+
+def test_an_event_class_is_narrowed_as_the_data_of_another_type():
+    joined = build_dataclass(Member, Account("ann", "secret"))
+    event("member.narrowed")(type(joined))
+    assert RawEvent("joined", joined).encode() == b'{"member":{"name":"ann"}}'
 
 
 def test_another_model_is_narrowed():
