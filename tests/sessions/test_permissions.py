@@ -142,3 +142,14 @@ async def test_a_stream_ends_when_its_grant_expires():
 )
 async def test_a_true_value_that_means_a_refusal_is_one(result, status):
     assert await get_status(None, "DELETE", "/session/a", authorize=lambda _: result) == status
+
+
+@pytest.mark.parametrize(
+    ("outer", "inner", "status"), [("b", "*", 403), ("*", "b", 403), ("a", "*", 204)]
+)
+async def test_the_grants_of_middleware_and_of_authorize_both_apply(outer, inner, status):
+    def authorize(_):
+        return Grant(publish=[f"session/{inner}"])
+
+    grant = Grant(publish=[f"session/{outer}"])
+    assert await get_status(grant, "DELETE", "/session/a", authorize=authorize) == status

@@ -46,6 +46,21 @@ class SessionGrant(Protocol):
         """Return whether the permission covers ``session/ID``."""
 
 
+class CombinedGrant:
+    """Allows what both the middleware's grant and that of ``authorize`` allow."""
+
+    def __init__(self, *grants: SessionGrant) -> None:
+        self._grants = grants
+        self.admin = all(grant.admin for grant in grants)
+        self.tags = next((grant.tags for grant in grants if grant.tags), None)
+        ends = [grant.expires for grant in grants if grant.expires is not None]
+        self.expires = min(ends, default=None)
+
+    def allows(self, right: Right, name: str) -> bool:
+        """See `SessionGrant.allows`."""
+        return all(grant.allows(right, name) for grant in self._grants)
+
+
 def check_expiry(grant: SessionGrant) -> None:
     """Raise `AccessDenied` if the grant has expired."""
     if grant.expires is not None and grant.expires <= time.time():
