@@ -130,7 +130,11 @@ def keeps_reading(frames, sender):
 
 @pytest.mark.parametrize(
     ("server", "settings"),
-    [("asgi", ""), ("runserver", ""), ("wsgi", "TIDEGATE = {'WSGI_PUSH': True}")],
+    [
+        ("asgi", ""),
+        ("runserver", "TIDEGATE = {'BROKER': 'memory:'}"),
+        ("wsgi", "TIDEGATE = {'WSGI_PUSH': True}"),
+    ],
 )
 def test_a_logout_ends_only_the_streams_of_its_user(serve, server, settings):
     with serve(server, settings) as (ada, bob), ExitStack() as streams:
@@ -217,7 +221,8 @@ def test_a_logout_starts_no_gateway_and_needs_no_tables(serve):
         assert post(ada, "/logout") == 302
         assert bob.get("/is_loaded").text == "False"
         with closing(sqlite3.connect("library.db")) as database:
-            for table in "tidegate_outbox", "tidegate_outbox_history":
+            for table in "tidegate_outbox", "tidegate_outbox_history", "tidegate_outbox_target":
+                assert database.execute(f"SELECT count(*) FROM {table}").fetchall() == [(0,)]
                 database.execute(f"DROP TABLE {table}")
         assert post(bob, "/logout") == 302
         assert bob.get("/news").status_code == 302

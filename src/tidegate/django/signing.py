@@ -67,7 +67,9 @@ def _verify(signer: _Signer, signed: list[str]) -> list[SignedChannel]:
 
 def _identify_user(request: Any) -> str:
     """Name a user whom middleware has logged in without a session, as from a token's cookie."""
-    if hasattr(request, "auth"):
+    view = getattr(getattr(request, "resolver_match", None), "func", None)
+    is_api = hasattr(view, "cls") or getattr(view, "__module__", "").startswith("ninja")
+    if is_api and hasattr(request, "auth"):
         return ""  # an API framework logs the user in per view, and the stream's view has no login
     try:
         key = getattr(getattr(request, "user", None), "pk", None)

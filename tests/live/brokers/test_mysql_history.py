@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from tests.live.routes import publish
 from tests.support.servers import eventually
 from tidegate import Live
-from tidegate.errors import ConfigError
+from tidegate.errors import ConfigError, DatabaseUnavailable
 from tidegate.gateway import Grant
 from tidegate.live.service import LiveService
 
@@ -81,6 +81,30 @@ async def test_revocations_outlast_the_temporary_folder(start):
     revocations = (await start("b")).gateway.revocations
     assert revocations.is_revoked(Grant(user="1"))
     assert not revocations.is_revoked(Grant(user="2"))
+
+
+async def test_concurrent_revocations_share_a_connection(start, engine):
+    def count_connections():
+        with engine.connect() as connection:
+            return int(connection.exec_driver_sql("SHOW STATUS LIKE 'Connections'").one()[1])
+
+    service = await start("a")
+    before = count_connections()
+    await asyncio.gather(*(service.gateway.revoke(user=str(user)) for user in range(250)))
+    assert count_connections() - before < 50
+
+
+async def test_a_revocation_during_an_outage_is_copied_later(start, monkeypatch):
+    def refuse(_):
+        raise DatabaseUnavailable("the server is down")
+
+    first, second = await start("a"), await start("a")
+    with monkeypatch.context() as outage:
+        outage.setattr("tidegate.live.brokers.mysql_history.Database", refuse)
+        await first.gateway.revoke(user="1")
+        await eventually(lambda: second.gateway.revocations.is_revoked(Grant(user="1")))
+    await eventually(lambda: not first.gateway.node.broker._is_database_down)
+    assert (await start("b")).gateway.revocations.is_revoked(Grant(user="1"))
 
 
 async def test_revocations_that_only_the_file_has_are_copied(start, live, engine):
