@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import inspect
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from types import SimpleNamespace
 from typing import (
@@ -20,6 +20,7 @@ from typing import (
 )
 
 import attrs
+import flask_sqlalchemy
 import markupsafe
 import msgspec
 import numpy as np
@@ -222,6 +223,9 @@ NAMED = {"type": "a", "default": ROW, "metadata": ROW}
         (Public | None, None, None),
         (Sequence[Public] | None, (Private(**ROW),), [ANN]),
         (Iterable[Public], [ROW, Private(**ROW)], [ANN, ANN]),
+        (Collection[Public], [ROW, Private(**ROW)], [ANN, ANN]),
+        (dict[str, Iterator[Public] | None], {"all": [ROW]}, {"all": [ANN]}),
+        (list | Public, Private(**ROW), ANN),
         (list[pydantic.SkipValidation[Public]], [Private(**ROW)], [ANN]),
         (Awaitable[Public], ROW, ANN),
         (PublicList, [ROW], [ANN]),
@@ -348,6 +352,7 @@ class Visible(dict):
         (None, Visible(ROW), ANN),
         (None, np.array([1]), [1]),
         (int, "1", "1"),
+        (Iterator[dict], [ROW], [ROW]),
         (dict[str, Any], {"total": Plain(**ANN)}, {"total": ANN}),
         (Sequence[sa.RowMapping] | None, [ROW], [ROW]),
         (Json, {"price": Decimal(1)}, {"price": "1"}),
@@ -417,6 +422,58 @@ def test_a_row_that_no_model_names_fails_the_query(site, tables, caplog, name):
     assert "private" not in caplog.text
     if name != "generator":
         assert "Ann" in str(site.evaluate(annotation, lambda: place(ANN)))
+
+
+class Triple(NamedTuple):
+    first: Any
+    second: Any
+    third: Any
+
+
+@pytest.mark.parametrize(
+    "field",
+    [
+        *(dict | list, list[Any], list[tuple[str, Any]], tuple, tuple[Any, ...], Triple),
+        *(set, frozenset, deque, Sequence, Sequence[Any], Iterable, Iterable[Any]),
+        *(OrderedDict, frozendict, Mapping),
+    ],
+)
+def test_an_instance_is_not_read_as_a_collection_of_its_fields(site, caplog, field):
+    envelope = pydantic.create_model("Envelope", data=field)
+    instance = OpenWithExclusion(**ROW)
+    assert site.evaluate(envelope, lambda: {"data": instance}) == FAILED
+    assert site.evaluate(None, lambda: {"data": instance}, response_model=envelope) == FAILED
+    assert "private" not in caplog.text
+    unvalidated = envelope.model_construct(data=instance)
+    assert "private" not in str(site.evaluate(envelope, lambda: unvalidated))
+
+
+def test_a_row_is_not_read_as_a_collection_of_its_columns(site, tables, caplog):
+    def load():
+        return {"data": tables.load(sa.select(tables.Member))[0]}
+
+    if tables.kind != "sqlmodel":  # applications define this for ``dict(row)``
+        tables.Member.__iter__ = lambda row: iter([("secret", row.secret)])
+    assert site.evaluate(pydantic.create_model("Envelope", data=dict | list), load) == FAILED
+    assert "a Member is not a collection, so name a model" in caplog.text
+
+
+def test_a_model_that_defines_its_own_iteration_is_a_collection(site):
+    class Roster(pydantic.RootModel[list[Private]]):
+        def __iter__(self):
+            return iter(self.root)
+
+    assert site.evaluate(list[Public], lambda: Roster([ROW])) == [ANN]
+
+
+def test_a_flask_sqlalchemy_dataclass_is_refused_with_its_remedy(site):
+    @dataclasses.dataclass
+    class User(flask_sqlalchemy.SQLAlchemy().Model):
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)  # noqa: RUF009
+
+    for annotation in list[User], dataclasses.make_dataclass("Users", [("items", list[User])]):
+        refusal = site.evaluate(annotation, list)
+        assert "User is an ORM model, so declare a model with its public fields" in refusal
 
 
 def test_a_row_in_an_excluded_field_is_harmless(site, tables):

@@ -87,6 +87,45 @@ class Priced(msgspec.Struct):
         self.price /= 100
 
 
+class Basket(msgspec.Struct, frozen=True):
+    lots: list[Priced]
+    note: Any = None
+
+    def __post_init__(self):
+        assert self.lots
+
+
+class CheckedPage[T](msgspec.Struct):
+    items: list[T]
+
+    def __post_init__(self):
+        assert self.items
+
+
+class Sparse(msgspec.Struct):
+    id: int
+    owner: Member | msgspec.UnsetType = msgspec.UNSET
+    note: Any | msgspec.UnsetType = msgspec.UNSET
+
+
+class Camel(msgspec.Struct, rename="camel"):
+    user_id: int = 0
+    items: dict[str, int] = {}
+    note: Any = None
+
+
+class CamelKeys(TypedDict):
+    user_id: int
+    camel: Camel
+
+
+class Outcome[T](msgspec.Struct):
+    value: T | Member
+
+
+type Anything = Any
+
+
 class Role(enum.Enum):
     OWNER = "owner"
 
@@ -103,19 +142,50 @@ TAGGED = {"type": "member", "id": 1, "fullName": "Ann"}
     [
         (list[Member], [ROW, Account(**ROW), Private(**ROW), SimpleNamespace(**ROW)], [ANN] * 4),
         (list[Attrs], [ROW, Private(**ROW), Attrs(**ANN)], [ANN] * 3),
-        (Renamed, TAGGED | {"secret": "private"}, TAGGED),
-        (list[Guest | Renamed], [Renamed(**ANN), Guest()], [TAGGED, {"type": "guest"}]),
         (Page[Member], Page([ROW, Account(**ROW)]), {"items": [ANN, ANN]}),
         (Team, Team(5, [ROW, Account(**ROW)]), {"id": 5, "members": [ANN, ANN]}),
         (Note, Note([Data(**ANN), Private(**ROW)]), {"data": [ANN, ROW]}),
         (list[Priced], [Priced(1250), {"price": 1250}], [{"price": 12.5, "owner": None}] * 2),
-        (Priced, Priced(1250, Account(**ROW)), FAILED),
+        (Priced, Priced(1250, Account(**ROW)), {"price": 12.5, "owner": ANN}),
+        (
+            tuple[Basket, Account],
+            (Basket([Priced(1250, Account(**ROW))]), ROW),
+            [{"lots": [{"price": 12.5, "owner": ANN}], "note": None}, ROW],
+        ),
+        (CheckedPage[Member], CheckedPage([Account(**ROW)]), FAILED),
+        (list[Sparse], [Sparse(1), {"id": 1, "owner": msgspec.UNSET}], [{"id": 1}] * 2),
+        (Sparse, Sparse(1, Account(**ROW), 2), {"id": 1, "owner": ANN, "note": 2}),
+        (Outcome[int], Outcome(ROW), {"value": ANN}),
         (list[Member], ROW, FAILED),
     ],
 )
 def test_structs_and_attrs_classes_choose_the_fields(site, model, value, expected):
     assert site.evaluate(model, lambda: value) == expected
     assert site.evaluate(None, lambda: value, response_model=model) == expected
+
+
+def test_a_struct_with_post_init_is_filtered_as_a_copy(site, tables):
+    def load():
+        return Basket([Priced(1)], note=tables.load(sa.select(tables.Member)))
+
+    lot = Priced(1250, ROW)
+    assert site.evaluate(Priced, lambda: lot) == {"price": 12.5, "owner": ANN}
+    assert lot.owner is ROW
+    assert site.evaluate(Basket, load) == FAILED
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        Member | Any,
+        list[Attrs | Anything],
+        list[Member] | Annotated[Any, "text"],
+        msgspec.defstruct("Outer", [("inner", Member | Any | None)]),
+    ],
+)
+def test_any_beside_a_struct_is_refused(site, model):
+    assert "Any in a union" in site.evaluate(model, lambda: ROW)
+    assert "Any in a union" in site.evaluate(None, lambda: ROW, response_model=model)
 
 
 def test_rows_are_read_without_a_statement(site, tables, caplog):
@@ -159,6 +229,27 @@ type Masked = Annotated[str, pydantic.AfterValidator(lambda _: "***")]
 def test_a_mask_that_msgspec_would_ignore_is_refused(site, field):
     refusal = site.evaluate(msgspec.defstruct("Outer", [("inner", field)]), dict)
     assert "mixes structs or attrs classes with pydantic" in refusal
+
+
+CAMEL = {"userId": 1, "items": {}, "note": None}
+NAMED = {"user_id": 1}
+
+
+@pytest.mark.parametrize(
+    ("model", "value", "expected"),
+    [
+        (Renamed, TAGGED | {"secret": "private"}, TAGGED),
+        (list[Guest | Renamed], [Renamed(**ANN), Guest()], [TAGGED, {"type": "guest"}]),
+        (Guest | Renamed, ROW | {"type": "member"}, TAGGED),
+        (list[Camel], [ROW | NAMED, SimpleNamespace(**NAMED), CAMEL, Camel(1)], [CAMEL] * 4),
+        (Camel, NAMED | {"items": NAMED, "note": NAMED}, CAMEL | {"items": NAMED, "note": NAMED}),
+        (CamelKeys, NAMED | {"camel": Camel(1)}, NAMED | {"camel": CAMEL}),
+    ],
+)
+def test_an_annotation_with_renamed_fields_needs_by_alias(site, model, value, expected):
+    assert "response_model_by_alias=True" in site.evaluate(model, lambda: value)
+    assert site.evaluate(model, lambda: value, response_model_by_alias=True) == expected
+    assert site.evaluate(None, lambda: value, response_model=model) == expected
 
 
 def test_renamed_fields_cannot_be_sent_by_name(site):

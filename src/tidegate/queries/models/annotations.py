@@ -28,7 +28,7 @@ _PLAIN_TYPES: Final = (
     *(Any, object, ..., None, NoneType, Union, bool, int, float, str, LiteralString, bytes),
     *(dict, frozendict, list, tuple, set, frozenset, Counter, OrderedDict, defaultdict),
     *(abc.Mapping, abc.MutableMapping, abc.Sequence, abc.MutableSequence, abc.Set),
-    *(abc.Collection, abc.Iterable),
+    *(abc.Collection, abc.Iterable, abc.Iterator),
 )
 """Not their subclasses, which can name fields, as a `TypedDict` or a `NamedTuple` does."""
 
@@ -71,6 +71,17 @@ def resolve_return_annotation(function: abc.Callable[..., Any], name: str) -> An
     if get_origin(resolved) in (abc.Awaitable, abc.Coroutine):
         return get_args(resolved)[-1]
     return resolved
+
+
+def replace_abstract_collections(annotation: Any) -> Any:
+    """Return a type with `list` in place of `Collection` and `Iterator`, which pydantic rejects."""
+    origin = get_origin(annotation)
+    if origin in (abc.Collection, abc.Iterator):
+        origin = list
+    parts = get_args(annotation)
+    if not parts or origin not in (Union, list, tuple, dict, abc.Sequence, abc.Mapping):
+        return annotation
+    return origin[tuple(map(replace_abstract_collections, parts))]
 
 
 def list_names(function: abc.Callable[..., Any]) -> dict[str, Any]:
