@@ -389,7 +389,7 @@ for schema, result, expected in [
     (list[Halved], [ada], [{"id": ada.id / 2}]),
     (Halved, Halved.from_orm(ada), {"id": ada.id / 2}),
     (Halved, Extended.from_orm(ada), {"id": ada.id / 2}),
-    (Page, Page(items=[ada], count=1), {"items": [masked], "count": 1}),
+    (Page, {"items": [ada], "count": 1}, {"items": [masked], "count": 1}),
     (list[HiddenByType], [ShownByType.from_orm(ada)], [masked]),
     (list[WithSecret], [WithSecret(**linked | {"token": "private"})], [linked]),
 ]:
