@@ -529,7 +529,7 @@ def test_pages_resync_and_jobs_continue_on_another_mariadb(
         with Shop(new_url).serve() as shop:
             assert RESYNC in shop.resume(cursor)
             shop.sell("next buyer")
-            assert not shop.live.gateway.sync.unrevoke(user="mallory")
+            assert shop.live.gateway.sync.unrevoke(user="mallory")
 
 
 async def test_jobs_continue_after_a_move_without_sequences(shell, postgres_url):

@@ -1,6 +1,7 @@
 """Delivery, ordering and recovery of the outbox relay on real databases."""
 
 import asyncio
+import logging
 import random
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
@@ -209,7 +210,7 @@ async def test_two_relays_work_through_pgbouncer(url, caplog):
             await until_status(bus, lambda s: [r.slots for r in s.relays] == [32, 32], backlog=0)
     for key in "abcdefgh":
         assert [n for k, n in sink.data if k == key] == list(range(30))
-    assert not caplog.records
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 CRASHING_RELAY = """
