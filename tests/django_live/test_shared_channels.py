@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+import sqlalchemy as sa
 
 pytestmark = pytest.mark.slow
 
@@ -33,8 +34,8 @@ from django.core.management import call_command
 from shop.models import Note
 from tidegate.testing import capture_published
 
-def write(*aliases):
-    for alias in aliases:
+def write(*aliases, migrate=True):
+    for alias in aliases if migrate else ():
         call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
     with capture_published() as events:
         for alias in aliases:
@@ -187,3 +188,103 @@ def test_second_database_ends_the_values_of_templates_without_it(run):
         *(["own:default", "note.created"], ["mixed:main", "note.changed"]),
     ]
     assert done.stderr.count("is in several databases") == 1
+
+
+def define_services(server, folder, *aliases):
+    """Return settings in which only a service file names each alias's own database."""
+    urls = {alias: sa.make_url(server.create_database()) for alias in aliases}
+    sections = [
+        f"[{alias}]\nhost={url.host}\nport={url.port}\nuser={url.username}\ndbname={url.database}\n"
+        for alias, url in urls.items()
+    ]
+    (folder / "services").write_text("".join(sections))
+    return f"""
+import os
+os.environ["PGSERVICEFILE"] = "services"
+def service(name):
+    return {{"ENGINE": "django.db.backends.postgresql", "OPTIONS": {{"service": name}}}}
+DATABASES = {{alias: service(alias) for alias in {aliases}}}
+DATABASES["again"] = service("default")
+"""
+
+
+@pytest.mark.backends
+@pytest.mark.parametrize(
+    ("others", "written", "expected"),
+    [
+        (["north", "south"], ["north"], [CHANGED]),
+        (["south"], ["default", "south"], [CREATED, CHANGED]),
+        (["archive"], ["default", "again"], [CREATED, CREATED]),
+    ],
+    ids=["first_write", "second_database", "second_connection"],
+)
+def test_services_tell_databases_apart(run, postgres, tmp_path, others, written, expected):
+    settings = define_services(postgres, tmp_path, "default", *others)
+    done = run(settings=settings, program=f"write(*{written})")
+    assert json.loads(done.stdout) == expected, done.stderr
+    assert ("is in several databases" in done.stderr) == (CHANGED in expected)
+
+
+STAGING = """
+from django.db import connection
+for statements in {before}:
+    for sql in statements:
+        connection.cursor().execute(sql)
+    call_command("migrate", run_syncdb=True, verbosity=0)
+for sql in {after}:
+    connection.cursor().execute(sql)
+write("default", migrate=False)
+"""
+
+
+@pytest.mark.backends
+@pytest.mark.parametrize(
+    ("more", "after", "expected"),
+    [
+        ("", [], CREATED),
+        ('DATABASES["staging"] = in_schema("staging")', [], CHANGED),
+        ("", ["SET search_path = staging"], CHANGED),
+    ],
+    ids=["one_alias", "alias_per_schema", "selected"],
+)
+def test_default_schema_beside_a_copy(run, postgres, more, after, expected):
+    url = sa.make_url(postgres.create_database())
+    settings = f"""
+def in_schema(schema):
+    return dict(
+        ENGINE="django.db.backends.postgresql", NAME={url.database!r}, USER={url.username!r},
+        HOST={url.host!r}, PORT={url.port},
+        OPTIONS={{"options": f"-csearch_path={{schema}},public"}},
+    )
+DATABASES = {{"default": in_schema("App")}}
+{more}
+"""
+    before = [["CREATE SCHEMA app"], ["CREATE SCHEMA staging", "SET search_path = staging"]]
+    program = STAGING.format(before=before, after=["RESET search_path", *after])
+    done = run(settings=settings, program=program)
+    assert json.loads(done.stdout) == [expected], done.stderr
+
+
+@pytest.mark.backends
+@pytest.mark.parametrize("is_selected", [False, True])
+def test_database_of_an_option_file_beside_a_copy(run, mariadb, tmp_path, is_selected):
+    url = sa.make_url(mariadb.create_database())
+    copy = sa.make_url(mariadb.create_database()).database
+    (tmp_path / "my.cnf").write_text(
+        f"[client]\nhost={url.host}\nport={url.port}\nuser={url.username}\n"
+        f"password={url.password or ''}\ndatabase={url.database}\n"
+    )
+    settings = """
+import pymysql
+pymysql.version_info = (2, 2, 8, "final", 0)
+pymysql.install_as_MySQLdb()
+options = {"read_default_file": "my.cnf"}
+DATABASES = {"default": {"ENGINE": "django.db.backends.mysql", "OPTIONS": options}}
+"""
+    after = [f"CREATE TABLE {copy}.shop_note LIKE shop_note"]
+    if is_selected:
+        after.append(f"USE {copy}")
+        after.insert(0, f"CREATE TABLE {copy}.tidegate_outbox LIKE tidegate_outbox")
+    program = STAGING.format(before=[[]], after=after)
+    done = run(settings=settings, program=program)
+    assert json.loads(done.stdout) == [CHANGED if is_selected else CREATED], done.stderr

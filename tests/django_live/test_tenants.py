@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tests.django_live.project import find_stream, log_in, post
@@ -60,6 +61,65 @@ def find_in_task(request, chat_id):
     run = ThreadPoolExecutor().submit(runs.sync.get, chat_id, user=request.GET["user"]).result()
     return HttpResponse(status=200 if run else 404)
 """,
+    "notes/late.py": """
+import asyncio
+import threading
+from asgiref.sync import sync_to_async
+from django.db import connection
+from django.http import HttpResponse
+from tidegate.django import get_gateway
+from tidegate.runs import tenants
+
+tasks = []
+
+def sync_only(get_response):
+    return lambda request: get_response(request)
+
+async def schedule(request):
+    gate = asyncio.Event()
+    tasks.append((gate, asyncio.create_task(start(gate, request.GET["user"], request.GET["how"]))))
+    return HttpResponse(status=202)
+
+async def start(gate, user, how):
+    async def generate():
+        yield await sync_to_async(lambda: connection.schema_name)()
+
+    await gate.wait()
+    runs = get_gateway().runs
+    if how == "await":
+        run = await runs.start(how, generate(), user=user)
+    else:
+        run = await asyncio.to_thread(runs.sync.start, how, generate(), user=user)
+    await run.wait()
+    return str([event.data async for event in run.events()])
+
+async def release(request):
+    gate, task = tasks.pop()
+    await asyncio.sleep(0.2)  # Django ends a request after it has sent the response
+    gate.set()
+    try:
+        return HttpResponse(await task)
+    except Exception as error:
+        return HttpResponse(repr(error))
+
+async def find(request):
+    run = await get_gateway().runs.get(request.GET["how"], user=request.GET["user"])
+    return HttpResponse(status=200 if run else 404)
+
+async def block(request):
+    tenants._READ_SECONDS = 0.1
+    done = threading.Event()
+    busy = asyncio.create_task(sync_to_async(done.wait)(20))
+    await asyncio.sleep(0)
+    try:
+        get_gateway().runs.sync.get("key", user=1)
+    except RuntimeError as error:
+        return HttpResponse(str(error))
+    finally:
+        done.set()
+        await busy
+    return HttpResponse()
+""",
     "asgi.py": """
 from tidegate.django.asgi import get_asgi_application
 application = get_asgi_application()
@@ -67,7 +127,7 @@ application = get_asgi_application()
     "urls.py": """
 from django.http import HttpResponse
 from django.shortcuts import render
-from notes import async_views, views
+from notes import async_views, late, views
 from notes.live import follow_notes
 from tidegate.django.runtime import get_runtime
 
@@ -99,6 +159,7 @@ urlpatterns[:0] = [
     path("sync/read/<int:chat_id>", views.read),
     path("loop/ask/<int:chat_id>", views.ask_from_loop),
     path("task/<int:chat_id>", views.find_in_task),
+    *(path(view.__name__, view) for view in (late.schedule, late.release, late.find, late.block)),
     path("live/", include("tidegate.django.urls")),
 ]
 """,
@@ -211,8 +272,50 @@ def test_tenants_with_equal_ids_have_their_own_runs(create_project, server_name,
                     assert own in text
                     assert other not in text
 
+        if server_name == "runserver":
+            assert "the request's thread was busy" in north.get("/block").text
+
         # An id with its own schema is valid without a tenant, but not in another tenant.
         assert post(north, "/sync/ask/9", question="pay", user="1@north") == 202
         assert north.get("/task/9?user=1@north").status_code == 200
         assert north.get("/sync/read/9?user=1").status_code == 404
         assert south.get("/sync/read/9?user=1@north").status_code == 404
+
+
+@pytest.mark.backends
+@pytest.mark.parametrize("middleware", [[], ["notes.late.sync_only"]], ids=["async", "sync"])
+def test_task_that_outlives_its_request(create_project, middleware):
+    project = create_project("postgres")
+    set_up_guide(project)
+    project.configure(f"""
+DATABASES["default"]["ATOMIC_REQUESTS"] = False
+MIDDLEWARE = [MIDDLEWARE[0], *{middleware}]
+ALLOWED_HOSTS += ["public.test"]
+SHOW_PUBLIC_IF_NO_TENANT_FOUND = True
+""")
+    north = "127.0.0.1"
+    with project.serve("asgi") as server, httpx.Client(base_url=str(server), timeout=60) as client:
+
+        def visit(host, path, user, how):
+            return client.get(path, params={"user": user, "how": how}, headers={"Host": host})
+
+        def start_late(host, user, how):
+            assert visit(host, "/schedule", user, how).status_code == 202
+            return client.get("/release").text
+
+        for how in "await", "thread":
+            for user in "1", "ada@example.com":
+                refusal = start_late(north, user, how)
+                assert refusal.startswith("ConfigError")
+                assert 'user="1@north"' in refusal
+            assert "'north'" in start_late(north, "1@north", how)
+            assert visit(north, "/find", "1@north", how).status_code == 200
+            assert visit("localhost", "/find", "1@north", how).status_code == 404
+
+            # A worker that one tenant's request has started may serve another tenant.
+            assert "'public'" in start_late(north, "1@south", how)
+            assert visit("localhost", "/find", "1@south", how).status_code == 200
+
+            assert "'public'" in start_late("public.test", "1", how)
+            assert visit("public.test", "/find", "1", how).status_code == 200
+            assert visit(north, "/find", "1", how).status_code == 404

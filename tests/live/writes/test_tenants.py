@@ -17,7 +17,9 @@ from tests.live.helpers import (
     take_events,
 )
 from tidegate import Live, channel_name
+from tidegate.capture.catalog import Catalog
 from tidegate.errors import ConfigError
+from tidegate.testing import capture_published
 
 pytestmark = pytest.mark.slow
 
@@ -274,6 +276,59 @@ def test_copies_of_the_main_schemas_table_are_backups(engine, models, watch, cap
             translate(connection, schema)
             connection.execute(sa.insert(models.Item).values(id=key, owner_id=1))
     assert take_events(engine) == [changed(1)] * 2
+
+
+def connect_in(engine, schema):
+    """Return an engine that starts in a schema which its URL does not name."""
+    if engine.dialect.name == "postgresql":
+        options = {"options": f"-csearch_path={schema},public"}
+        return sa.create_engine(engine.url, connect_args=options, poolclass=sa.NullPool)
+    url = engine.url._replace(database=None)
+    options = {"database": schema} if schema else {}
+    return sa.create_engine(url, connect_args=options, poolclass=sa.NullPool)
+
+
+def write_item(engine, models, key, switch=None, schema=None):
+    with capture_published() as events, engine.begin() as connection:
+        if switch:
+            switch(connection, schema)
+        connection.execute(sa.insert(models.Item).values(id=key, owner_id=1))
+    return [event.type for event in events]
+
+
+@pytest.mark.parametrize(
+    "database_url",
+    ["postgresql", pytest.param("mariadb", marks=pytest.mark.backends)],
+    indirect=True,
+)
+def test_default_schema_with_the_outbox_is_no_tenant(engine, models, watch, caplog, monkeypatch):
+    north, south = watch("user:{owner_id}")
+    own = connect_in(engine, north)
+    with own.begin() as connection:
+        translate(connection, north)
+        models.Base.metadata.tables["tidegate_outbox"].create(connection)
+    assert write_item(own, models, 1) == ["item.created"]
+    with monkeypatch.context() as patch:  # later writes do not look for the outbox again
+        patch.delattr(Catalog, "has_outbox")
+        assert write_item(own, models, 2) == ["item.created"]
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
+    assert write_item(own, models, 3, translate, south) == ["item.changed"]
+
+
+@on_postgres
+def test_default_schema_without_the_outbox_is_a_tenant(engine, models, watch):
+    north, _ = watch("user:{owner_id}")
+    assert write_item(connect_in(engine, north), models, 1) == ["item.changed"]
+
+
+@pytest.mark.backends
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+def test_database_that_use_selects_is_a_tenant(engine, models, watch):
+    north, _ = watch("user:{owner_id}")
+    with engine.begin() as connection:
+        translate(connection, north)
+        models.Base.metadata.tables["tidegate_outbox"].create(connection)
+    assert write_item(connect_in(engine, None), models, 1, use, north) == ["item.changed"]
 
 
 def test_only_schema_with_the_table_is_no_tenant(engine, models, watch, caplog):
