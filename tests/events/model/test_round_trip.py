@@ -1,0 +1,208 @@
+"""An event is refused if a handler would read other values than were published."""
+
+import re
+from collections import deque
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import StrEnum
+from typing import Annotated, Any, Literal, TypedDict
+from uuid import UUID, uuid4
+
+import msgspec
+import pytest
+import sqlmodel
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PlainSerializer, create_model
+from pydantic.alias_generators import to_camel
+
+from tidegate.errors import InvalidEventClass, UnknownPayload
+from tidegate.events.model.declaration import Declaration
+
+AT = datetime(2027, 1, 2, 3, 4, 5, tzinfo=UTC)
+
+
+class Charge(BaseModel):
+    cents: int
+
+
+class Refund(BaseModel):
+    cents: int
+
+
+class PartialCharge(Charge):
+    pass
+
+
+class Tagged(BaseModel):
+    kind: Literal["tagged"] = "tagged"
+
+
+class Plan(StrEnum):
+    PRO = "pro"
+
+
+class Page[T](BaseModel):
+    items: list[T]
+
+
+@dataclass
+class Booking:
+    entry: Charge | Refund
+
+
+class Row(TypedDict):
+    entry: Charge | Refund
+
+
+class Discounted(BaseModel):
+    discount: int = Field(0, exclude_if=lambda discount: discount < 10)
+
+
+class OneWay(BaseModel):
+    model_config = ConfigDict(
+        alias_generator=to_camel, validate_by_name=True, validate_by_alias=False
+    )
+    seat_count: int = 1
+
+
+class Price(sqlmodel.SQLModel, table=True):
+    __tablename__ = "round_trip_price"
+    amount: Decimal = sqlmodel.Field(primary_key=True)
+
+
+type Entry = Charge | Refund
+type Either[T] = Charge | T
+REFUND = Refund(cents=5)
+
+
+def encode(event):
+    return Declaration("shop.changed", type(event), None, ()).encode(event)
+
+
+def build(hint, value):
+    return create_model("Changed", value=(hint, ...))(value=value)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "path"),
+    [
+        (Charge | Refund, REFUND, "$.value"),
+        (Charge | Refund | None, REFUND, "$.value"),
+        (Charge | PartialCharge, PartialCharge(cents=5), "$.value"),
+        (Entry, REFUND, "$.value"),
+        (Either[Refund], REFUND, "$.value"),
+        (list[Entry], [Charge(cents=1), REFUND], "$.value[1]"),
+        (list[Charge] | list[Refund], [REFUND], "$.value[0]"),
+        (deque[Entry], [REFUND], "$.value[0]"),
+        (Price, Price(amount=Decimal(5)), "$.value.amount"),
+        (tuple[int, Entry], (1, REFUND), "$.value[1]"),
+        (dict[str, Entry], {"last": REFUND}, "$.value.last"),
+        (Page[Entry], {"items": [REFUND]}, "$.value.items[0]"),
+        (Booking, Booking(REFUND), "$.value.entry"),
+        (Row, {"entry": REFUND}, "$.value.entry"),
+        (Decimal | str, "007", "$.value"),
+        (Decimal | str, "7", "$.value"),
+        (str | date, date(2027, 1, 2), "$.value"),
+        (Annotated[int, AfterValidator(lambda euros: 100 * euros)], 5, "$.value"),
+        (list[Annotated[str, AfterValidator(lambda text: f"{text}!")]], ["a"], "$.value[0]"),
+        (Discounted, Discounted(discount=5), "$.value.discount"),
+        (OneWay, OneWay(seat_count=40), "$.value.seatCount"),
+    ],
+)
+def test_a_changed_value_is_refused_with_its_path(hint, value, path):
+    with pytest.raises(UnknownPayload, match=re.escape(path) + r"(\. | as |, )"):
+        encode(build(hint, value))
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Charge | Refund, Charge(cents=5)),
+        (Charge | Tagged, Tagged()),
+        (Charge | Tagged, PartialCharge(cents=5)),
+        (Page[int] | Tagged, Page[int](items=[1])),
+        (int | str, "7"),
+        (float | int, 5),
+        (Plan | str, "pro"),
+        (str | Plan, Plan.PRO),
+        (list[int] | tuple[int, ...], (1, 2)),
+        (dict[str, Any] | str, {"at": AT, "pair": (1, 2)}),
+        (set[str], {f"tag{number}" for number in range(40)}),
+        (Annotated[str, AfterValidator(str.lower)], "Ann"),
+        (Annotated[float, PlainSerializer(lambda ratio: round(ratio, 2))], 1 / 3),
+        (Annotated[datetime, PlainSerializer(lambda at: at.strftime("%d/%m"))], AT),
+        (Discounted, Discounted()),
+        (Discounted, Discounted(discount=30)),
+    ],
+)
+def test_an_unchanged_value_is_accepted(hint, value):
+    assert encode(build(hint, value))
+
+
+def test_a_default_that_nothing_has_validated_is_accepted():
+    class Opened(BaseModel):
+        name: Annotated[str, AfterValidator(str.lower)] = "Shop"
+
+    assert encode(Opened()) == b'{"name":"Shop"}'
+
+
+def test_an_excluded_field_of_a_nested_dataclass_is_refused():
+    @dataclass
+    class Line:
+        discount: Annotated[int, Field(exclude=True)] = 0
+
+    with pytest.raises(InvalidEventClass, match="discount of Line"):
+        encode(build(list[Line], []))
+
+
+def test_a_required_field_that_is_only_written_is_refused():
+    class Required(OneWay):
+        seat_count: int
+
+    with pytest.raises(UnknownPayload, match="no handler could read it"):
+        encode(Required(seat_count=40))
+
+
+def test_a_post_init_that_changes_a_value_again_is_refused():
+    class PriceSet(msgspec.Struct):
+        amount: int
+
+        def __post_init__(self):
+            self.amount *= 100
+
+    @dataclass
+    class Created:
+        id: UUID = field(init=False)
+
+        def __post_init__(self):
+            self.id = uuid4()
+
+    for event, path in (PriceSet(5), "$.amount"), (Created(), "$.id"):
+        with pytest.raises(UnknownPayload, match=re.escape(path)):
+            encode(event)
+
+
+def test_a_post_init_that_resets_a_value_is_refused():
+    @dataclass
+    class Cart:
+        items: list[int] = field(init=False)
+
+        def __post_init__(self):
+            self.items = []
+
+    cart = Cart()
+    cart.items.append(3)
+    with pytest.raises(UnknownPayload, match=re.escape("$.items")):
+        encode(cart)
+
+
+def test_a_post_init_that_normalizes_is_accepted():
+    @dataclass
+    class Joined:
+        email: str
+        fee: Decimal
+
+        def __post_init__(self):
+            self.email = self.email.lower()
+
+    assert encode(Joined("Ann@Example.com", 5)) == b'{"email":"ann@example.com","fee":"5"}'
