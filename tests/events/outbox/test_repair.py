@@ -30,6 +30,7 @@ from tidegate import Gateway
 from tidegate.cli.app import run
 from tidegate.events import TransportUnavailable
 from tidegate.events.middleware import Middleware
+from tidegate.events.outbox.relay.sender import NotSent
 from tidegate.events.transports import LiveTransport, RedisStreamTransport
 from tidegate.gateway import Grant
 
@@ -222,6 +223,31 @@ async def test_a_restored_database_is_reported_and_its_ids_can_be_reused(url, ga
             await send(bus, 4, 5)
             await until_history(gateway, [1, 2, 3, 4, 5])
             assert count(bus, "database_rewinds") == 1
+
+
+@sqlite_only
+@pytest.mark.parametrize(("failures", "expected"), [(1, [0, 1]), (2, ["gap", 1])])
+async def test_a_resend_has_as_many_attempts_as_a_first_send(
+    url, server, gateway, caplog, failures, expected
+):
+    errors = []
+
+    async def audit(frames, send):
+        if not errors or frames[0].envelope.id != "first":
+            return await send(frames)
+        return [errors.pop(), *[NotSent()] * (len(frames) - 1)]
+
+    server.command("SAVE")
+    live = LiveTransport(gateway)
+    async with live_bus(url, live, middlewares=[Around(audit)], max_retries=2) as bus:
+        await bus.publish(to_channels(0), id="first")
+        await until_history(gateway, [0])
+        await send(bus, 1)
+        errors += [ValueError("the audit has failed")] * failures
+        server.restart()
+        await eventually(lambda: not errors)
+        await until_history(gateway, expected)
+    assert ("lost the event first" in caplog.text) == ("gap" in expected)
 
 
 @sqlite_only
