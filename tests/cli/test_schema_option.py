@@ -49,6 +49,20 @@ async def add_dead_letters(url):
         await until(are_dead)
 
 
+def test_the_dlq_commands_need_only_the_database(url, cli):
+    asyncio.run(add_dead_letters(url))
+
+    def run(*arguments):
+        done = cli("dlq", *arguments, "--url", url, "--schema", SCHEMA)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    first, second = json.loads(run("list", "--json"))
+    assert "no address" in run("show", first["id"])
+    assert run("requeue", first["id"]) == "Requeued 1 dead letter.\n"
+    assert run("purge", second["id"]) == "Purged 1 dead letter.\n"
+
+
 def test_the_outbox_commands_use_the_named_schema(url, cli):
     asyncio.run(add_dead_letters(url))
     asyncio.run(EventBus.durable(url).create_tables())

@@ -10,8 +10,9 @@ import typer
 from tidegate.cli.console import CommandFailed, as_usage_error, write_line
 from tidegate.cli.interrupts import run_command
 from tidegate.cli.operations import ConfigOption, JsonOption, print_json, print_table
+from tidegate.config import load_config
 from tidegate.errors import ConfigError, InvalidEventType, TransportNotFound
-lazy from tidegate.events import EventBus, configured, standalone
+lazy from tidegate.events import EventBus, standalone
 lazy from tidegate.events.configured import read_events_config
 lazy from tidegate.events.transports import MemoryTransport
 
@@ -90,11 +91,16 @@ def streams(config: ConfigOption = None, as_json: JsonOption = False) -> None:
 
 
 def run_on_storage[T](
-    config: Path | None, operation: Callable[[EventBus], Awaitable[T]], *, outbox: bool = True
+    config: Path | None,
+    operation: Callable[[EventBus], Awaitable[T]],
+    *,
+    outbox: bool = True,
+    overrides: dict[str, object] | None = None,
 ) -> T:
     """Connect to the configured durable transports and run an operation."""
     with as_usage_error(ConfigError):
-        bus = standalone.build_admin_bus(configured.read_events_config(config), outbox=outbox)
+        settings = load_config(config, overrides={"events": overrides or {}})
+        bus = standalone.build_admin_bus(settings.events, outbox=outbox)
     if not bus.dlq.enabled:
         kind = "durable" if outbox else "stream"
         raise CommandFailed(f"No {kind} transport is enabled. Pass the application's --config.", 2)
