@@ -106,7 +106,6 @@ SELF_EXPLANATORY = {
         "reads no new events, because too many are waiting for retries",
     ],
     "events/consume/runner.py": ["exceeded their timeout are still running"],
-    "events/consume/subscriptions.py": ["reaches only one of them"],
     "events/outbox/backlog_check.py": ["Events have waited in the outbox of"],
     "events/outbox/handlers/registry.py": [
         "stay unclaimed, because it is unknown",
@@ -125,6 +124,8 @@ SELF_EXPLANATORY = {
         "has lost events that it had accepted",
         "older than the outbox's journal",
         "has lost events that the outbox no longer has",
+        "has lost gaps, or events that middleware added",
+        "and sending it again has failed",
         "was emptied. Its clients resync",
         "was emptied. Its events are not sent again",
     ],

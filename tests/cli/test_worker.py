@@ -1,4 +1,4 @@
-"""When ``tidegate worker`` warns of ``relay=False``."""
+"""When ``tidegate worker`` cannot run some of its handlers, or any."""
 
 import subprocess
 import sys
@@ -33,13 +33,14 @@ bus.subscribe("*", lambda event: None, name="audit", transport="memory")
 """
 
 
-def run_worker(folder, code):
+def run_worker(folder, code, error="tables are missing"):
     (folder / "shop.py").write_text(code, "utf-8")
     command = [sys.executable, "-m", "tidegate", "worker", "shop:bus"]
     ended = subprocess.run(
         command, cwd=folder, capture_output=True, text=True, timeout=120, check=False
     )
-    assert "tables are missing" in ended.stderr
+    assert error in ended.stderr
+    assert ended.returncode
     return ended.stderr
 
 
@@ -49,6 +50,18 @@ def run_worker(folder, code):
 def test_a_worker_that_runs_all_its_handlers_does_not_warn(tmp_path, redis_url, relay, handlers):
     code = SHOP.format(redis_url=redis_url, relay=relay) + handlers
     assert "relay=" not in run_worker(tmp_path, code)
+
+
+@pytest.mark.parametrize(
+    ("bus", "error"),
+    [
+        ('EventBus.durable("sqlite:///missing.db", relay=False)', "a bus with relay=True"),
+        ("EventBus()", "only the events of their own process"),
+    ],
+)
+def test_a_worker_in_which_no_handler_can_run_is_refused(tmp_path, bus, error):
+    code = f"from tidegate import EventBus\nbus = {bus}\nbus.subscribe('mail.*', lambda: None)"
+    assert "tables are missing" not in run_worker(tmp_path, code, error)
 
 
 def test_the_warning_names_only_the_durable_handlers(tmp_path, redis_url):

@@ -28,7 +28,8 @@ def test_a_shadowed_route_is_logged(caplog):
 
 async def test_a_handler_is_attached_to_the_most_durable_transport_only():
     stored = Stored(durable=True, at_least_once=True)
-    bus = EventBus(transports=[stored], routes=[Route("user.*", ["memory", "stored"])])
+    routes = [Route("user.*", ["memory", "stored"]), Route("*", ["memory"])]
+    bus = EventBus(transports=[stored], routes=routes)
     typed, everything = Recorded(bus, group="g"), Recorded(bus, "*", group="all")
     async with bus:
         await bus.publish(UserCreated("7"))

@@ -60,6 +60,7 @@ async def test_every_way_to_publish_is_handled_at_the_end_and_the_bus_is_restore
     seen = []
     bus.subscribe("order.paid", seen.append)
     bus.subscribe("order.paid", lambda number: bus.publish_sync(UserCreated(str(number))))
+    bus.subscribe(UserCreated, lambda: None)
     async with InterceptedBus(bus) as intercepted:
         assert await bus.publish(paid(1), tx=object()) == [SendResult("outbox", accepted=True)]
         assert await bus.publish(paid(2), background=True) == []

@@ -1,6 +1,7 @@
 """Handlers of one group that would lose calls to each other. No bus here is started."""
 
 import re
+from contextlib import nullcontext
 from unittest.mock import patch
 
 import pytest
@@ -30,7 +31,7 @@ def make_bus(*transports, inbox="lease"):
 
 
 @pytest.mark.parametrize(
-    ("transports", "inbox", "pattern", "options", "warns"),
+    ("transports", "inbox", "pattern", "options", "is_refused"),
     [
         ("memory", "lease", "order.paid", {}, False),
         ("outbox memory", "lease", "order.paid", {}, False),
@@ -48,27 +49,27 @@ def make_bus(*transports, inbox="lease"):
         ("jetstream", "lease", "order.*", {}, True),
     ],
 )
-def test_only_lost_calls_cause_a_warning(caplog, transports, inbox, pattern, options, warns):
+def test_only_lost_calls_are_refused(transports, inbox, pattern, options, is_refused):
     bus = make_bus(*transports.split(), inbox=inbox)
     bus.subscribe("order.paid", bill, group="shop")
-    for _ in range(2):
-        bus.subscribe(pattern, ship, **{"group": "shop", **options})
     expected = f"Handlers {__name__}.bill and {__name__}.ship share the group 'shop'"
-    assert [message.startswith(expected) for message in caplog.messages] == [True] * warns
+    for _ in range(2):
+        with pytest.raises(InvalidConfig, match=expected) if is_refused else nullcontext():
+            bus.subscribe(pattern, ship, **{"group": "shop", **options})
+    assert len(bus.subscriptions) == (1 if is_refused else 3)
 
 
-def test_events_that_take_another_route_cause_no_warning(caplog):
+def test_events_that_take_another_route_can_share_a_group():
     bus = make_bus("redis_stream")
     bus.subscribe("*.created", bill, group="shop")
-    bus.subscribe("user.created", ship, group="shop")  # in memory, which delivers to both
-    assert caplog.messages == []
+    # In memory, which delivers to both.
+    assert bus.subscribe("user.created", ship, group="shop", transport="memory").active
 
 
-async def test_a_replaced_handler_causes_no_warning(caplog):
+async def test_a_replaced_handler_can_keep_its_group():
     bus = make_bus("redis_stream")
     await bus.subscribe("order.paid", bill, group="shop").unsubscribe()
-    bus.subscribe("order.paid", ship, group="shop")
-    assert caplog.messages == []
+    assert bus.subscribe("order.paid", ship, group="shop").active
 
 
 @pytest.mark.parametrize("group", ["shop", None])

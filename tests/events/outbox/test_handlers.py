@@ -218,7 +218,7 @@ async def test_slow_and_failing_keys_do_not_block_others(url):
 async def test_jobs_and_direct_events_share_the_limits(url, concurrency, key):
     bus, calls = make_bus(url), []
 
-    @bus.on("*", concurrency=concurrency)
+    @bus.on("*", transport="memory", concurrency=concurrency)
     async def handler(data):
         calls.append(data)
         if data == "job":

@@ -136,7 +136,7 @@ async def test_a_direct_event_that_waits_behind_a_job_fails_after_an_unsubscribe
     seen = []
     finish = asyncio.Event()
 
-    @bus.on("*")
+    @bus.on("*", transport="memory")
     async def handler(data):
         seen.append(data)
         await finish.wait()

@@ -7,20 +7,26 @@ import shlex
 import pytest
 
 from tests.events.transports.durable.support import item, make_bus, record, until
+from tidegate.errors import InvalidConfig
 from tidegate.events import RawEvent
 
 
+def test_a_url_prefix_needs_a_stream_prefix(redis):
+    with pytest.raises(InvalidConfig, match=r'stream_prefix.*"staging:events:"'):
+        make_bus(redis, {"redis": {"url": redis.server.url + "?prefix=staging:"}})
+
+
 @pytest.mark.parametrize(
-    ("query", "warns"), [("", False), ("?prefix=tidegate:", False), ("?prefix=staging:", True)]
+    ("query", "options"),
+    [("", {}), ("?prefix=tidegate:", {}), ("?prefix=shop:", {"stream_prefix": "tidegate:events:"})],
 )
-async def test_an_ignored_url_prefix_is_reported(redis, caplog, query, warns):
-    async with make_bus(redis, {"redis": {"url": redis.server.url + query}}) as bus:
+async def test_the_default_streams_stay_reachable(redis, query, options):
+    async with make_bus(redis, {"redis": {"url": redis.server.url + query}}, **options) as bus:
         await bus.publish(item(1))
     assert redis.server.command("XLEN", "tidegate:events:item") == 1
-    assert ("stream_prefix" in caplog.text) == warns
 
 
-async def test_stream_prefix_separates_buses_and_silences_the_warning(redis, caplog):
+async def test_stream_prefix_separates_buses(redis):
     events = {"redis": {"url": redis.server.url + "?prefix=staging:"}}
     staging = make_bus(redis, events, stream_prefix="staging:events:")
     seen = record(staging)
@@ -29,7 +35,6 @@ async def test_stream_prefix_separates_buses_and_silences_the_warning(redis, cap
         await staging.publish(item("test"))
         await until(lambda: seen)
     assert seen == ["test"]
-    assert "stream_prefix" not in caplog.text
 
 
 def list_remedies(caplog):
