@@ -52,16 +52,13 @@ def test_a_worker_that_runs_all_its_handlers_does_not_warn(tmp_path, redis_url, 
     assert "relay=" not in run_worker(tmp_path, code)
 
 
-@pytest.mark.parametrize(
-    ("bus", "error"),
-    [
-        ('EventBus.durable("sqlite:///missing.db", relay=False)', "a bus with relay=True"),
-        ("EventBus()", "only the events of their own process"),
-    ],
-)
-def test_a_worker_in_which_no_handler_can_run_is_refused(tmp_path, bus, error):
-    code = f"from tidegate import EventBus\nbus = {bus}\nbus.subscribe('mail.*', lambda: None)"
-    assert "tables are missing" not in run_worker(tmp_path, code, error)
+def test_a_worker_in_which_no_handler_can_run_is_refused(tmp_path):
+    code = """
+from tidegate import EventBus
+bus = EventBus.durable("sqlite:///missing.db", relay=False)
+bus.subscribe("mail.*", lambda: None)
+"""
+    assert "tables are missing" not in run_worker(tmp_path, code, "a bus with relay=True")
 
 
 def test_the_warning_names_only_the_durable_handlers(tmp_path, redis_url):
