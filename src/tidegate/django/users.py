@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Any
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from tidegate._internal.clock import monotonic
 from tidegate.django.conf import read_settings
+from tidegate.gateway.publish.reauthorization import ARRIVAL, STARTED, Login
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,6 +30,19 @@ def identify_user(request: Any) -> str | None:
             "not be revoked. Return a string that identifies the user."
         )
     return str(user)
+
+
+def read_login(request: Any, user: Any) -> Login | None:
+    """Return whose logout ends the stream of an ``HttpRequest``. This loads a lazy user.
+
+    A login is named by the primary key, because ``TIDEGATE["USER_ID"]`` and a grant's user may
+    depend on the URL, so that a logout could not repeat them.
+    """
+    if (key := getattr(user, "pk", None)) is None:
+        return None
+    notes = getattr(request, "scope", request.META)
+    arrival = notes.get(ARRIVAL)
+    return Login(str(key), arrival.at if arrival else notes.get(STARTED, monotonic()))
 
 
 def load_user_id_function() -> Callable[[Any], object] | None:
