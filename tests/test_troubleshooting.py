@@ -153,6 +153,7 @@ SELF_EXPLANATORY = {
     ],
     "integrations/common.py": ["a source has yielded a chunk of type"],
     "live/brokers/history_file.py": ["History stays in memory", "revocations were lifted"],
+    "live/brokers/mysql_history.py": ["may lack the latest revocations"],
     "live/outbox.py": ["A session that is not connected to"],
     "live/pages/refresh_warnings.py": [
         "without a request, so the block is plain HTML",

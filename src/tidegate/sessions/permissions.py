@@ -56,6 +56,10 @@ class CombinedGrant:
         ends = [grant.expires for grant in grants if grant.expires is not None]
         self.expires = min(ends, default=None)
 
+    def __getattr__(self, name: str) -> object:
+        """Let the application still read its middleware's grant, such as its ``user``."""
+        return getattr(self._grants[0], name)
+
     def allows(self, right: Right, name: str) -> bool:
         """See `SessionGrant.allows`."""
         return all(grant.allows(right, name) for grant in self._grants)

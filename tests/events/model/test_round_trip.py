@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import StrEnum
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Annotated, Any, ClassVar, Literal, TypedDict
 from uuid import UUID, uuid4
 
 import msgspec
@@ -194,6 +194,19 @@ def test_a_post_init_that_resets_a_value_is_refused():
     cart.items.append(3)
     with pytest.raises(UnknownPayload, match=re.escape("$.items")):
         encode(cart)
+
+
+def test_class_variables_and_unset_fields_are_not_compared():
+    @dataclass
+    class Paid:
+        PATTERN: ClassVar = re.compile("paid")
+        total: float
+
+    class Changed(msgspec.Struct):
+        total: float
+        note: str | msgspec.UnsetType = msgspec.UNSET
+
+    assert encode(Paid(5)) == encode(Changed(5)) == b'{"total":5.0}'
 
 
 def test_a_post_init_that_normalizes_is_accepted():

@@ -107,6 +107,18 @@ async def test_a_revocation_during_an_outage_is_copied_later(start, monkeypatch)
     assert (await start("b")).gateway.revocations.is_revoked(Grant(user="1"))
 
 
+async def test_a_stop_copies_the_revocations_of_an_outage(start, monkeypatch):
+    def refuse(_):
+        raise DatabaseUnavailable("the server is down")
+
+    service = await start("a")
+    with monkeypatch.context() as outage:
+        outage.setattr("tidegate.live.brokers.mysql_history.Database", refuse)
+        await service.gateway.revoke(user="1")
+    await service.stop()
+    assert (await start("b")).gateway.revocations.is_revoked(Grant(user="1"))
+
+
 async def test_revocations_that_only_the_file_has_are_copied(start, live, engine):
     await deliver_first(start, live, engine)
     with engine.begin() as connection:
