@@ -33,6 +33,7 @@ from tidegate.gateway.access.access import Access, NoCredentials
 from tidegate.gateway.access.tickets import Tickets
 from tidegate.gateway.access.webhook import Webhook
 from tidegate.server import ServerSettings, create_app
+from tidegate.sessions import Sessions
 
 KEY = "an-api-key-of-more-than-32-characters"
 NOW = int(time.time())
@@ -232,13 +233,22 @@ def test_each_route_requires_its_permission(served, right):
             refused(answer, 403, "access_denied")
 
 
-def test_session_subpaths_require_permission(served):
+def test_every_route_of_a_session_requires_permission(served):
+    own = bearer(mine(tidegate={}))
+    routes = [route for route in Sessions().routes if "{session_id}" in route.path]
+    assert routes
+    for route in routes:
+        for method in route.methods - {"HEAD"}:
+            answer = served.client.request(method, route.path.format(session_id="a"), headers=own)
+            refused(answer, 403, "access_denied")
+
+
+def test_unknown_session_subpaths_require_authentication(served):
     for method in ("GET", "POST"):
         for path in ("/session/a/other", "/session/a/events/", "/session/a/b/events", "/session/"):
             refused(served.client.request(method, path), 401, "unauthorized")
-            own = bearer(mine(tidegate={}))
-            refused(served.client.request(method, path, headers=own), 403, "access_denied")
-            refused(served.client.request(method, path, headers=bearer(KEY)), 404, "not_found")
+            for headers in bearer(mine(tidegate={})), bearer(KEY):
+                refused(served.client.request(method, path, headers=headers), 404, "not_found")
 
 
 def test_denial_does_not_reveal_namespaces():
