@@ -1,6 +1,9 @@
 """Delivering a frame to a handler through the middlewares."""
 
+import functools
+
 from tests.events.support import UserCreated, frame
+from tidegate import EventBus
 from tidegate.events import Envelope, Middleware, correlation_id
 from tidegate.events.consume.subscriptions import HandlerSubscription, deliver_to
 from tidegate.events.consume.threads import DaemonThreads
@@ -44,3 +47,29 @@ async def test_attempt_defaults_to_one():
     seen = []
     await deliver(lambda: None, Notes())(frame({"user_id": "7"}))
     assert seen == [1]
+
+
+async def test_a_handler_gets_json_only_if_its_annotation_asks_for_it():
+    bus = EventBus()
+    seen = {}
+
+    @bus.on("user.*")
+    async def plain(user: dict[str, str]):
+        seen["plain"] = user
+
+    @bus.on("user.*")
+    async def with_a_default(user, note: str = ""):
+        seen["with a default"] = user
+
+    async def convert(name: str):
+        seen["converted"] = name
+
+    @bus.on("user.*")
+    @functools.wraps(convert)
+    async def converted(user):
+        await convert(user.user_id)
+
+    async with bus:
+        await bus.publish(UserCreated("7"))
+    assert seen["plain"]["user_id"] == "7"
+    assert (seen["with a default"], seen["converted"]) == (UserCreated("7"), "7")

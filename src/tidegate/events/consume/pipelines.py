@@ -8,11 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from msgspec.structs import replace
 
 from tidegate.config.events import InboxConfig
-from tidegate.errors import (
-    InboxRetentionTooShort,
-    InvalidConfig,
-    TidegateError,
-)
+from tidegate.errors import InboxRetentionTooShort, InvalidConfig
 from tidegate.events.consume.consumer import ConsumerTransport
 from tidegate.events.consume.handler_subscription import stable_name
 from tidegate.events.consume.handlers import (
@@ -126,14 +122,8 @@ class Pipelines:
             inbox = await self._open_inbox(url, subscription, name)
             middlewares = in_order([*middlewares, inbox.waiting_lease(group)])
         elif url and self.uses_inbox(subscription, name):
-            try:
-                inbox = await self._open_inbox(url, subscription, name)
-                middlewares = in_order([*middlewares, inbox.lease(group)])
-            except TidegateError as error:
-                if self._relays or has_receipts:
-                    raise
-                # Custom transports predate the inbox, so their database may not be set up for it.
-                _LOG.warning("Handler %s runs without an inbox: %s", subscription.name, error)
+            inbox = await self._open_inbox(url, subscription, name)
+            middlewares = in_order([*middlewares, inbox.lease(group)])
         elif self._lacks_database and has_receipts:
             self._warn_of_duplicates()
         return deliver_to(subscription, name, middlewares, self._threads, call)
