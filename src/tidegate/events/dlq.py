@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from tidegate.errors import HandlerCrashed
 from tidegate.events.model.envelope import DLQ_PREFIX, OWN_HEADERS
+from tidegate.events.model.identity import identify
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -64,16 +65,6 @@ def is_dead_letter(envelope: Envelope) -> bool:
     return envelope.type.startswith(DLQ_PREFIX) or "tidegate.dlq" in envelope.headers
 
 
-def deduplication_id(envelope: Envelope) -> str:
-    """Return the id by which a repeated delivery is recognized.
-
-    A requeued event that fails again produces a letter with the same id, but that is no repeat.
-    """
-    if envelope.type.startswith(DLQ_PREFIX):
-        return f"{envelope.id}@{envelope.published_at.isoformat()}"
-    return envelope.id
-
-
 def describe_error(error: BaseException) -> str:
     """Return what a handler raised as one short line without credentials."""
     if isinstance(error, HandlerCrashed) and error.__cause__ is not None:
@@ -86,9 +77,8 @@ def dead_letter(
 ) -> Envelope | None:
     """Build the ``tidegate-dlq.TYPE`` event, or return ``None`` if this already is a dead letter.
 
-    Its id derives from the event id and the group, so an inbox detects duplicates without confusing
-    them with the original event. ``group`` is ``None`` for a relay or an ungrouped subscription.
-    The error message is included with secrets redacted.
+    Its id derives from the event's identity and the group. ``group`` is ``None`` for a relay or an
+    ungrouped subscription. The error message is included with secrets redacted.
     """
     if is_dead_letter(envelope):
         return None
@@ -101,7 +91,7 @@ def dead_letter(
         headers["tidegate.group"] = group
     return replace(
         envelope,
-        id=str(uuid5(_NAMESPACE, f"{envelope.id}\n{group or ''}")),
+        id=str(uuid5(_NAMESPACE, f"{identify(envelope)}\n{group or ''}")),
         type=DLQ_PREFIX + envelope.type,
         published_at=now,
         headers=headers,

@@ -25,7 +25,8 @@ from tidegate.events.consume.runner import ThreadRunner
 from tidegate.events.consume.subscriptions import find_transport
 from tidegate.events.consume.threads import DaemonThreads, RunnerOptions, running_loop
 from tidegate.events.consume.time_limit import TimeLimit, limit_async
-from tidegate.events.dlq import dead_letter, deduplication_id, describe_error
+from tidegate.events.dlq import dead_letter, describe_error
+from tidegate.events.model.identity import identify
 from tidegate.events.model.patterns import Pattern
 from tidegate.events.publish.publisher import NO_TX, Options, SendResult, check_sync_tx
 from tidegate.events.transports.base import Frame
@@ -251,7 +252,7 @@ class InterceptedBus:
 
     async def _deliver(self, subscription: HandlerSubscription, name: str, frame: Frame) -> None:
         """Call a handler as often as it would be called through the transport ``name``."""
-        row = get_inbox_group(subscription), deduplication_id(frame.envelope)
+        row = get_inbox_group(subscription), identify(frame.envelope)
         uses_inbox = self._pipelines.uses_inbox(subscription, name)
         if uses_inbox and row in self._inbox:
             return

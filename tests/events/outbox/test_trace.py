@@ -15,6 +15,7 @@ from tests.events.transports.durable.support import until
 from tidegate import EventBus
 from tidegate.cli.app import run
 from tidegate.events import Permanent, Retry
+from tidegate.events.inbox.store import storable
 
 SLOW_RETRY = Retry(attempts=5, base=600, cap=600)
 
@@ -246,3 +247,31 @@ async def test_an_unknown_id_fails_the_command(url, trace):
     mixed = await trace("order:1", "order:2", status=1)
     assert "order:1" in mixed.out
     assert "order:1" not in mixed.err
+
+
+@pytest.mark.parametrize("event_id", ["1042", "é " * 40, "x" * 128], ids=["plain", "é", "long"])
+async def test_a_finished_call_is_found_by_its_identity_and_by_a_bare_id(url, event_id):
+    row = f"'{storable(event_id)}', 'old', 'completed', 'peer', '2100-01-01 00:00:00'"
+    await sql(url, f"INSERT INTO tidegate_inbox VALUES ({row})")
+    bus = EventBus.durable(url)
+    bus.subscribe("item", lambda: None, name="new", deduplicate=True)
+    async with bus:
+        await bus.publish(item(1), id=event_id)
+        await until_states(
+            bus, event_id, (None, "relayed"), ("old", "finished"), ("new", "finished")
+        )
+        assert await bus.transports["outbox"].admin.trace(event_id[:-17] or "104") == []
+
+
+async def test_the_command_finds_events_by_their_key(url, trace):
+    bus = EventBus.durable(url)
+    seen = record(bus, name="send", deduplicate=True)
+    async with bus:
+        for number, key in enumerate(["é 7", "8", "é 7", *["9"] * 25]):
+            await bus.publish(item(number), id=f"event-{number}", key=key)
+        await until(lambda: len(seen) == 28)
+    entries = json.loads((await trace("--key", "é 7", "--json")).out)
+    finished = [entry["event_id"] for entry in entries if entry["state"] == "finished"]
+    assert finished == ["event-0", "event-2"]
+    assert "no event with the key '7'" in (await trace("--key", "7", status=1)).err
+    assert "not both" in (await trace("event-0", "--key", "8", status=2)).err

@@ -11,15 +11,16 @@ from tidegate._internal.clock import monotonic
 from tidegate.errors import InboxInProgress, InboxLockLost
 from tidegate.events.consume.consumer import InboxUnavailable, Message
 from tidegate.events.consume.job_receipt import JobReceipt
-from tidegate.events.dlq import deduplication_id
-from tidegate.events.inbox.store import ABANDONED_AFTER, storable
+from tidegate.events.inbox.store import ABANDONED_AFTER, make_bare_id, storable
 from tidegate.events.middleware.base import Middleware
+from tidegate.events.model.identity import identify
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from tidegate.events.inbox.store import Claim, InboxStore
     from tidegate.events.middleware.base import Delivery, Handle
+    from tidegate.events.model.envelope import Envelope
     from tidegate.events.sql.database import BackgroundDatabase
     from tidegate.events.transports.base import Frame, Receipt
 
@@ -57,7 +58,7 @@ class LeaseInbox(Middleware):
         self._claims: dict[str, tuple[Claim, float]] = {}  # not used yet, with their deadlines
         self._running: set[str] = set()  # from the request for a claim until the handler returns
         # The rest is work for the next `_flush`, which also resolves the futures.
-        self._wanted: dict[str, asyncio.Future[None]] = {}  # to claim, for a waiting handler
+        self._wanted: dict[str, tuple[Envelope, asyncio.Future[None]]] = {}  # a handler waits
         self._lookahead: set[Callable[[], Iterable[Frame]]] = set()  # they list events to claim
         self._completing: dict[str, asyncio.Future[None]] = {}  # handled; kept until written
         self._releasing: set[str] = set()  # the handler failed, or the claim was not used
@@ -72,7 +73,7 @@ class LeaseInbox(Middleware):
 
     async def around_handle(self, delivery: Delivery, handle: Handle) -> None:
         """Call the handler unless the group has handled the event."""
-        event_id = storable(deduplication_id(delivery.envelope))
+        event_id = identify(delivery.envelope)
         receipt = delivery.receipt
         if event_id in self._running:
             raise InboxInProgress(event_id, self.group)
@@ -80,7 +81,7 @@ class LeaseInbox(Middleware):
         if event_id not in self._completing:
             self._running.add(event_id)
             try:
-                if not await self._acquire(event_id, receipt):
+                if not await self._acquire(event_id, delivery.envelope, receipt):
                     return
                 try:
                     await handle(delivery)
@@ -99,7 +100,7 @@ class LeaseInbox(Middleware):
 
     def reclaim(self, delivery: Delivery) -> None:
         """Let the next claim take over the event's lease if its renewals have stopped."""
-        self._reclaimed.add(storable(deduplication_id(delivery.envelope)))
+        self._reclaimed.add(identify(delivery.envelope))
 
     def close(self) -> None:
         """Make `run` release unused claims and return."""
@@ -132,7 +133,7 @@ class LeaseInbox(Middleware):
             await asyncio.sleep(0)
         self._expects_claim = False
 
-    async def _acquire(self, event_id: str, receipt: Receipt | None) -> bool:
+    async def _acquire(self, event_id: str, envelope: Envelope, receipt: Receipt | None) -> bool:
         claim, deadline = self._claims.pop(event_id, ("busy", 0.0))
         is_claimed_ahead = monotonic() < deadline  # an older result cannot be trusted
         # A stream's consumer in this group may have claimed a job's event ahead. The job still
@@ -142,7 +143,8 @@ class LeaseInbox(Middleware):
                 self._lookahead.add(receipt.upcoming)
             if _is_reclaimed(receipt):
                 self._reclaimed.add(event_id)
-            written = self._wanted[event_id] = asyncio.get_running_loop().create_future()
+            written = asyncio.get_running_loop().create_future()
+            self._wanted[event_id] = envelope, written
             self._wakeup.set()
             await written
             claim, _ = self._claims.pop(event_id, ("busy", 0.0))
@@ -169,40 +171,48 @@ class LeaseInbox(Middleware):
         reclaimed = self._reclaimed
         self._reclaimed = set()
         queued = {
-            storable(deduplication_id(frame.envelope)): frame.receipt
-            for upcoming in self._lookahead
-            for frame in upcoming()
+            identify(frame.envelope): frame for upcoming in self._lookahead for frame in upcoming()
         }
         ahead = queued.keys() - self.leased()
-        reclaimed.update(event_id for event_id in ahead if _is_reclaimed(queued[event_id]))
+        reclaimed.update(event_id for event_id in ahead if _is_reclaimed(queued[event_id].receipt))
         self._lookahead.clear()
-        claimed = ahead.union(wanted).difference(self._claims)
+        envelopes = {event_id: queued[event_id].envelope for event_id in ahead}
+        envelopes |= {event_id: envelope for event_id, (envelope, _) in wanted.items()}
+        waiters = [future for _, future in wanted.values()]
+        claimed = {
+            event_id: make_bare_id(envelope)
+            for event_id, envelope in envelopes.items()
+            if event_id not in self._claims
+        }
         deadline = monotonic() + self._max_claim_age
         try:
-            write = self._write(released, completed, claimed, reclaimed & claimed)
+            write = self._write(released, completed, claimed, reclaimed & claimed.keys())
             claims = await self._database.run(write)
         except Exception as error:  # noqa: BLE001 - completions are written again
-            for future in wanted.values():
+            for future in waiters:
                 if not future.done():
                     future.set_exception(InboxUnavailable(str(error)))
             return False
         self._claims.update((event_id, (claim, deadline)) for event_id, claim in claims.items())
-        for future in (*wanted.values(), *map(self._completing.pop, completed)):
+        for future in (*waiters, *map(self._completing.pop, completed)):
             if not future.done():
                 future.set_result(None)
         return True
 
     async def _write(
-        self, released: set[str], completed: list[str], claimed: set[str], reclaimed: set[str]
+        self, released: set[str], completed: list[str], claimed: dict[str, str], reclaimed: set[str]
     ) -> dict[str, Claim]:
+        """Write one batch. ``claimed`` has the bare id by identity."""
         store = self._store
         owner = (self.group, self.lock)
         # Several ids share the cost of a transaction. One completion and one claim need none.
-        is_small = len(completed) <= 1 and len(claimed) <= 1 and claimed.isdisjoint(completed)
+        is_small = (
+            len(completed) <= 1 and len(claimed) <= 1 and claimed.keys().isdisjoint(completed)
+        )
         if is_small and not (released or reclaimed) and self._database.dialect == "postgresql":
             written = await store.write_few(*owner, completed, claimed)
             completed = [event_id for event_id in completed if event_id not in written]
-            if not completed and claimed <= written:
+            if not completed and claimed.keys() <= written:
                 return dict.fromkeys(claimed, "acquired")
         async with self._database.begin() as connection:
             if released:
@@ -211,8 +221,15 @@ class LeaseInbox(Middleware):
                 for event_id in await connection.run_sync(store.complete, *owner, completed):
                     _LOG.warning("%s; it may run twice", InboxLockLost(event_id, self.group))
             if reclaimed:
-                await connection.run_sync(store.release_abandoned, self.group, reclaimed)
-            return await connection.run_sync(store.claim, *owner, claimed) if claimed else {}
+                leases = reclaimed | {claimed[event_id] for event_id in reclaimed}
+                await connection.run_sync(store.release_abandoned, self.group, leases)
+            if not claimed:
+                return {}
+            found = await connection.run_sync(store.read_bare, self.group, claimed.values())
+            claims = {event_id: found[bare] for event_id, bare in claimed.items() if bare in found}
+            if others := claimed.keys() - claims.keys():
+                claims |= await connection.run_sync(store.claim, *owner, others)
+            return claims
 
 
 class WaitingInbox(Middleware):

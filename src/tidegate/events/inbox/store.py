@@ -1,4 +1,8 @@
-"""The SQL statements of the inbox. All but `write_few` run in the caller's transaction."""
+"""The SQL statements of the inbox. All but `write_few` run in the caller's transaction.
+
+A row's ``event_id`` is the event's identity. Stored rows may have a bare id instead, which stands
+for every event with that id until the row expires. Such rows are read, but never written.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,14 @@ from sqlalchemy.dialects import postgresql
 
 from tidegate.backends.postgres.session import Session
 from tidegate.backends.sql.database import TIMEOUT
+from tidegate.events.model.identity import get_bare_id
 from tidegate.events.sql.tables import Tables
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Mapping
 
     from tidegate.backends.sql.database import Database
+    from tidegate.events.model.envelope import Envelope
 
 
 Claim = Literal["acquired", "completed", "busy"]
@@ -35,6 +41,8 @@ _WRITE_FEW: Final = """
 INSERT INTO {table} AS inbox (event_id, group_name, status, lock_id, expires_at)
 SELECT id, $1::text, status, $2::text, statement_timestamp() + make_interval(secs => seconds)
 FROM unnest($3::text[], $4::text[], $5::float8[]) AS given (id, status, seconds)
+WHERE status = 'completed'
+    OR NOT EXISTS (SELECT FROM {table} WHERE event_id = $6::text AND group_name = $1::text)
 ON CONFLICT (event_id, group_name) DO UPDATE
 SET status = excluded.status, expires_at = excluded.expires_at
 WHERE inbox.lock_id = excluded.lock_id AND inbox.status = 'processing'
@@ -47,6 +55,11 @@ def storable(name: str) -> str:
     if len(name) <= _MAX_LENGTH and name.isprintable() and not name.endswith(" "):
         return name
     return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
+
+
+def make_bare_id(envelope: Envelope) -> str:
+    """Return the ``event_id`` of a row that has only this event's id."""
+    return storable(get_bare_id(envelope))
 
 
 class InboxStore:
@@ -93,6 +106,7 @@ class InboxStore:
         update = table.update().where(chosen)
         self._take_over = update.where(available).values(lock_id=lock, expires_at=expiry)
         self._read = sa.select(table.c.event_id, table.c.status, table.c.lock_id).where(chosen)
+        self._read_valid = self._read.where(~processing | (table.c.expires_at > now))
         self._renew = update.where(owned, processing).values(expires_at=expiry)
         self._complete = update.where(owned).values(status="completed", expires_at=now)
         self._release = table.delete().where(chosen, owned, processing)
@@ -108,6 +122,16 @@ class InboxStore:
     def create_lock(self) -> str:
         """Return a new lease owner's id."""
         return self._lock_prefix + uuid4().hex[:24]
+
+    def read_bare(
+        self, connection: sa.Connection, group: str, bare_ids: Collection[str]
+    ) -> dict[str, Claim]:
+        """Return those of the bare ids that are completed or leased."""
+        parameters = {"group": group, "ids": list(bare_ids)}
+        return {
+            bare_id: "completed" if status == "completed" else "busy"
+            for bare_id, status, _ in connection.execute(self._read_valid, parameters)
+        }
 
     def claim(
         self, connection: sa.Connection, group: str, lock: str, ids: Collection[str]
@@ -143,11 +167,12 @@ class InboxStore:
         return set(ids) - {event_id for event_id, _, owner in rows if owner == lock}
 
     async def write_few(
-        self, group: str, lock: str, completed: Collection[str], claimed: Collection[str]
+        self, group: str, lock: str, completed: Collection[str], claimed: Mapping[str, str]
     ) -> set[str]:
         """On PostgreSQL, commit at most one completion and one claim in one statement.
 
-        Return the ids that it wrote. The others have another owner or are already completed.
+        ``claimed`` has the bare id by identity. Return the identities that it wrote. The others
+        have another owner, are already completed, or have a row with their bare id.
         """
         table = self.database.engine.dialect.identifier_preparer.format_table(self.table)
         statement = _WRITE_FEW.format(table=table)
@@ -156,7 +181,8 @@ class InboxStore:
         rows.sort()  # one lock order for all consumers
         ids = [event_id for event_id, _, _ in rows]
         statuses = [status for _, status, _ in rows]
-        values = group, lock, ids, statuses, [seconds for _, _, seconds in rows]
+        bare_id = next(iter(claimed.values()), "")
+        values = group, lock, ids, statuses, [seconds for _, _, seconds in rows], bare_id
         try:
             async with asyncio.timeout(TIMEOUT):
                 session = await Session.borrow(self.database)

@@ -24,9 +24,9 @@ from tidegate.events.consume.consumer import InboxUnavailable
 from tidegate.events.consume.handlers import bind_arguments, is_async
 from tidegate.events.consume.runner import ThreadRunner
 from tidegate.events.consume.time_limit import TimeLimit, limit_async
-from tidegate.events.dlq import deduplication_id
 from tidegate.events.inbox.abort import AbortableCall
-from tidegate.events.inbox.store import InboxStore, storable
+from tidegate.events.inbox.store import InboxStore, make_bare_id, storable
+from tidegate.events.model.identity import identify
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -51,11 +51,14 @@ WITH saved AS MATERIALIZED (SELECT current_setting('lock_timeout') AS previous),
 inserted AS (
     INSERT INTO {table} (event_id, group_name, status, lock_id, expires_at)
     SELECT :event_id, :group, 'processing', :lock, statement_timestamp() FROM saved
-    WHERE set_config('lock_timeout', :timeout, true) IS NOT NULL
+    WHERE set_config('lock_timeout', :timeout, true) IS NOT NULL {condition}
     ON CONFLICT DO NOTHING RETURNING 1
 )
 SELECT claimed, set_config('lock_timeout', previous, true)
 FROM saved, (SELECT count(*) AS claimed FROM inserted) AS result
+"""
+_NO_BARE_ID: Final = """
+AND NOT EXISTS (SELECT FROM {table} WHERE event_id = :bare_id AND group_name = :bare_group)
 """
 # PostgreSQL's SQLSTATEs, and the first argument of MySQL's and SQLite's errors.
 _CONTENTION_STATES: Final = ("55P03", "40001")  # lock timeout, serialization failure
@@ -95,7 +98,7 @@ class TransactionalInbox:
         self._threads = threads
         self._sync_engine: sa.Engine | None = None
         self._accounts: dict[sa.URL, Database] = {}
-        # The group and event id of each attempt that met a lost connection or a full database.
+        # The group and identity of each attempt that met a lost connection or a full database.
         self._losses: deque[tuple[str, str]] = deque(maxlen=4096)
 
     async def wrap(
@@ -110,20 +113,22 @@ class TransactionalInbox:
         async with asyncio.timeout(TIMEOUT):
             if is_async(handler):
                 async with factory() as session:
-                    await session.run_sync(self._check)
-                return partial(self._handle_async, factory, limit_async(call, timeout), group)
-            await self._threads.run(lambda: self._check(factory()))
+                    apart = await session.run_sync(self._check)
+                limited = limit_async(call, timeout)
+                return partial(self._handle_async, factory, limited, group, reads_apart=apart)
+            apart = await self._threads.run(lambda: self._check(factory()))
+        handle = partial(self._handle, factory, reads_apart=apart)
         runner = ThreadRunner(handler, subscription.name, subscription.concurrency, self._threads)
 
         # One thread owns the whole transaction, because a cancellation cannot stop the handler.
         async def deliver(envelope: Envelope) -> None:
             if timeout is None:
-                await runner.run(partial(self._handle, factory, call, group, envelope), None)
+                await runner.run(partial(handle, call, group, envelope), None)
                 return
             limit = TimeLimit(timeout)
             abortable = AbortableCall(partial(limit.call_handler, call))
             try:
-                await runner.run(partial(self._handle, factory, abortable, group, envelope), limit)
+                await runner.run(partial(handle, abortable, group, envelope), limit)
             except TimeoutError:
                 with suppress(TimeoutError):  # SQLite first finishes the running statement
                     await asyncio.wait_for(self._threads.run(abortable.abort), self._lock_timeout)
@@ -139,37 +144,63 @@ class TransactionalInbox:
             await database.close()
 
     async def _handle_async(
-        self, factory: Callable[[], Any], call: Handler, group: str, envelope: Envelope
+        self,
+        factory: Callable[[], Any],
+        call: Handler,
+        group: str,
+        envelope: Envelope,
+        *,
+        reads_apart: bool,
     ) -> None:
-        row = group, uuid4().hex, storable(deduplication_id(envelope))
+        row = group, uuid4().hex, identify(envelope)
+        bare_id = make_bare_id(envelope)
+        if reads_apart:
+            with self._translate_errors(group, envelope):
+                async with asyncio.timeout(TIMEOUT), factory() as session:
+                    if not await session.run_sync(self._begin, self._is_new, group, bare_id):
+                        return
+        unread = None if reads_apart else bare_id
         async with factory() as session:
             with self._translate_errors(group, envelope):
                 async with asyncio.timeout(TIMEOUT + self._lock_timeout):
-                    if not await session.run_sync(self._claim, *row):
+                    if not await session.run_sync(self._begin, self._claim, *row, unread):
                         return
             with self._excuse_outage(group, envelope):
                 await await_handler(call, envelope, session)
                 await session.run_sync(self._commit, *row)
 
     def _handle(
-        self, factory: Callable[[], Any], call: Handler, group: str, envelope: Envelope
+        self,
+        factory: Callable[[], Any],
+        call: Handler,
+        group: str,
+        envelope: Envelope,
+        *,
+        reads_apart: bool,
     ) -> None:
-        row = group, uuid4().hex, storable(deduplication_id(envelope))
+        row = group, uuid4().hex, identify(envelope)
+        bare_id = make_bare_id(envelope)
+        if reads_apart:
+            with self._translate_errors(group, envelope), factory() as session:
+                if not self._begin(session, self._is_new, group, bare_id):
+                    return
+        unread = None if reads_apart else bare_id
         with factory() as session, self._excuse_outage(group, envelope):
             with self._translate_errors(group, envelope):
-                if not self._claim(session, *row):
+                if not self._begin(session, self._claim, *row, unread):
                     return
             call_handler(call, envelope, session)
             self._commit(session, *row)
 
-    def _claim(self, session: Session, group: str, lock: str, event_id: str) -> bool:
+    def _begin(self, session: Session, step: Callable[..., bool], *arguments: str | None) -> bool:
+        """Run a session's first step. Repeat it once if the pooled connection was lost."""
         try:
-            return self._claim_once(self._connect(session), group, lock, event_id)
+            return step(self._connect(session), *arguments)
         except sa.exc.DBAPIError as error:
             if not error.connection_invalidated:
                 raise
         session.rollback()
-        return self._claim_once(self._connect(session), group, lock, event_id)
+        return step(self._connect(session), *arguments)
 
     def _connect(self, session: Session) -> sa.Connection:
         connection = borrow_connection(session)
@@ -182,7 +213,15 @@ class TransactionalInbox:
         database.watch(connection)
         return connection
 
-    def _claim_once(self, connection: sa.Connection, group: str, lock: str, event_id: str) -> bool:
+    def _is_new(self, connection: sa.Connection, group: str, bare_id: str) -> bool:
+        claim = self._store.read_bare(connection, group, [bare_id]).get(bare_id)
+        if claim == "busy":
+            raise InboxInProgress(bare_id, group)
+        return claim is None
+
+    def _claim(
+        self, connection: sa.Connection, group: str, lock: str, event_id: str, bare_id: str | None
+    ) -> bool:
         dialect = self._database.dialect
         read, write, units = _LOCK_TIMEOUT[dialect]
         timeout = math.ceil(self._lock_timeout * units)
@@ -190,8 +229,12 @@ class TransactionalInbox:
         if dialect == "postgresql" and not translated:  # the map does not apply to textual SQL
             table = connection.dialect.identifier_preparer.format_table(self._store.table)
             row = {"event_id": event_id, "group": group, "lock": lock, "timeout": str(timeout)}
-            if connection.scalar(_build_claim(table), row):
+            if bare_id is not None:
+                row |= {"bare_id": bare_id, "bare_group": group}
+            if connection.scalar(_build_claim(table, reads_bare_id=bare_id is not None), row):
                 return True
+        if bare_id is not None and not self._is_new(connection, group, bare_id):
+            return False
         previous = connection.exec_driver_sql(read).scalar()
         connection.exec_driver_sql(write.format(timeout))
         claim = None
@@ -240,8 +283,8 @@ class TransactionalInbox:
                 if not (full or getattr(error, "connection_invalidated", False)):
                     raise
                 # An outage fails the next claim. Repeated losses are the handler's own doing.
-                self._losses.append((group, envelope.id))
-                if self._losses.copy().count((group, envelope.id)) > _EXCUSED_LOSSES:
+                self._losses.append((group, identify(envelope)))
+                if self._losses.copy().count((group, identify(envelope))) > _EXCUSED_LOSSES:
                     raise
             raise InboxUnavailable(f"Cannot use the inbox in {self._database}: {reason}") from error
 
@@ -270,10 +313,19 @@ class TransactionalInbox:
             self._pools[idle_timeout] = self._create_pool(idle_timeout=idle_timeout)
         return self._pools[idle_timeout]
 
-    def _check(self, session: Session) -> None:
+    def _check(self, session: Session) -> bool:
+        """Refuse an unsuitable session. Return whether a bare id must be read in another one.
+
+        In the handler's transaction, that read would fix MySQL's snapshot too early, keep SQLite
+        from waiting for the write lock, and make unrelated handlers conflict under SERIALIZABLE.
+        """
         database = self._database
         with session:
             dialect, name, autocommit = describe_connection(session.connection())
+            reads_apart = (
+                dialect != "postgresql"
+                or session.connection().get_isolation_level() == "SERIALIZABLE"
+            )
         if dialect == "sqlite":
             name = str(Path(name).resolve()) if name else ":memory:"
         if dialect != database.dialect or (name and database.name and name != database.name):
@@ -289,6 +341,7 @@ class TransactionalInbox:
                 "session_factory uses AUTOCOMMIT, so a failed handler could not be rolled back. "
                 + fix
             )
+        return reads_apart
 
 
 async def await_handler(call: Handler, envelope: Envelope, session: AsyncSession) -> None:
@@ -307,8 +360,9 @@ def call_handler(call: Handler, envelope: Envelope, session: Session) -> None:
 
 
 @lru_cache(maxsize=16)
-def _build_claim(table: str) -> sa.TextClause:
-    return sa.text(_CLAIM_NEW.format(table=table))
+def _build_claim(table: str, *, reads_bare_id: bool) -> sa.TextClause:
+    condition = _NO_BARE_ID.format(table=table) if reads_bare_id else ""
+    return sa.text(_CLAIM_NEW.format(table=table, condition=condition))
 
 
 @contextmanager

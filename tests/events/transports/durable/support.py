@@ -4,9 +4,11 @@ import asyncio
 import inspect
 import time
 from dataclasses import dataclass
+from datetime import UTC, datetime
 
 from tidegate import EventBus
-from tidegate.events import RawEvent, Retry
+from tidegate.events import Envelope, RawEvent, Retry
+from tidegate.events.model.identity import identify
 
 FAST = Retry(attempts=3, base=0.01)
 
@@ -79,6 +81,14 @@ def behind_outbox(backend, url, **outbox):
 
 def item(data):
     return RawEvent("item", data)
+
+
+def identity(event_id):
+    """Return what the inbox stores for an `item` with this id."""
+    now = datetime.now(UTC)
+    return identify(
+        Envelope(id=event_id, type="item", occurred_at=now, published_at=now, payload=None)
+    )
 
 
 def record(bus, group="g", pattern="item", **options):

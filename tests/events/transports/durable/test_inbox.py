@@ -14,6 +14,7 @@ from tests.events.transports.durable.support import (
     FAST,
     behind_outbox,
     drained,
+    identity,
     item,
     make_bus,
     record,
@@ -91,22 +92,24 @@ async def test_effects_commit_once_and_failures_roll_back(redis, url, kind):
 
 @MODES
 async def test_a_concurrent_duplicate_waits_without_using_an_attempt(redis, url, mode, caplog):
-    buses = [make_bus(redis, inbox(url, mode, lock_timeout=0.05)) for _ in range(2)]
+    settings = inbox(url, mode, lock_timeout=0.05)
+    buses = [make_bus(redis, settings, stream_prefix=prefix) for prefix in ("a:", "b:")]
     calls, gate = [], asyncio.Event()
 
     async def handler(tx=None):
         calls.append(tx)
         await gate.wait()
 
-    for bus, event_type in zip(buses, "ab", strict=True):
-        bus.subscribe(event_type, handler, group="g", retry=ONCE)
-    async with buses[0], buses[1] as bus:
-        for event_type in "ab":
-            await bus.publish(RawEvent(event_type, 1), id="same")
+    for bus in buses:
+        bus.subscribe("item", handler, group="g", retry=ONCE)
+    async with buses[0], buses[1]:
+        for bus in buses:
+            await bus.publish(item(1), id="same")
         await until(lambda: "being handled elsewhere" in caplog.text)
         gate.set()
-        await drained(bus)
-        assert not await bus.dlq.list()
+        for bus in buses:
+            await drained(bus)
+            assert not await bus.dlq.list()
     assert [tx is None for tx in calls] == [mode == "lease"]
 
 
@@ -161,7 +164,12 @@ async def test_a_new_event_takes_two_statements_and_keeps_the_lock_timeout(redis
 
 
 async def test_expired_leases_are_taken_over_and_old_rows_deleted(redis, url):
-    for row in ("'e', 'g', 'processing'", "'e', 'h', 'processing'", "'old', 'g', 'completed'"):
+    e = identity("e")
+    for row in (
+        f"'{e}', 'g', 'processing'",
+        f"'{e}', 'h', 'processing'",
+        "'old', 'g', 'completed'",
+    ):
         await sql(url, f"INSERT INTO tidegate_inbox VALUES ({row}, 'x', '2001-01-01 00:00:00')")
     async with make_bus(redis, inbox(url)) as bus:
         seen = record(bus)
@@ -170,7 +178,7 @@ async def test_expired_leases_are_taken_over_and_old_rows_deleted(redis, url):
     async with make_bus(redis, inbox(url, cleanup_interval=0.05)) as bus:
         record(bus)
         await until(lambda: sql(url, "SELECT count(*) FROM tidegate_inbox HAVING count(*) = 1"))
-    assert await sql(url, "SELECT event_id, status FROM tidegate_inbox") == [("e", "completed")]
+    assert await sql(url, "SELECT event_id, status FROM tidegate_inbox") == [(e, "completed")]
 
 
 async def test_a_former_owner_cannot_release_a_lease_that_was_taken_over(url):
@@ -188,12 +196,13 @@ async def test_a_former_owner_cannot_release_a_lease_that_was_taken_over(url):
         assert store.claim(connection, "g", third, ["e"]) == {"e": "acquired"}
 
 
+@pytest.mark.parametrize("stored", [identity("e"), "e"], ids=["identity", "bare id"])
 async def test_a_resent_event_does_not_wait_out_a_dead_workers_lease(
-    redis, sqlite_url, monkeypatch
+    redis, sqlite_url, monkeypatch, stored
 ):
     monkeypatch.setattr("tidegate.events.inbox.lease.ABANDONED_AFTER", 0.2)
     owner = InboxStore(Database(sqlite_url), 600).create_lock()
-    lease = f"'e', 'g', 'processing', '{owner}', datetime('now', '570 seconds')"
+    lease = f"'{stored}', 'g', 'processing', '{owner}', datetime('now', '570 seconds')"
     await sql(sqlite_url, f"INSERT INTO tidegate_inbox VALUES ({lease})")
     async with make_bus(redis, inbox(sqlite_url)) as bus:
         seen = record(bus)
@@ -264,19 +273,26 @@ async def test_start_rejects_an_unsafe_setup(redis, sqlite_url, tmp_path):
             await bus.start()
 
 
-@pytest.mark.parametrize("has_tables", [True, False])
-async def test_a_custom_transport_uses_the_inbox_if_it_is_set_up(sqlite_url, has_tables, caplog):
-    class Custom(MemoryTransport):
-        capabilities = Capabilities(at_least_once=True)
+class Custom(MemoryTransport):
+    capabilities = Capabilities(at_least_once=True)
 
-    events = inbox(sqlite_url if has_tables else f"{sqlite_url}.missing")
-    bus = EventBus.from_config({"events": events}, transports=[Custom()])
+
+async def test_a_custom_transport_uses_the_inbox(sqlite_url):
+    bus = EventBus.from_config({"events": inbox(sqlite_url)}, transports=[Custom()])
     seen = record(bus)
     async with bus:
         for number in range(2):
             await bus.publish(item(number), id="same")
-    assert seen == ([0] if has_tables else [0, 1])
-    assert ("without an inbox" in caplog.text) != has_tables
+    assert seen == [0]
+
+
+async def test_a_custom_transport_does_not_start_without_its_inbox(tmp_path):
+    (tmp_path / "empty.db").touch()
+    events = inbox(f"sqlite:///{tmp_path}/empty.db")
+    bus = EventBus.from_config({"events": events}, transports=[Custom()])
+    record(bus)
+    with pytest.raises(SchemaMismatch):
+        await bus.start()
 
 
 @by_default_on("sqlite")

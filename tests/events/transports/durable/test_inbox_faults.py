@@ -5,7 +5,7 @@ import asyncio
 import sqlalchemy as sa
 
 from tests.events.outbox.support import postgres_only, sql
-from tests.events.transports.durable.support import drained, item, make_bus, until
+from tests.events.transports.durable.support import drained, identity, item, make_bus, until
 from tidegate.events import Retry
 
 ONCE = Retry(attempts=1)
@@ -48,7 +48,7 @@ async def test_a_stop_does_not_wait_for_an_inbox_that_keeps_failing(redis, sqlit
 
 
 async def test_a_transactional_handler_waits_for_a_worker_that_uses_leases(redis, sqlite_url):
-    lease = "'e', 'g', 'processing', 'other', '2999-01-01 00:00:00'"
+    lease = f"'{identity('e')}', 'g', 'processing', 'other', '2999-01-01 00:00:00'"
     await sql(sqlite_url, f"INSERT INTO tidegate_inbox VALUES ({lease})")
     bus = inbox_bus(redis, sqlite_url, "transactional")
     seen = []
@@ -57,7 +57,9 @@ async def test_a_transactional_handler_waits_for_a_worker_that_uses_leases(redis
         await bus.publish(item("leased"), id="e")
         await bus.publish(item("free"))
         await until(lambda: seen)
-        await sql(sqlite_url, "DELETE FROM tidegate_inbox WHERE event_id = 'e'")  # its call failed
+        await sql(
+            sqlite_url, "DELETE FROM tidegate_inbox WHERE lock_id = 'other'"
+        )  # its call failed
         await drained(bus)
     assert seen == ["free", "leased"]
 

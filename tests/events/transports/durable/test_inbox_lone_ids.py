@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from tests.events.outbox.support import postgres_only, sql
-from tests.events.transports.durable.support import drained, item, make_bus, record, until
+from tests.events.transports.durable.support import drained, identity, item, make_bus, record, until
 from tests.support.databases import pgbouncer
 from tests.support.session_proxy import session_proxy
 from tidegate import EventBus
@@ -58,8 +58,8 @@ async def test_the_claim_commits_before_the_call_and_the_completion_before_the_n
             await bus.publish(item(1), id=event_id)
         await until(lambda: len(seen) >= 2)
     assert seen == [
-        [("a", "processing", True)],
-        [("a", "completed", False), ("b", "processing", True)],
+        [(identity("a"), "processing", True)],
+        [(identity("a"), "completed", False), (identity("b"), "processing", True)],
     ]
 
 
@@ -88,7 +88,7 @@ async def test_a_completion_is_stored_after_its_lease_was_deleted(url):
 
     async with bus:
         await bus.publish(item(1), id="e")
-    assert await sql(url, ROWS) == [("e", "completed", False)]
+    assert await sql(url, ROWS) == [(identity("e"), "completed", False)]
 
 
 @pytest.mark.parametrize("failing", ["a", None])
@@ -109,7 +109,9 @@ async def test_calls_that_end_together_are_all_recorded(url, failing):
             await bus.publish(item(name), id=name)
         await until(lambda: len(started) == 2)
         gate.set()
-    assert await sql(url, ROWS) == [(name, "completed", False) for name in "ab" if name != failing]
+    assert await sql(url, ROWS) == [
+        (identity(name), "completed", False) for name in "ab" if name != failing
+    ]
 
 
 async def test_a_completion_and_a_claim_that_wait_together_are_both_written(url):
@@ -126,11 +128,12 @@ async def test_a_completion_and_a_claim_that_wait_together_are_both_written(url)
     async with bus:
         await bus.publish(item("a"), id="a")
         await until(lambda: seen)
-    assert seen == [("a", "completed", False), ("b", "processing", True)]
+    assert seen == [(identity("a"), "completed", False), (identity("b"), "processing", True)]
 
 
 async def test_a_takeover_does_not_try_the_single_statement_first(redis, url):
-    await sql(url, "INSERT INTO tidegate_inbox VALUES ('e', 'g', 'processing', 'peer', now())")
+    row = f"'{identity('e')}', 'g', 'processing', 'peer', now()"
+    await sql(url, f"INSERT INTO tidegate_inbox VALUES ({row})")
     command = redis.server.command
     with session_proxy(url) as proxy:
         async with make_redis_bus(redis, proxy.url) as bus:
@@ -167,7 +170,7 @@ async def test_a_write_that_loses_its_connection_is_repeated(redis, url, step):
         await peer.rollback()
         await drained(bus)
     assert calls == [1]
-    assert await sql(url, ROWS) == [("e", "completed", False)]
+    assert await sql(url, ROWS) == [(identity("e"), "completed", False)]
 
 
 async def test_a_blocked_claim_times_out_and_ends_its_session(redis, url, monkeypatch, caplog):
@@ -193,7 +196,8 @@ async def test_a_claim_that_loses_a_race_does_not_fail_under_serializable(redis,
     bus = make_redis_bus(redis, url)
     seen = record(bus)
     async with bus, await psycopg.AsyncConnection.connect(url) as peer:
-        await peer.execute("INSERT INTO tidegate_inbox VALUES ('e', 'g', 'completed', 'x', now())")
+        row = f"'{identity('e')}', 'g', 'completed', 'x', now()"
+        await peer.execute(f"INSERT INTO tidegate_inbox VALUES ({row})")
         await bus.publish(item(1), id="e")
         await until(lambda: sql(url, BLOCKED))
         await peer.commit()

@@ -475,7 +475,7 @@ class LogReader(Sleeper):
                     # The key makes it one gap for all rows that it has overtaken.
                     entries.append(Entry(None, channel, f"overtaken-{newer.created_at}"))
                 else:
-                    entries.append(Entry(frame, channel, f"gap-{row.event_id}"))
+                    entries.append(Entry(frame, channel, f"gap-{row.id}-{row.created_at}"))
         return entries
 
     def _decode(self, row: LogRow, frame: str) -> Frame | None:

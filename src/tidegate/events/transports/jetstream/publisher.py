@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate.backends.nats.jetstream import MESSAGE_ID, ApiError, BatchTooLarge, map_concurrently
 from tidegate.errors import BrokerUnavailable, Permanent, TransportUnavailable
-from tidegate.events.dlq import deduplication_id
+from tidegate.events.model.identity import identify
 from tidegate.events.transports.consumer_groups import build_overtaking_error
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ async def store_events(
     scope = f" {fence.checkpoint.store}" if fence else ""
     results: list[BaseException | None] = [None] * len(frames)
     queue = deque(
-        (index, store.build_message(frame, deduplication_id(frame.envelope) + scope))
+        (index, store.build_message(frame, identify(frame.envelope) + scope))
         for index, frame in enumerate(frames)
     )
     try:

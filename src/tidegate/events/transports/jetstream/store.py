@@ -105,10 +105,10 @@ class JetStreamStore:
         return f"{self.events.root}.*.{tokens}"
 
     def build_message(self, frame: Frame, message_id: str) -> Outgoing:
-        """Encode an event. The server drops a repeated type and id within its duplicate window."""
+        """Encode an event. The server drops a repeated id within its duplicate window."""
         subject = self.build_subject(frame.envelope.type, frame.envelope.key)
         data = encode(frame.envelope, frame.body)
-        text = escape(f"{frame.envelope.type} {message_id}")
+        text = escape(message_id)
         return Outgoing(subject, data, {MESSAGE_ID: text if len(text) <= 256 else digest(text)})
 
     def build_announcement_subject(self, consumer: str) -> str:
