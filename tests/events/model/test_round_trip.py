@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import StrEnum
-from typing import Annotated, Any, ClassVar, Literal, TypedDict
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 
 import msgspec
@@ -51,6 +51,10 @@ class Booking:
 
 
 class Row(TypedDict):
+    entry: Charge | Refund
+
+
+class Pair(NamedTuple):
     entry: Charge | Refund
 
 
@@ -100,6 +104,10 @@ def build(hint, value):
         (Page[Entry], {"items": [REFUND]}, "$.value.items[0]"),
         (Booking, Booking(REFUND), "$.value.entry"),
         (Row, {"entry": REFUND}, "$.value.entry"),
+        (Pair, Pair(REFUND), "$.value.entry"),
+        (dict[int | str, int], {"a": 1, 7: 2}, "$.value.7"),
+        (dict[int, Entry], {7: REFUND}, "$.value.7"),
+        (set[str | date], {"a", date(2027, 1, 2)}, "$.value"),
         (Decimal | str, "007", "$.value"),
         (Decimal | str, "7", "$.value"),
         (str | date, date(2027, 1, 2), "$.value"),
@@ -123,6 +131,11 @@ def test_a_changed_value_is_refused_with_its_path(hint, value, path):
         (Page[int] | Tagged, Page[int](items=[1])),
         (int | str, "7"),
         (float | int, 5),
+        (Pair, Pair(Charge(cents=5))),
+        (dict[int | str, int], {"7": 1}),
+        (dict[date, int | str], {date(2027, 1, 2): 1}),
+        (dict[Any, int | str], {7: 1}),
+        (set[int | str], {7, "7"}),
         (Plan | str, "pro"),
         (str | Plan, Plan.PRO),
         (list[int] | tuple[int, ...], (1, 2)),
