@@ -21,9 +21,9 @@ from tidegate.events import (
 )
 
 
-def test_a_shadowed_route_is_logged(caplog):
-    EventBus(routes=[Route("*", ["memory"]), Route("a", ["memory"])])
-    assert "'a' is never used" in caplog.text
+def test_a_route_for_dead_letters_is_logged(caplog):
+    EventBus(routes=[Route("tidegate-dlq.a", ["memory"])])
+    assert "'tidegate-dlq.a' is never used" in caplog.text
 
 
 async def test_a_handler_is_attached_to_the_most_durable_transport_only():

@@ -145,10 +145,15 @@ def test_a_rule_with_no_or_duplicate_transports_is_rejected(transports, problem)
     assert problem in str(caught.value)
 
 
-def test_a_rule_that_is_never_used_is_warned_about():
-    made = router(("user.*", ["memory"]), ("order.*", ["memory"]), ("user.created", ["live"]))
-    (warning,) = made.warnings
-    assert warning.startswith("the route of 'user.created' is never used: 'user.*' precedes it")
+@pytest.mark.parametrize("later", ["user.created", "user.*"])
+def test_a_rule_that_an_earlier_one_overrides_is_refused(later):
+    assert not router(("user.created", ["live"]), ("user.*", ["memory"])).warnings
+    assert not router(("user.*", ["memory"]), (later, ["memory"])).warnings
+    with pytest.raises(InvalidConfig, match=r"is never used: 'user\.\*' precedes it"):
+        router(("user.*", ["memory"]), ("order.*", ["memory"]), (later, ["live"]))
+
+
+def test_a_rule_for_dead_letters_is_warned_about():
     (warning,) = router(("tidegate-dlq.*", ["memory"])).warnings
     assert "follows the route of its original type" in warning
 
