@@ -1,12 +1,9 @@
 """A plain handler's own SQLAlchemy sessions, with and without Flask."""
 
-import asyncio
 import io
-import sqlite3
 import threading
 import time
 from contextlib import closing
-from itertools import product
 
 import flask
 import pytest
@@ -23,7 +20,6 @@ from tidegate.testing import InterceptedBus, RecordingBus
 
 TWICE = Retry(attempts=2, base=0)
 INSERT = sa.text("INSERT INTO credit (number) VALUES (:number)")
-INSERT_RETURNING = sa.text(f"{INSERT} RETURNING id")
 EACH_DATABASE = pytest.mark.parametrize(
     "url",
     ["sqlite", "postgres", pytest.param("mariadb", marks=pytest.mark.backends)],
@@ -152,6 +148,22 @@ async def test_an_open_transaction_survives_a_later_failure_and_is_logged_once(e
     assert ".grant returned with a SQLAlchemy transaction" in warning
 
 
+async def test_a_failure_rolls_back_what_the_calls_own_thread_has_added(engine):
+    failures = {1}
+
+    def grant(number):
+        session.begin()
+        helper = threading.Thread(target=session.add, args=[Credit(number=number)])
+        helper.start()
+        helper.join(30)
+        fail_once(failures, number)
+        session.commit()
+
+    with orm.Session(engine) as session:
+        assert not await handle(grant, [1])
+    assert read_numbers(engine) == [1]
+
+
 async def test_a_failure_keeps_the_outer_transaction_that_its_session_joined(engine):
     def fail(_number):
         session.scalar(sa.select(Credit.id))
@@ -223,7 +235,7 @@ async def test_concurrent_calls_have_their_own_contexts(app, db, engine, caplog)
 
 @pytest.mark.slow
 @EACH_DATABASE
-async def test_reads_do_not_keep_a_context(app, db, engine, caplog):
+async def test_reads_do_not_keep_a_connection(app, db, engine, caplog):
     def grant(number):
         credit = Credit(number=number)
         db.session.add(credit)
@@ -237,172 +249,6 @@ async def test_reads_do_not_keep_a_context(app, db, engine, caplog):
         assert not await handle(grant, [1, 2])
         assert engine.pool.checkedout() == 0
     assert not list_warnings(caplog)
-
-
-@pytest.mark.backends
-@pytest.mark.parametrize("url", ["mariadb"], indirect=True)
-async def test_a_reader_that_calls_a_function_keeps_no_snapshot(app, engine, caplog):
-    def grant(number):
-        connection.execute(INSERT_RETURNING, {"number": number})
-        connection.commit()
-        connection.scalar(sa.select(sa.func.now().label("returning_at")))
-        connection.scalar(sa.select(Credit.id))
-
-    with app.app_context(), engine.connect() as connection:
-        assert not await handle(grant, [1])
-    assert "uncommitted writes" not in caplog.text
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("url", "kind"),
-    [
-        *product(["sqlite", "postgres"], ["add", "execute", "returning"]),
-        ("postgres", "hidden"),
-        # Without a BEGIN, sqlite3 commits such a write at once, and PyMySQL does not report it.
-        ("sqlite", "hidden after BEGIN"),
-        *(
-            pytest.param("mariadb", kind, marks=pytest.mark.backends)
-            for kind in ["add", "execute", "returning", "hidden after BEGIN"]
-        ),
-    ],
-    indirect=["url"],
-)
-async def test_uncommitted_writes_wait_for_the_next_call(app, db, engine, kind, caplog):
-    failures = {2}
-    insert = "INSERT INTO credit (number) VALUES (n)"
-    functions = {
-        "postgresql": f"RETURNS void LANGUAGE sql AS '{insert}'",
-        "mysql": f"RETURNS int BEGIN {insert}; RETURN 1; END",
-    }
-    hidden = "WITH n AS (SELECT :number) INSERT INTO credit (number) SELECT * FROM n"
-    if engine.name in functions:
-        hidden = "SELECT add_credit(:number)"
-        with engine.begin() as connection:
-            connection.exec_driver_sql(
-                f"CREATE FUNCTION add_credit(n int) {functions[engine.name]}"
-            )
-
-    def grant(number):
-        fail_once(failures, number)
-        if kind == "hidden after BEGIN" and number % 3 == 1:
-            db.session.execute(sa.text("BEGIN"))
-        if kind == "add":
-            db.session.add(Credit(number=number))
-        elif kind == "execute":
-            db.session.execute(INSERT, {"number": number})
-        elif kind == "returning":
-            db.session.execute(INSERT_RETURNING, {"number": number}).all()
-        else:
-            db.session.execute(sa.text(hidden), {"number": number})
-        if number % 3 == 0:
-            db.session.commit()
-
-    with app.app_context():
-        assert not await handle(grant, range(1, 7))
-    assert read_numbers(engine) == [1, 2, 3, 4, 5, 6]
-    (warning,) = list_warnings(caplog)
-    assert ".grant returned with uncommitted writes" in warning
-
-
-@pytest.mark.filterwarnings("ignore:Session's state has been changed")
-async def test_a_kept_context_ends_after_a_failed_flush(app, db, engine):
-    def grant(number):
-        db.session.add(Credit(number=number))
-        try:
-            if number is not None:
-                db.session.commit()
-        except sa.exc.SQLAlchemyError:
-            db.session.add(Credit(number=-number))  # the failed session can never store this
-            raise
-
-    with app.app_context():
-        assert not await handle(grant, [None, 1, 2])
-    assert read_numbers(engine) == [1, 2]
-
-
-async def test_a_kept_context_ends_with_the_inherited_one(app, db, engine):
-    app.teardown_appcontext(lambda _: db.session.commit())
-    with app.app_context():
-        await handle(lambda number: db.session.add(Credit(number=number)), [1, 2])
-    assert read_numbers(engine) == [1, 2]
-
-
-async def test_a_drivers_connection_in_g_keeps_only_successful_writes(app, engine):
-    failures = {1}
-    app.teardown_appcontext(lambda _: "db" in flask.g and flask.g.db["main"].close())
-
-    def grant(number):
-        if "db" not in flask.g:
-            flask.g.db = {"main": sqlite3.connect(engine.url.database)}
-        flask.g.db["main"].execute(INSERT.text, {"number": number})
-        fail_once(failures, number)
-        if number == 2:
-            flask.g.db["main"].commit()
-
-    with app.app_context():
-        await handle(grant, [1, 2])
-    assert read_numbers(engine) == [1, 2]
-
-
-async def test_a_kept_context_keeps_the_values_that_its_handler_replaced(app, db, engine):
-    def grant():
-        flask.g.count += 1
-        db.session.add(Credit(number=flask.g.count))
-        if flask.g.count == 2:
-            db.session.commit()
-
-    with app.app_context():
-        flask.g.count = 0
-        await handle(grant, [None, None])
-    assert read_numbers(engine) == [1, 2]
-
-
-async def test_a_kept_context_keeps_its_connection_in_an_inherited_dict(app, engine):
-    app.teardown_appcontext(lambda _: flask.g.db["main"].close())
-
-    def grant(number):
-        if "main" not in flask.g.db:
-            flask.g.db["main"] = sqlite3.connect(engine.url.database)
-        flask.g.db["main"].execute(INSERT.text, {"number": number})
-        if number == 2:
-            flask.g.db["main"].commit()
-
-    with app.app_context():
-        flask.g.db = {"main": sqlite3.connect(engine.url.database)}
-        await handle(grant, [1, 2])
-    assert read_numbers(engine) == [1, 2]
-
-
-async def test_another_handlers_teardown_keeps_a_thread_scoped_batch(app, engine):
-    session = orm.scoped_session(orm.sessionmaker(engine))
-    app.teardown_appcontext(lambda _: session.remove())
-    handled = asyncio.Queue()
-
-    class Signal(Middleware):
-        async def around_handle(self, delivery, handle):
-            await handle(delivery)
-            handled.put_nowait(delivery)
-
-    bus = EventBus(middlewares=[Signal()])
-    bus.subscribe("other", lambda: None)
-
-    class Ledger:
-        def grant(self):
-            session.add(Credit(number=flask.g.number))
-            if flask.g.number == 2:
-                session.commit()
-
-    ledger = Ledger()
-    bus.subscribe("credit", ledger.grant)
-    bus.subscribe("bonus", ledger.grant)
-    with app.app_context():
-        async with bus:
-            for number, event_type in enumerate(["credit", "other", "bonus"]):
-                flask.g.number = number
-                await bus.publish(RawEvent(event_type, None))
-                await handled.get()
-    assert read_numbers(engine) == [0, 2]
 
 
 async def test_a_middlewares_own_context_is_used(app, db, engine):

@@ -6,7 +6,7 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from tidegate.backends.cleanup.dbapi import has_uncommitted_writes
+from tidegate.backends.cleanup.writes import has_uncommitted_writes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -63,6 +63,19 @@ def close_connections() -> None:
     for wrapper in _list_closable():
         with suppress(Exception):
             wrapper.close()
+
+
+def roll_back_writes() -> bool:
+    """Roll back the connections that have autocommit off and writes. Return whether any did."""
+    writers = [
+        wrapper
+        for wrapper in _list_closable()
+        if not wrapper.autocommit and has_uncommitted_writes(wrapper.connection)
+    ]
+    for wrapper in writers:
+        with suppress(Exception):  # a lost connection must not replace the call's outcome
+            wrapper.rollback()
+    return bool(writers)
 
 
 def _return_pooled() -> None:

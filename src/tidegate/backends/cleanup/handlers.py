@@ -1,67 +1,145 @@
-"""The cleanup around each call of a synchronous handler, in the handler's thread."""
+"""The cleanup around each call of a handler, in the handler's thread or task."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate.backends.cleanup.django_connections import call_with_connections
+from tidegate.backends.cleanup.django_connections import call_with_connections, roll_back_writes
+from tidegate.backends.cleanup.flask_contexts import CallContext
 from tidegate.backends.cleanup.transactions import Transactions, listen
+from tidegate.backends.cleanup.writes import has_uncommitted_writes, list_committed
+from tidegate.errors import Permanent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tidegate.backends.cleanup.flask_contexts import CallContext
+    from collections.abc import Awaitable, Callable
 
 _LOG: Final = logging.getLogger("tidegate.events")
+_ASYNC_TIMEOUT: Final = 10.0
+
+
+@dataclass(frozen=True)
+class CommitRule:
+    """Who may still commit the writes that a handler leaves open."""
+
+    is_durable: bool = False
+    """A stored event is marked as done after the call, so its writes cannot wait for another."""
+    middleware_may_commit: bool = False
+    """The application has a middleware around its handlers, which may own their transaction."""
+
+    @property
+    def requires_commit(self) -> bool:
+        """Whether writes that are open at the handler's return fail the call."""
+        return self.is_durable and not self.middleware_may_commit
 
 
 class HandlerCleanup:
-    """Rolls back after a failed call. After a successful one, a later call may still commit."""
+    """Rolls back after a failed call, and fails a call whose writes would be lost."""
 
-    def __init__(self, name: str, *, warn: bool) -> None:
+    def __init__(self, name: str, rule: CommitRule, *, warn: bool = False) -> None:
         self._name = name
+        self._rule = rule
         self._warnings_left = threading.Semaphore(1 if warn else 0)
         listen()  # SQLAlchemy cannot add a listener while another thread calls the others
 
-    def call(self, function: Callable[[], Any], context: CallContext | None) -> Any:
-        """Call the handler, under Flask in ``context``."""
-        transactions = Transactions()
-        recorded = partial(transactions.record, function)
-        if context is None:
-            result = call_with_connections(recorded)
-        else:
-            result = self._call_in_context(recorded, transactions, context)
+    def call(self, function: Callable[[], Any], *, in_flask_context: bool) -> Any:
+        """Call a synchronous handler."""
+        with Transactions() as transactions:
+            if in_flask_context:
+                result = self._call_in_context(function, transactions)
+            else:
+                result = self._call_and_roll_back(function, transactions)
+                if self._rule.requires_commit and transactions.roll_back_writes():
+                    raise self._build_error()
         if transactions.list_open() and self._warnings_left.acquire(blocking=False):
             _LOG.warning(
-                "Handler %s returned with a SQLAlchemy transaction open. It keeps its connection, "
-                "and a later call that fails in it is not rolled back. Commit or close the session "
-                "before returning, as `with Session.begin() as session:` does. Logged once.",
+                "Handler %s returned with a SQLAlchemy transaction open, which keeps its "
+                "connection. Commit or close the session before returning, as `with "
+                "Session.begin() as session:` does. Logged once.",
                 self._name,
             )
         return result
 
-    def _call_in_context(
-        self, function: Callable[[], Any], transactions: Transactions, context: CallContext
-    ) -> Any:
-        has_earlier_writes = context.is_open
-        context.enter()
-        try:
-            result = call_with_connections(function)
-        except BaseException as error:
-            if not (has_earlier_writes and context.check_for_writes(transactions.list_open())):
-                context.close(error)
-            raise
-        if not context.check_for_writes(transactions.list_open()):
-            context.close(None)
-        elif self._warnings_left.acquire(blocking=False):
-            _LOG.warning(
-                "Handler %s returned with uncommitted writes. Its Flask context and transaction "
-                "stay open for its next call, and no other code can commit them. Call "
-                "db.session.commit() or rollback() before returning, on MySQL also after a read. "
-                "Logged once.",
-                self._name,
-            )
+    async def await_call(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+        """Await an async handler that must commit its writes."""
+        with Transactions(asyncio.current_task()) as transactions:
+            try:
+                result = await function(*arguments)
+            except Exception:
+                await _run_with_async_drivers(transactions, transactions.roll_back)
+                raise
+            if await _run_with_async_drivers(transactions, transactions.roll_back_writes):
+                raise self._build_error()
         return result
+
+    def _call_and_roll_back(self, function: Callable[[], Any], transactions: Transactions) -> Any:
+        if self._rule.requires_commit:
+            function = partial(self._call_with_django_check, function)
+        try:
+            return call_with_connections(function)
+        except BaseException:
+            transactions.roll_back()
+            raise
+
+    def _call_with_django_check(self, function: Callable[[], Any]) -> Any:
+        try:
+            result = function()
+        finally:
+            had_writes = roll_back_writes()  # also after a failure, or the retry would write twice
+        if had_writes:
+            raise self._build_error()
+        return result
+
+    def _call_in_context(self, function: Callable[[], Any], transactions: Transactions) -> Any:
+        context = CallContext(self._name)
+        try:
+            result = context.run(partial(self._call_and_roll_back, function, transactions))
+            writers = transactions.list_writers()
+            drivers = list(filter(has_uncommitted_writes, context.list_connections()))
+        except BaseException as error:
+            context.close(error)
+            raise
+        transactions.committed.clear()
+        committed = list_committed(drivers, partial(context.close, None))
+        committed += transactions.committed
+        if context.teardown_error is not None:
+            # Flask has skipped the other functions, which would return the connections.
+            transactions.roll_back()
+            if _is_database_error(context.teardown_error):
+                committed = []  # it may be the commit that has failed
+        if self._rule.middleware_may_commit:
+            committed += transactions.list_open()
+        if any(writer not in committed for writer in writers + drivers):
+            transactions.roll_back()
+            for driver in drivers:
+                with suppress(Exception):  # the teardown has closed it
+                    driver.rollback()
+            raise self._build_error() from context.teardown_error
+        transactions.is_adoptable = not self._rule.middleware_may_commit
+        return result
+
+    def _build_error(self) -> Permanent:
+        return Permanent(
+            f"Handler {self._name} returned with uncommitted writes, which were rolled back. "
+            "Commit them before returning, or call rollback() to discard them."
+        )
+
+
+async def _run_with_async_drivers[T](transactions: Transactions, call: Callable[[], T]) -> T:
+    """Call a function that uses the synchronous interface of sessions and connections."""
+    if not transactions.has_async_driver():
+        return call()
+    async with asyncio.timeout(_ASYNC_TIMEOUT):
+        result: T = await import_module("sqlalchemy.util").greenlet_spawn(call)
+    return result
+
+
+def _is_database_error(error: Exception) -> bool:
+    """Every driver has its own class of this name, and so does SQLAlchemy."""
+    return any(kind.__name__ == "DatabaseError" for kind in type(error).__mro__)

@@ -1,52 +1,70 @@
-"""Notes the SQLAlchemy transactions that a call begins in its thread."""
+"""Notes the SQLAlchemy transactions that a call begins in its thread or task."""
 
 from __future__ import annotations
 
-import re
+import asyncio
 import sys
 import threading
 from contextlib import suppress
 from functools import cached_property
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakKeyDictionary, WeakSet
 
 from tidegate._internal.import_hooks import ImportHook
-from tidegate.backends.cleanup.dbapi import has_uncommitted_writes, refresh_status
+from tidegate.backends.cleanup.writes import StatementLog
 from tidegate.backends.sql.statement_text import read_sent_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-_READ: Final = re.compile(
-    r"[\s(]*(SELECT|WITH|SHOW|SET|PRAGMA|EXPLAIN|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE
-)
-_WRITE_AFTER_WITH: Final = re.compile(r"\)\s*(INSERT|UPDATE|DELETE|REPLACE|MERGE)\b", re.IGNORECASE)
-_RETURNING: Final = re.compile(r"\bRETURNING\b", re.IGNORECASE)
-_FUNCTION_CALL: Final = re.compile(
-    r"\s*SELECT\s+[\w.`]+\((?!.*\bFROM\b)", re.IGNORECASE | re.DOTALL
-)
-
-
 class _ThreadState(threading.local):
-    transactions: Transactions | None = None  # of the running call
+    transactions: Transactions | None = None  # of the running synchronous call
+
+    def __init__(self) -> None:
+        self.by_task: dict[object, Transactions] = {}  # of the running async calls
 
 
 _thread: Final = _ThreadState()
 _listening: Final[set[str]] = set()  # the modules whose classes have our listeners
 _listening_lock: Final = threading.Lock()
-_may_have_written: Final[WeakSet[Any]] = WeakSet()  # connections, until their next transaction
-_has_returned_rows: Final[WeakSet[Any]] = WeakSet()  # those of them whose write had RETURNING
+# For each connection whose latest transaction began in a call.
+_statements: Final[WeakKeyDictionary[Any, StatementLog]] = WeakKeyDictionary()
 # Threads may share a session or a connection. This is the call that began its latest transaction.
 _begun_by: Final[WeakKeyDictionary[Any, Transactions]] = WeakKeyDictionary()
 
 
 class Transactions:
-    """The sessions and connections whose transactions one call has begun."""
+    """Records the sessions and connections whose transactions begin in its ``with`` block.
 
-    is_empty = True  # until the first has begun, which spares a call without SQL the dict below
-    is_shared = False  # whether another call has added its work to one of them
+    With a ``task``, it ignores the thread's other tasks, which may outlive the call.
+    """
+
+    is_empty = True  # until the first has begun, which spares a call without SQL the dicts below
+    is_shared = False  # whether other code has added its work to one of them
+    # Set once the call has left no writes. The next call that uses one then counts as its beginner.
+    is_adoptable = False
+
+    def __init__(self, task: object = None) -> None:
+        self.task = task
+        self._held: set[Any] = set()
+
+    def __enter__(self) -> Self:
+        _listen_to_imported()  # a later import hook may have bypassed ours
+        if self.task is None:
+            _thread.transactions = self
+        else:
+            _thread.by_task[self.task] = self
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.task is None:
+            _thread.transactions = None
+        else:
+            _thread.by_task.pop(self.task, None)
+        self.task = None
+        self._held.clear()
 
     @cached_property
     def begun(self) -> WeakKeyDictionary[Any, bool]:
@@ -56,18 +74,15 @@ class Transactions:
         """
         return WeakKeyDictionary()
 
-    def record[T](self, call: Callable[[], T]) -> T:
-        """Call a function. If it raises, roll back the transactions that it began."""
-        _listen_to_imported()  # a later import hook may have bypassed ours
-        _thread.transactions = self
-        try:
-            return call()
-        except BaseException:
-            if not self.is_shared:
-                self._roll_back()
-            raise
-        finally:
-            _thread.transactions = None
+    @cached_property
+    def committed(self) -> WeakSet[Any]:
+        """The sessions and connections that have sent a commit."""
+        return WeakSet()
+
+    def hold(self, writer: Any) -> None:
+        """Keep the garbage collector from discarding writes before the call's end can see them."""
+        if writer not in self._held:
+            self._held = {owner for owner in self._held if owner.in_transaction()} | {writer}
 
     def list_open(self) -> list[Any]:
         """Return the sessions and connections whose transactions have not ended."""
@@ -77,23 +92,39 @@ class Transactions:
             owner for owner in self.begun if _begun_by.get(owner) is self and owner.in_transaction()
         ]
 
-    def _roll_back(self) -> None:
-        for owner in self.list_open():  # a session precedes its connections
-            if self.begun[owner]:
-                with suppress(Exception):  # a lost connection must not replace the call's error
-                    owner.rollback()
+    def list_writers(self) -> list[Any]:
+        """Return those that certainly have uncommitted writes, and only this call's."""
+        return list(filter(_has_writes, self._list_own()))
+
+    def has_async_driver(self) -> bool:
+        """Return whether an open transaction needs SQLAlchemy's greenlet for its I/O."""
+        return any(owner in _statements and owner.dialect.is_async for owner in self.list_open())
+
+    def roll_back(self) -> None:
+        """Roll back the transactions that hold only this call's work."""
+        # A session must roll back its connections itself, so sessions go first.
+        for owner in sorted(self._list_own(), key=_statements.__contains__):
+            with suppress(Exception):  # a lost connection must not replace the call's error
+                owner.rollback()
+
+    def roll_back_writes(self) -> bool:
+        """Roll back if there are uncommitted writes, and return whether there were."""
+        if self.list_writers():
+            self.roll_back()
+            return True
+        self.is_adoptable = True
+        return False
+
+    def _list_own(self) -> list[Any]:
+        if self.is_shared:
+            return []
+        return [owner for owner in self.list_open() if self.begun[owner]]
 
 
-def has_writes(owner: Any) -> bool:
+def _has_writes(owner: Any) -> bool:
     """Return whether a session has unflushed changes, or a connection has uncommitted ones."""
-    if isinstance(owner, sys.modules["sqlalchemy.engine"].Connection):
-        if owner.invalidated:
-            return False
-        driver = owner.connection.dbapi_connection
-        # A fresh status also shows a reader's transaction, whose snapshot must not be kept.
-        if owner in _has_returned_rows:
-            refresh_status(driver)
-        return has_uncommitted_writes(driver, may_have_written=owner in _may_have_written)
+    if owner in _statements:
+        return _statements[owner].has_uncommitted_writes(owner)
     if not owner.is_active:  # a flush has failed, and rolled back
         return False
     return bool(owner.new or owner.deleted) or any(map(owner.is_modified, owner.dirty))
@@ -126,36 +157,67 @@ def _listen_to(module: str) -> None:
         _listening.add(module)
 
 
+def _find_call() -> Transactions | None:
+    if _thread.by_task:
+        with suppress(RuntimeError):  # the loop has stopped
+            return _thread.by_task.get(asyncio.current_task())
+    return _thread.transactions
+
+
 def _note_session(session: Any, transaction: Any) -> None:
     if transaction.parent is None:
         _note_begin(session)
 
 
+def _note_connection(connection: Any) -> None:
+    _note_begin(connection)
+    if connection in _begun_by:
+        _statements[connection] = StatementLog()
+
+
 def _note_begin(owner: Any) -> None:
-    if _thread.transactions is None:
+    call = _find_call()
+    if call is None:
         _begun_by.pop(owner, None)
         return
-    _begun_by[owner] = _thread.transactions
-    _thread.transactions.begun[owner] = True
-    _thread.transactions.is_empty = False
-    _may_have_written.discard(owner)
-    _has_returned_rows.discard(owner)
+    _begun_by[owner] = call
+    call.begun[owner] = True
+    call.is_empty = False
 
 
-def _note_use(owner: Any, *_: object) -> None:
-    if _thread.transactions is None:
-        return
+def _note_use(owner: Any) -> Transactions | None:
+    """Return the running call, if the transaction is its own."""
     begun_by = _begun_by.get(owner)
-    if begun_by is not None and begun_by is not _thread.transactions:
+    if begun_by is None:
+        return None
+    call = _find_call()
+    if begun_by is call:
+        return call
+    if call is None and begun_by.task is None:  # perhaps a thread for which the call waits
+        begun_by.is_adoptable = False
+        return None
+    if call is None or begun_by.is_shared or not begun_by.is_adoptable:
         begun_by.is_shared = True
+        return None
+    for adopted in begun_by.list_open():
+        _begun_by[adopted] = call
+        call.begun[adopted] = begun_by.begun[adopted]
+    call.is_empty = False
+    return call
+
+
+def _note_attach(session: Any, _row: object) -> None:
+    if call := _note_use(session):
+        call.hold(session)
 
 
 def _note_join(session: Any, transaction: Any, connection: Any) -> None:
     """A session and its connection roll back together, so spare both if either began earlier."""
-    if _thread.transactions is None or transaction.parent is not None:
+    call = _find_call()
+    if call is None or transaction.parent is not None:
         return
     _note_use(session)
-    begun = _thread.transactions.begun
+    begun = call.begun
     if session not in begun:
         if connection in begun:
             begun[connection] = False
@@ -163,39 +225,36 @@ def _note_join(session: Any, transaction: Any, connection: Any) -> None:
         begun[session] = False
 
 
-def _note_statement(connection: Any, _cursor: object, statement: object, *_: object) -> None:
-    if _thread.transactions is None:
-        return
-    _note_use(connection)
-    text = read_sent_text(statement, connection)
-    if _may_write(text, connection.dialect.name):
-        _may_have_written.add(connection)
-        if _RETURNING.search(text):
-            _has_returned_rows.add(connection)
+def _note_statement(connection: Any, cursor: object, statement: object, *_: object) -> None:
+    if call := _note_use(connection):
+        statements = _statements[connection]
+        statements.add(read_sent_text(statement, connection), cursor, connection)
+        if statements.has_changed_rows:
+            call.hold(connection)
 
 
-def _may_write(statement: str, dialect: str) -> bool:
-    read = _READ.match(statement)
-    if read is None:
-        return True
-    if read[1].upper() == "WITH":
-        return _WRITE_AFTER_WITH.search(statement) is not None
-    has_stored_functions = dialect != "sqlite"
-    return has_stored_functions and _FUNCTION_CALL.match(statement) is not None
+def _note_commit(owner: Any, *_: object) -> None:
+    if call := _find_call():
+        call.committed.add(owner)
 
 
 # For each module, a class and its listeners.
 _LISTENERS: Final[dict[str, tuple[str, dict[str, Callable[..., None]]]]] = {
     "sqlalchemy.engine": (
         "Engine",
-        {"begin": _note_begin, "after_cursor_execute": _note_statement},
+        {
+            "begin": _note_connection,
+            "after_cursor_execute": _note_statement,
+            "commit": _note_commit,
+        },
     ),
     "sqlalchemy.orm": (
         "Session",
         {
             "after_transaction_create": _note_session,
             "after_begin": _note_join,
-            "after_attach": _note_use,
+            "after_attach": _note_attach,
+            "after_commit": _note_commit,
         },
     ),
 }

@@ -6,17 +6,16 @@ import asyncio
 import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
-from weakref import WeakKeyDictionary
 
 from tidegate._internal.throttle import Throttle
-from tidegate.backends.cleanup.flask_contexts import CallContext, CallContexts, find_g
-from tidegate.backends.cleanup.handlers import HandlerCleanup
-from tidegate.events.consume.threads import DaemonThreads
+from tidegate.backends.cleanup.flask_contexts import InheritedContext, find_g
+from tidegate.backends.cleanup.handlers import CommitRule, HandlerCleanup
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from contextlib import AbstractAsyncContextManager
 
+    from tidegate.events.consume.threads import DaemonThreads
     from tidegate.events.consume.time_limit import TimeLimit
 
 _LOG: Final = logging.getLogger("tidegate.events")
@@ -24,26 +23,25 @@ _MIN_THREADS: Final = 32
 _THREADS_PER_CALL: Final = 4
 _WARNING_INTERVAL: Final = 30.0
 
-_context_threads: Final[WeakKeyDictionary[CallContext, DaemonThreads]] = WeakKeyDictionary()
-
 
 class ThreadRunner:
     """A call that times out keeps its thread, so the threads of calls with a limit are bounded."""
 
     def __init__(
-        self, handler: object, name: str, concurrency: int, threads: DaemonThreads
+        self, name: str, concurrency: int, threads: DaemonThreads, rule: CommitRule | None = None
     ) -> None:
         self._name = name
         self._threads = threads
         options = threads.runner_options
         self._take_turn = options.take_turn
-        inherited_g = find_g()
         warn = options.warns_of_open_transactions
-        if options.shares_flask_context and inherited_g is not None:
-            inherited_g = None
-            warn = False  # in production, the teardown of a call's context ends its transaction
-        self._contexts = CallContexts(handler, name, inherited_g)
-        self._cleanup = HandlerCleanup(name, warn=warn)
+        self._flask_context: InheritedContext | None = None
+        if find_g() is not None:
+            if options.shares_flask_context:
+                warn = False  # in production, the teardown of a call's context ends its transaction
+            else:
+                self._flask_context = InheritedContext(name)
+        self._cleanup = HandlerCleanup(name, rule or CommitRule(), warn=warn)
         self._max_threads = max(_MIN_THREADS, _THREADS_PER_CALL * concurrency)
         self._free_threads = asyncio.Semaphore(self._max_threads)
         self._warnings = Throttle(_WARNING_INTERVAL)
@@ -80,13 +78,9 @@ class ThreadRunner:
         return await limit.await_thread(self._run(call, [self._free_threads.release]))
 
     def _run(self, call: Callable[[], Any], on_end: list[Callable[[], None]]) -> Awaitable[Any]:
-        threads = self._threads
-        context = self._contexts.take()
-        if context is not None:
-            # A teardown may also close the thread's `scoped_session`. If contexts shared threads,
-            # that session could have the writes for which another context was kept.
-            if context not in _context_threads:
-                _context_threads[context] = DaemonThreads()
-            threads = _context_threads[context]
-            on_end.append(partial(self._contexts.put_back, context))
-        return threads.run(partial(self._cleanup.call, call, context), on_end)
+        in_flask_context = False
+        if self._flask_context is not None and self._flask_context.is_current():
+            self._flask_context.warn_of_rows()  # they may have been loaded since the bus started
+            in_flask_context = True
+        cleaned_up = partial(self._cleanup.call, call, in_flask_context=in_flask_context)
+        return self._threads.run(cleaned_up, on_end)

@@ -1,0 +1,187 @@
+"""Asks a connection whether its transaction has written.
+
+A positive answer fails a handler's call, so every doubt gives a negative one.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import FrameType
+
+_LIBPQ_IN_TRANSACTION: Final = 2
+_MYSQL_IN_TRANSACTION: Final = 1
+_SQLITE_BUSY_OR_LOCKED: Final = (5, 6)
+# A transaction gets its id at its first write, but also for SELECT FOR UPDATE. Its locks name the
+# tables that it has tried to write, and the counters exclude a statement that matched no row.
+_POSTGRES_HAS_WRITTEN: Final = """
+SELECT 1 FROM pg_locks JOIN pg_class ON pg_class.oid = relation
+WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
+    AND mode NOT IN ('AccessShareLock', 'RowShareLock')
+    AND relkind = 'r' AND relpersistence <> 't' AND relnamespace <> 'pg_catalog'::regnamespace
+    AND (pg_class.xmin::text::bigint = mod(txid_current_if_assigned(), 4294967296)
+        OR NOT current_setting('track_counts')::boolean
+        OR pg_stat_get_xact_tuples_inserted(relation) + pg_stat_get_xact_tuples_updated(relation)
+            + pg_stat_get_xact_tuples_deleted(relation) > 0)
+LIMIT 1
+"""
+
+_COMMENTS: Final = r"(?:[\s(]|--[^\n]*|\#[^\n]*|/\*.*?\*/)*+"
+_FIRST_WORD: Final = re.compile(rf"{_COMMENTS}(\w+)", re.DOTALL)
+_WRITE_AFTER_WITH: Final = re.compile(r"\)\s*(INSERT|UPDATE|DELETE|MERGE)\s", re.IGNORECASE)
+_QUOTED: Final = re.compile(r"'[^']*'")
+_CREATES_TEMPORARY: Final = re.compile(rf"{_COMMENTS}CREATE\s+TEMP", re.IGNORECASE | re.DOTALL)
+_WRITES: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "MERGE"})
+_READS: Final = frozenset({"SELECT", "WITH", "SHOW", "SET", "PRAGMA", "EXPLAIN", "RELEASE"})
+_MAY_COMMIT: Final = frozenset({"commit", "__exit__", "cursor", "execute", "executescript"})
+
+
+class StatementLog:
+    """What the statements of one SQLAlchemy transaction say about its writes."""
+
+    def __init__(self) -> None:
+        self.has_changed_rows = False
+        self._has_tried_to_write = False
+        self._has_temporary_table = False
+        self._savepoints: dict[str, bool] = {}  # `has_changed_rows` when each was created
+        # sqlite3 counts the rows of a statement with RETURNING only once they have been fetched.
+        # This is its `total_changes` before that, until `_count_fetched_rows` compares it.
+        self._changes_before_fetch: int | None = None
+
+    def add(self, statement: str, cursor: Any, connection: Any) -> None:
+        """Note a statement that has succeeded."""
+        self._count_fetched_rows(connection)
+        first_word = _FIRST_WORD.match(statement)
+        verb = first_word[1].upper() if first_word else ""
+        if verb == "WITH" and _WRITE_AFTER_WITH.search(_QUOTED.sub("", statement)):
+            verb = "UPDATE"
+        if verb in _WRITES:
+            self._has_tried_to_write = True
+            if cursor.rowcount != 0:
+                self.has_changed_rows = True
+            elif cursor.description and connection.dialect.name == "sqlite":
+                self._changes_before_fetch = _read_total_changes(connection)
+        elif verb == "SAVEPOINT":
+            self._savepoints[statement.rsplit(maxsplit=1)[-1]] = self.has_changed_rows
+        elif verb == "ROLLBACK":
+            self.has_changed_rows = self._savepoints.get(statement.rsplit(maxsplit=1)[-1], False)
+        elif verb not in _READS:
+            self.has_changed_rows = False  # it may commit, as DDL and procedures do on MySQL
+            self._has_tried_to_write = False
+            if _CREATES_TEMPORARY.match(statement):
+                self._has_temporary_table = True
+
+    def has_uncommitted_writes(self, connection: Any) -> bool:
+        """Confirm the log with the driver, which the application may also have used directly."""
+        try:
+            return not connection.invalidated and self._ask_driver(connection)
+        except Exception:  # noqa: BLE001 - the connection is lost, or the driver cannot tell
+            return False
+
+    def _ask_driver(self, connection: Any) -> bool:
+        self._count_fetched_rows(connection)
+        driver = connection.connection.dbapi_connection
+        if connection.dialect.name == "postgresql":
+            # The server also sees a function's writes, but it counts those of past transactions.
+            changed_nothing = self._has_tried_to_write and not self.has_changed_rows
+            return not changed_nothing and _ask_postgres(driver)
+        if not self.has_changed_rows:
+            return False
+        if hasattr(driver, "total_changes") and not connection.dialect.is_async:
+            return has_uncommitted_writes(driver)
+        if self._has_temporary_table:
+            return False
+        if connection.dialect.name == "sqlite":
+            return bool(connection.connection.driver_connection.in_transaction)
+        if hasattr(driver, "server_status"):  # PyMySQL
+            driver.ping(reconnect=False)  # the status is stale after a statement that returns rows
+            return bool(driver.server_status & _MYSQL_IN_TRANSACTION)
+        return not connection.dialect.detect_autocommit_setting(driver)
+
+    def _count_fetched_rows(self, connection: Any) -> None:
+        if self._changes_before_fetch is not None:
+            self.has_changed_rows |= _read_total_changes(connection) > self._changes_before_fetch
+            self._changes_before_fetch = None
+
+
+def has_uncommitted_writes(driver: Any) -> bool:
+    """Ask a connection whose statements are unknown. Only psycopg and sqlite3 can tell."""
+    try:
+        if hasattr(getattr(driver, "info", None), "transaction_status"):
+            is_open = driver.info.transaction_status == _LIBPQ_IN_TRANSACTION
+            return is_open and _ask_postgres(driver)
+        return bool(driver.total_changes and driver.in_transaction) and _ask_sqlite(driver)
+    except Exception:  # noqa: BLE001 - the connection is closed or lost, or has another driver
+        return False
+
+
+def list_committed(drivers: list[Any], call: Callable[[], None]) -> list[Any]:
+    """Call a function, and return the connections that it may have committed.
+
+    Drivers have no hook for a commit, and a closed connection does not say how its transaction
+    ended. So this watches the thread's calls.
+    """
+    if not drivers or sys.getprofile() is not None:  # a profiler cannot be restored
+        call()
+        return drivers
+    receivers: list[Any] = []
+
+    def note_call(frame: FrameType, event: str, function: Any) -> None:
+        if event == "c_call" and function.__name__ in _MAY_COMMIT:
+            receivers.append(function.__self__)
+        elif event == "call" and frame.f_code.co_name in _MAY_COMMIT:
+            receivers.append(frame.f_locals.get("self"))
+
+    sys.setprofile(note_call)
+    try:
+        call()
+    finally:
+        sys.setprofile(None)
+    return [driver for driver in drivers if any(_is_used(driver, used) for used in receivers)]
+
+
+def _is_used(driver: Any, receiver: Any) -> bool:
+    """Also recognize a cursor of the connection, and the connection behind a tracing proxy."""
+    if hasattr(type(receiver), "fetchone"):
+        receiver = getattr(receiver, "connection", None)
+    return receiver is driver or receiver is getattr(driver, "__wrapped__", driver)
+
+
+def _read_total_changes(connection: Any) -> int:
+    return int(getattr(connection.connection.driver_connection, "total_changes", 0))
+
+
+def _ask_postgres(driver: Any) -> bool:
+    with closing(driver.cursor()) as cursor:
+        cursor.execute(_POSTGRES_HAS_WRITTEN)
+        return cursor.fetchone() is not None
+
+
+def _ask_sqlite(driver: Any) -> bool:
+    """Return whether the connection is writing to its main database.
+
+    ``in_transaction`` is also true for a reader. But SQLite refuses a backup only to a writer.
+    """
+    if not _is_backup_refused(driver):
+        return False
+    # Another connection's lock may have been the reason. This read lock rules that out.
+    driver.execute("PRAGMA schema_version").fetchall()
+    return _is_backup_refused(driver)
+
+
+def _is_backup_refused(driver: Any) -> bool:
+    statuses: list[int] = []
+
+    def stop(status: int, *_: int) -> None:
+        statuses.append(status)
+        raise InterruptedError
+
+    plain_class = driver.__class__.__mro__[-2]  # of the application's own copy of SQLite
+    with closing(plain_class(":memory:")) as target, suppress(InterruptedError):
+        driver.backup(target, pages=1, progress=stop)
+    return statuses[0] in _SQLITE_BUSY_OR_LOCKED
