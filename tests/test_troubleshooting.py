@@ -70,10 +70,7 @@ SELF_EXPLANATORY = {
     "_internal/private_names.py": ["no longer uses"],
     "_internal/server_processes.py": ["is local to one process"],
     "backends/cleanup/flask_contexts.py": ["gets its own db.session for each call"],
-    "backends/cleanup/handlers.py": [
-        "returned with a SQLAlchemy transaction open",
-        "returned with uncommitted writes",
-    ],
+    "backends/cleanup/handlers.py": ["returned with a SQLAlchemy transaction open"],
     "backends/postgres/listener.py": ["A test notification did not arrive on listen_url"],
     "backends/redis/client.py": ["Ignored the URL options"],
     "backends/sql/database.py": ["Ignored the URL options"],

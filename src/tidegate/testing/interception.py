@@ -308,7 +308,7 @@ class InterceptedBus:
             with session, session.begin():
                 transactional.call_handler(call, envelope, session)
 
-        runner = ThreadRunner(subscription.handler, subscription.name, 1, self._threads)
+        runner = ThreadRunner(subscription.name, 1, self._threads)
         await runner.run(run_in_thread, limit)
 
     def _create_session(self, subscription: HandlerSubscription) -> Any:

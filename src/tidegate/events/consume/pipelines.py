@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
+from tidegate.backends.cleanup.handlers import CommitRule
 from tidegate.config.events import InboxConfig
 from tidegate.errors import InboxRetentionTooShort, InvalidConfig
 from tidegate.events.consume.consumer import ConsumerTransport
@@ -17,7 +18,7 @@ from tidegate.events.consume.handlers import (
     takes_tx,
 )
 from tidegate.events.consume.retry import Retry
-from tidegate.events.middleware.base import Delivery, handle_through, in_order
+from tidegate.events.middleware.base import Delivery, handle_through, in_order, overriding
 from tidegate.events.model.correlation import correlation_id
 
 if TYPE_CHECKING:
@@ -126,7 +127,11 @@ class Pipelines:
             middlewares = in_order([*middlewares, inbox.lease(group)])
         elif self._lacks_database and has_receipts:
             self._warn_of_duplicates()
-        return deliver_to(subscription, name, middlewares, self._threads, call)
+        rule = CommitRule(
+            is_durable=bool(self._relays) or self._transports[name].capabilities.at_least_once,
+            middleware_may_commit=not all(map(_is_ours, overriding(middlewares, "around_handle"))),
+        )
+        return deliver_to(subscription, name, middlewares, self._threads, call, rule=rule)
 
     async def close(self) -> None:
         """Stop the inbox. The next `build` starts a new one."""
@@ -152,6 +157,10 @@ class Pipelines:
         return inbox
 
 
+def _is_ours(middleware: Middleware) -> bool:
+    return str(getattr(middleware.around_handle, "__module__", "")).startswith("tidegate.")
+
+
 def get_inbox_group(subscription: HandlerSubscription) -> str:
     """Return the name under which the inbox records the ids that a subscription has handled."""
     return subscription.group or stable_name(subscription.name)
@@ -163,6 +172,8 @@ def deliver_to(
     middlewares: Sequence[Middleware],
     threads: DaemonThreads,
     call: Callable[[Envelope], Awaitable[None]] | None = None,
+    *,
+    rule: CommitRule | None = None,
 ) -> Deliver:
     """Build the callback that decodes a frame and runs the middleware and the handler.
 
@@ -170,7 +181,7 @@ def deliver_to(
     replaces the direct handler call.
     """
     call = call or build_caller(
-        subscription.handler, threads, subscription.timeout, subscription.concurrency
+        subscription.handler, threads, subscription.timeout, subscription.concurrency, rule
     )
     decode = subscription.decode
     name = subscription.name

@@ -118,7 +118,7 @@ class TransactionalInbox:
                 return partial(self._handle_async, factory, limited, group, reads_apart=apart)
             apart = await self._threads.run(lambda: self._check(factory()))
         handle = partial(self._handle, factory, reads_apart=apart)
-        runner = ThreadRunner(handler, subscription.name, subscription.concurrency, self._threads)
+        runner = ThreadRunner(subscription.name, subscription.concurrency, self._threads)
 
         # One thread owns the whole transaction, because a cancellation cannot stop the handler.
         async def deliver(envelope: Envelope) -> None:
