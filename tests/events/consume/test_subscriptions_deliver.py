@@ -58,7 +58,7 @@ async def test_a_handler_gets_json_only_if_its_annotation_asks_for_it():
         seen["plain"] = user
 
     @bus.on("user.*")
-    async def with_a_default(user, note: str = ""):
+    async def with_a_default(user, note: str = "", **extra: str):
         seen["with a default"] = user
 
     async def convert(name: str):

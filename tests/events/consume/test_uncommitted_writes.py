@@ -5,6 +5,7 @@ import gc
 import sqlite3
 import subprocess
 import sys
+import threading
 from contextvars import ContextVar
 
 import flask
@@ -13,9 +14,8 @@ import pytest
 import sqlalchemy as sa
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import orm
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from tests.events.outbox.support import ASYNC_DRIVERS, with_driver
+from tests.events.outbox.support import with_driver
 from tidegate import EventBus
 from tidegate.events import Middleware, RawEvent, Retry
 
@@ -378,53 +378,57 @@ async def test_a_middleware_may_commit_after_the_job(app, engine, run_jobs, in_f
     assert read_numbers(engine) == [1]
 
 
-@EACH_DATABASE
-@pytest.mark.parametrize("kind", ["async", "decorated"])
-async def test_an_async_job_becomes_a_dead_letter(engine, url, run_jobs, kind):
-    async_engine = create_async_engine(with_driver(url, ASYNC_DRIVERS))
-    session = AsyncSession(async_engine)
-    failures = [ConnectionError()]
-
-    async def grant_async(number):
-        await session.scalar(sa.select(Credit))
-        if number:
-            await session.execute(sa.insert(Credit).values(number=number).returning(Credit.id))
-        if number == 2:
-            if failures:
-                raise failures.pop()
-            await session.commit()
-
-    def decorated(number):
-        return grant_async(number)
-
-    errors = await run_jobs(grant_async if kind == "async" else decorated, [0, 1, 2, 0])
-    await session.close()
-    await async_engine.dispose()
-    assert_one_loss(errors)
-    assert read_numbers(engine) == [2]
-
-
-@pytest.mark.parametrize("handler_begins", [False, True])
-async def test_an_async_job_may_leave_a_task_that_commits(engine, run_jobs, handler_begins):
-    released = asyncio.Event()
-    tasks = []
-
-    async def write():
-        add(session)
-        await released.wait()
-        session.commit()
-
+async def test_an_async_job_may_commit_after_its_return(engine, run_jobs):
     async def grant_async(_number):
-        if handler_begins:
-            session.begin()
-        tasks.append(asyncio.create_task(write()))
-        await asyncio.sleep(0)
+        add(session)
 
     with orm.Session(engine) as session:
         assert await run_jobs(grant_async) == []
-        released.set()
-        await asyncio.gather(*tasks)
+        session.commit()
     assert read_numbers(engine) == [1]
+
+
+async def test_a_reader_does_not_undo_an_assignment_in_a_session_that_it_shares(engine, tmp_path):
+    has_read, has_assigned, may_commit = (threading.Event() for _ in range(3))
+    bus = EventBus.durable(f"sqlite:///{tmp_path}/events.db")
+    await bus.create_tables()
+
+    @bus.on("credit", name="grant", concurrency=2)
+    def grant(step):
+        if step == "read":
+            session.scalar(sa.select(sa.func.count(Credit.id)))
+            has_read.set()
+            has_assigned.wait(60)
+        elif step == "assign":
+            has_read.wait(60)
+            row.number = 9
+            has_assigned.set()
+            may_commit.wait(60)
+            session.commit()
+        else:
+            may_commit.set()
+
+    with orm.Session(engine, expire_on_commit=False) as session:
+        session.add(row := Credit(number=0))
+        session.commit()
+        async with bus:
+            for step, key in ("read", "a"), ("assign", "b"), ("after the read", "a"):
+                await bus.publish(RawEvent("credit", step), key=key)
+            await asyncio.to_thread(may_commit.wait, 60)
+    assert read_numbers(engine) == [9]
+
+
+async def test_a_connection_in_g_that_stays_open_is_left_alone(app, tmp_path):
+    shared = sqlite3.connect(tmp_path / "shared.db", check_same_thread=False)
+    shared.execute("CREATE TABLE credit (number int)")
+    shared.execute("INSERT INTO credit VALUES (1)")  # other code is about to commit this
+
+    def grant():
+        flask.g.db = shared
+
+    assert await handle_in_flask(app, grant) == []
+    assert shared.in_transaction
+    shared.close()
 
 
 DJANGO_WORKER = """

@@ -58,6 +58,10 @@ class Pair(NamedTuple):
     entry: Charge | Refund
 
 
+class OtherPair(NamedTuple):
+    entry: Charge | Refund
+
+
 class Discounted(BaseModel):
     discount: int = Field(0, exclude_if=lambda discount: discount < 10)
 
@@ -104,6 +108,7 @@ def build(hint, value):
         (Page[Entry], {"items": [REFUND]}, "$.value.items[0]"),
         (Booking, Booking(REFUND), "$.value.entry"),
         (Row, {"entry": REFUND}, "$.value.entry"),
+        (Pair | OtherPair, OtherPair(Charge(cents=5)), "$.value"),
         (Pair, Pair(REFUND), "$.value.entry"),
         (dict[int | str, int], {"a": 1, 7: 2}, "$.value.7"),
         (dict[int, Entry], {7: REFUND}, "$.value.7"),

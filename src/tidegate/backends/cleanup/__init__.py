@@ -3,7 +3,7 @@
 Handlers and callbacks run outside of requests, so nothing else returns their connections or ends
 their transactions. A library is only touched if the application has imported it.
 
-- `handlers` has the rules for a handler's call, and uses the other modules.
+- `handlers` has the rules for a synchronous handler's call, and uses the other modules.
 - `django_connections` replaces and returns Django's connections.
 - `flask_contexts` gives each call its own application context.
 - `transactions` notes the SQLAlchemy transactions that a call begins.

@@ -1,27 +1,23 @@
-"""The cleanup around each call of a handler, in the handler's thread or task."""
+"""The cleanup around each call of a synchronous handler, in the handler's thread."""
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.backends.cleanup.django_connections import call_with_connections, roll_back_writes
 from tidegate.backends.cleanup.flask_contexts import CallContext
 from tidegate.backends.cleanup.transactions import Transactions, listen
-from tidegate.backends.cleanup.writes import has_uncommitted_writes, list_committed
+from tidegate.backends.cleanup.writes import has_uncommitted_writes, is_closed, list_committed
 from tidegate.errors import Permanent
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
 
 _LOG: Final = logging.getLogger("tidegate.events")
-_ASYNC_TIMEOUT: Final = 10.0
 
 
 @dataclass(frozen=True)
@@ -42,7 +38,7 @@ class CommitRule:
 class HandlerCleanup:
     """Rolls back after a failed call, and fails a call whose writes would be lost."""
 
-    def __init__(self, name: str, rule: CommitRule, *, warn: bool = False) -> None:
+    def __init__(self, name: str, rule: CommitRule, *, warn: bool) -> None:
         self._name = name
         self._rule = rule
         self._warnings_left = threading.Semaphore(1 if warn else 0)
@@ -64,18 +60,6 @@ class HandlerCleanup:
                 "Session.begin() as session:` does. Logged once.",
                 self._name,
             )
-        return result
-
-    async def await_call(self, function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
-        """Await an async handler that must commit its writes."""
-        with Transactions(asyncio.current_task()) as transactions:
-            try:
-                result = await function(*arguments)
-            except Exception:
-                await _run_with_async_drivers(transactions, transactions.roll_back)
-                raise
-            if await _run_with_async_drivers(transactions, transactions.roll_back_writes):
-                raise self._build_error()
         return result
 
     def _call_and_roll_back(self, function: Callable[[], Any], transactions: Transactions) -> Any:
@@ -115,11 +99,10 @@ class HandlerCleanup:
                 committed = []  # it may be the commit that has failed
         if self._rule.middleware_may_commit:
             committed += transactions.list_open()
-        if any(writer not in committed for writer in writers + drivers):
+        # A connection that stays open may be shared, and its writes may be another call's.
+        writers += filter(is_closed, drivers)
+        if any(writer not in committed for writer in writers):
             transactions.roll_back()
-            for driver in drivers:
-                with suppress(Exception):  # the teardown has closed it
-                    driver.rollback()
             raise self._build_error() from context.teardown_error
         transactions.is_adoptable = not self._rule.middleware_may_commit
         return result
@@ -129,15 +112,6 @@ class HandlerCleanup:
             f"Handler {self._name} returned with uncommitted writes, which were rolled back. "
             "Commit them before returning, or call rollback() to discard them."
         )
-
-
-async def _run_with_async_drivers[T](transactions: Transactions, call: Callable[[], T]) -> T:
-    """Call a function that uses the synchronous interface of sessions and connections."""
-    if not transactions.has_async_driver():
-        return call()
-    async with asyncio.timeout(_ASYNC_TIMEOUT):
-        result: T = await import_module("sqlalchemy.util").greenlet_spawn(call)
-    return result
 
 
 def _is_database_error(error: Exception) -> bool:

@@ -1,8 +1,7 @@
-"""Notes the SQLAlchemy transactions that a call begins in its thread or task."""
+"""Notes the SQLAlchemy transactions that a call begins in its thread."""
 
 from __future__ import annotations
 
-import asyncio
 import sys
 import threading
 from contextlib import suppress
@@ -20,13 +19,11 @@ if TYPE_CHECKING:
 
 
 class _ThreadState(threading.local):
-    transactions: Transactions | None = None  # of the running synchronous call
-
-    def __init__(self) -> None:
-        self.by_task: dict[object, Transactions] = {}  # of the running async calls
+    transactions: Transactions | None = None  # of the running call
 
 
 _thread: Final = _ThreadState()
+_running: Final[set[Transactions]] = set()
 _listening: Final[set[str]] = set()  # the modules whose classes have our listeners
 _listening_lock: Final = threading.Lock()
 # For each connection whose latest transaction began in a call.
@@ -36,34 +33,25 @@ _begun_by: Final[WeakKeyDictionary[Any, Transactions]] = WeakKeyDictionary()
 
 
 class Transactions:
-    """Records the sessions and connections whose transactions begin in its ``with`` block.
-
-    With a ``task``, it ignores the thread's other tasks, which may outlive the call.
-    """
+    """Records the sessions and connections whose transactions begin in its ``with`` block."""
 
     is_empty = True  # until the first has begun, which spares a call without SQL the dicts below
     is_shared = False  # whether other code has added its work to one of them
     # Set once the call has left no writes. The next call that uses one then counts as its beginner.
     is_adoptable = False
 
-    def __init__(self, task: object = None) -> None:
-        self.task = task
+    def __init__(self) -> None:
         self._held: set[Any] = set()
 
     def __enter__(self) -> Self:
         _listen_to_imported()  # a later import hook may have bypassed ours
-        if self.task is None:
-            _thread.transactions = self
-        else:
-            _thread.by_task[self.task] = self
+        _thread.transactions = self
+        _running.add(self)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self.task is None:
-            _thread.transactions = None
-        else:
-            _thread.by_task.pop(self.task, None)
-        self.task = None
+        _thread.transactions = None
+        _running.discard(self)
         self._held.clear()
 
     @cached_property
@@ -96,10 +84,6 @@ class Transactions:
         """Return those that certainly have uncommitted writes, and only this call's."""
         return list(filter(_has_writes, self._list_own()))
 
-    def has_async_driver(self) -> bool:
-        """Return whether an open transaction needs SQLAlchemy's greenlet for its I/O."""
-        return any(owner in _statements and owner.dialect.is_async for owner in self.list_open())
-
     def roll_back(self) -> None:
         """Roll back the transactions that hold only this call's work."""
         # A session must roll back its connections itself, so sessions go first.
@@ -109,10 +93,12 @@ class Transactions:
 
     def roll_back_writes(self) -> bool:
         """Roll back if there are uncommitted writes, and return whether there were."""
-        if self.list_writers():
+        writers = self.list_writers()
+        # Nothing reports an assignment to a row, so it may be that of a concurrent call.
+        if writers and (len(_running) == 1 or any(map(_has_reported_writes, writers))):
             self.roll_back()
             return True
-        self.is_adoptable = True
+        self.is_adoptable = not writers
         return False
 
     def _list_own(self) -> list[Any]:
@@ -128,6 +114,10 @@ def _has_writes(owner: Any) -> bool:
     if not owner.is_active:  # a flush has failed, and rolled back
         return False
     return bool(owner.new or owner.deleted) or any(map(owner.is_modified, owner.dirty))
+
+
+def _has_reported_writes(writer: Any) -> bool:
+    return writer in _statements or bool(writer.new)
 
 
 def listen() -> None:
@@ -157,13 +147,6 @@ def _listen_to(module: str) -> None:
         _listening.add(module)
 
 
-def _find_call() -> Transactions | None:
-    if _thread.by_task:
-        with suppress(RuntimeError):  # the loop has stopped
-            return _thread.by_task.get(asyncio.current_task())
-    return _thread.transactions
-
-
 def _note_session(session: Any, transaction: Any) -> None:
     if transaction.parent is None:
         _note_begin(session)
@@ -176,7 +159,7 @@ def _note_connection(connection: Any) -> None:
 
 
 def _note_begin(owner: Any) -> None:
-    call = _find_call()
+    call = _thread.transactions
     if call is None:
         _begun_by.pop(owner, None)
         return
@@ -190,13 +173,13 @@ def _note_use(owner: Any) -> Transactions | None:
     begun_by = _begun_by.get(owner)
     if begun_by is None:
         return None
-    call = _find_call()
+    call = _thread.transactions
     if begun_by is call:
         return call
-    if call is None and begun_by.task is None:  # perhaps a thread for which the call waits
+    if call is None:  # perhaps a thread for which the call waits
         begun_by.is_adoptable = False
         return None
-    if call is None or begun_by.is_shared or not begun_by.is_adoptable:
+    if begun_by.is_shared or not begun_by.is_adoptable:
         begun_by.is_shared = True
         return None
     for adopted in begun_by.list_open():
@@ -213,7 +196,7 @@ def _note_attach(session: Any, _row: object) -> None:
 
 def _note_join(session: Any, transaction: Any, connection: Any) -> None:
     """A session and its connection roll back together, so spare both if either began earlier."""
-    call = _find_call()
+    call = _thread.transactions
     if call is None or transaction.parent is not None:
         return
     _note_use(session)
@@ -234,7 +217,7 @@ def _note_statement(connection: Any, cursor: object, statement: object, *_: obje
 
 
 def _note_commit(owner: Any, *_: object) -> None:
-    if call := _find_call():
+    if call := _thread.transactions:
         call.committed.add(owner)
 
 

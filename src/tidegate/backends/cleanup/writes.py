@@ -92,12 +92,10 @@ class StatementLog:
             return not changed_nothing and _ask_postgres(driver)
         if not self.has_changed_rows:
             return False
-        if hasattr(driver, "total_changes") and not connection.dialect.is_async:
+        if hasattr(driver, "total_changes"):
             return has_uncommitted_writes(driver)
         if self._has_temporary_table:
             return False
-        if connection.dialect.name == "sqlite":
-            return bool(connection.connection.driver_connection.in_transaction)
         if hasattr(driver, "server_status"):  # PyMySQL
             driver.ping(reconnect=False)  # the status is stale after a statement that returns rows
             return bool(driver.server_status & _MYSQL_IN_TRANSACTION)
@@ -120,6 +118,14 @@ def has_uncommitted_writes(driver: Any) -> bool:
         return False
 
 
+def is_closed(driver: Any) -> bool:
+    """Return whether a connection of psycopg or sqlite3 has been closed."""
+    try:
+        return bool(driver.closed) if hasattr(driver, "closed") else driver.total_changes < 0
+    except driver.ProgrammingError:  # sqlite3 has no other way to tell
+        return True
+
+
 def list_committed(drivers: list[Any], call: Callable[[], None]) -> list[Any]:
     """Call a function, and return the connections that it may have committed.
 
@@ -128,7 +134,7 @@ def list_committed(drivers: list[Any], call: Callable[[], None]) -> list[Any]:
     """
     if not drivers or sys.getprofile() is not None:  # a profiler cannot be restored
         call()
-        return drivers
+        return list(drivers)
     receivers: list[Any] = []
 
     def note_call(frame: FrameType, event: str, function: Any) -> None:
@@ -146,8 +152,8 @@ def list_committed(drivers: list[Any], call: Callable[[], None]) -> list[Any]:
 
 
 def _is_used(driver: Any, receiver: Any) -> bool:
-    """Also recognize a cursor of the connection, and the connection behind a tracing proxy."""
-    if hasattr(type(receiver), "fetchone"):
+    """Also recognize its cursors, psycopg's transactions and the connection behind a proxy."""
+    if hasattr(type(receiver), "fetchone") or hasattr(type(receiver), "savepoint_name"):
         receiver = getattr(receiver, "connection", None)
     return receiver is driver or receiver is getattr(driver, "__wrapped__", driver)
 
