@@ -2,7 +2,8 @@
 
 `tidegate.Live` (`live`) is the entry point for SQLAlchemy applications. It keeps a `binding` per
 engine, which writes through `outbox` and reads through a `service`. The Django app uses that
-service too. `runtime` runs it in a thread for synchronous code.
+service too. `runtime` runs it in a thread for synchronous code. The service's `bus` runs the
+application's handlers, for which `handler_start` starts it if no lifespan does.
 
 | Package | Part |
 | --- | --- |

@@ -20,7 +20,7 @@ from tidegate.events.consume.attempts import judge_failure
 from tidegate.events.consume.handler_subscription import decode_event
 from tidegate.events.consume.handlers import bind_arguments, is_async
 from tidegate.events.consume.pipelines import deliver_to, get_inbox_group
-from tidegate.events.consume.retry import Retry
+from tidegate.events.consume.retry import OUTBOX_RETRY, Retry
 from tidegate.events.consume.runner import ThreadRunner
 from tidegate.events.consume.subscriptions import find_transport
 from tidegate.events.consume.threads import DaemonThreads, RunnerOptions, running_loop
@@ -151,6 +151,7 @@ class InterceptedBus:
             return subscription
 
         replacements: dict[str, Any] = {
+            "_is_intercepted": True,
             "create_tables": self._skip,
             "start": self._skip,
             "stop": self._stop,
@@ -257,7 +258,10 @@ class InterceptedBus:
         if uses_inbox and row in self._inbox:
             return
         at_least_once = self._bus.transports[name].capabilities.at_least_once
-        retry = subscription.retry or (Retry() if at_least_once else Retry(attempts=1))
+        default = Retry() if at_least_once else Retry(attempts=1)
+        if self._bus.inspector.way(frame.envelope.type).relay is not None:
+            default = OUTBOX_RETRY
+        retry = subscription.retry or default
         call = None
         if self._pipelines.is_transactional(subscription):
             call = partial(self._call_with_session, subscription)

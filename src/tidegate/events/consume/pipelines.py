@@ -17,14 +17,14 @@ from tidegate.events.consume.handlers import (
     build_caller,
     takes_tx,
 )
-from tidegate.events.consume.retry import Retry
+from tidegate.events.consume.retry import OUTBOX_RETRY, Retry
 from tidegate.events.middleware.base import Delivery, handle_through, in_order, overriding
 from tidegate.events.model.correlation import correlation_id
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-    from tidegate.config.events import EventsConfig
+    from tidegate.config.events import DatabaseConfig, EventsConfig
     from tidegate.events.consume.handler_subscription import HandlerSubscription
     from tidegate.events.consume.threads import DaemonThreads
     from tidegate.events.inbox import Inbox
@@ -73,6 +73,13 @@ class Pipelines:
         self._threads = threads
         self._session_factory = session_factory
         self._inbox: Inbox | None = None
+        self._is_optional = False  # see `offer_inbox`
+
+    def offer_inbox(self, database: DatabaseConfig, inbox: InboxConfig) -> None:
+        """Give a bus without a database an inbox, for only the handlers with ``deduplicate``."""
+        self._config = replace(self._config, database=database, inbox=inbox)
+        self._url = database.url
+        self._is_optional = True
 
     def check(self, subscription: HandlerSubscription) -> None:
         """Raise `TypeError` or `InvalidConfig` if the handler cannot get what it asks for."""
@@ -93,6 +100,8 @@ class Pipelines:
         """Return whether the inbox filters what the transport ``name`` delivers to a handler."""
         if self._url is None:
             return False
+        if self._is_optional:
+            return subscription.deduplicate
         if subscription.group and self._transports[name].capabilities.at_least_once:
             return True
         return subscription.deduplicate or self.is_transactional(subscription)
@@ -100,7 +109,7 @@ class Pipelines:
     def check_retention(self, subscription: HandlerSubscription, name: str) -> None:
         """Raise `InboxRetentionTooShort` if the inbox could forget an event that is retried."""
         transport = self._transports[name]
-        retry = subscription.retry or Retry()
+        retry = subscription.retry or (OUTBOX_RETRY if self._relays else Retry())
         needed = retry.longest() + max((relay.retry_window for relay in self._relays), default=0)
         attempt_seconds = subscription.timeout or 0.0
         if isinstance(transport, ConsumerTransport):

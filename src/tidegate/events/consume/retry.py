@@ -86,6 +86,10 @@ class Retry(Struct, frozen=True):
         return min(self.cap, self.base * factor * 2.0 ** min(attempt - 1, _MAX_DOUBLINGS))
 
 
+OUTBOX_RETRY: Final = Retry(attempts=10)
+"""The default of a handler whose events come through an outbox."""
+
+
 def check_retry(retry: object) -> None:
     """Raise `TypeError` unless a ``retry`` argument is a policy or ``None``."""
     if retry is not None and not isinstance(retry, Retry):

@@ -64,6 +64,7 @@ _STATUS_INTERVAL: Final = 2.0
 _UNWANTED_COUNT_RATE: Final = 100
 """The rows per second that the status query may count until `readings` is first called."""
 _FLUSH_POLL: Final = 1.0
+_JOB_POLL: Final = 0.05
 _RESTART_TIMEOUT: Final = 20.0
 _HANDOVER_TIMEOUT: Final = 0.1
 """Allowed for returning jobs to other processes, even if handlers have used up the timeout."""
@@ -256,6 +257,15 @@ class OutboxTransport(PreparesRelay, Monitored):
             await self._stop_relay(timeout)
         if jobs:
             await asyncio.wait(jobs, timeout=timeout / 4)
+
+    async def finish_jobs(self, timeout: float) -> None:  # noqa: ASYNC109
+        """Stop the relay after the running jobs, or after a timeout. Publishing still works."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout
+        await self.stop_relay(timeout)
+        while self._queue is not None and self._queue.busy and clock() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_JOB_POLL)
+        await self._stop_relay(max(0, deadline - clock()))
 
     async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
         """Stop the relay and close all connections."""

@@ -20,7 +20,7 @@ from tidegate.errors import ConfigError
 from tidegate.live.asgi import routes
 from tidegate.live.asgi.litestar_sessions import SessionGuard
 from tidegate.live.asgi.login_queue import ReadAhead, wait_for_login_turn
-from tidegate.live.asgi.requests import RequestHook, note_stream, serve_script
+from tidegate.live.asgi.requests import RequestHook, note_stream, serve_script, start_handlers
 from tidegate.live.pages.submissions import list_asgi_fields
 from tidegate.live.service import serve_client
 from tidegate.queries.declaration import UnbindableArgument
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response as StarletteResponse
     from starlette.types import ASGIApp, Receive, Scope, Send
 
+    from tidegate.live.asgi.requests import FindStarter
     from tidegate.live.pages.blocks import PageRequest
     from tidegate.live.service import LiveService
 
@@ -59,6 +60,7 @@ def add_routes(
     choose: Callable[..., Any],
     get_service: Callable[[], LiveService],
     *,
+    find_starter: FindStarter,
     renew_sessions: bool,
 ) -> None:
     """Stream the channels that ``choose``, a dependency, returns at ``path``."""
@@ -69,10 +71,16 @@ def add_routes(
         chosen = await routes.read_choice(tidegate_choice)
         return _DeferredResponse(partial(routes.respond_to_choice, get_service, chosen=chosen))
 
+    async def start_if_mounted(message: Any, _scope: Any) -> None:
+        """A mounted application gets no lifespan, and no earlier hook sees all its requests."""
+        if message["type"] == "http.response.start":
+            await start_handlers(find_starter)
+
     class StreamHandler(HTTPRouteHandler):
         def on_registration(self, app: Litestar) -> None:  # a router has no lifespan of its own
             super().on_registration(app)
             _add_lifespan(app, get_service)
+            app.before_send.append(start_if_mounted)
             app.on_startup.append(partial(_track_requests, renew_sessions=renew_sessions))
 
     provider = di.Provide(choose, sync_to_thread=None if is_async_callable(choose) else True)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from base64 import b64decode, b64encode
@@ -22,18 +23,22 @@ from tidegate.live.pages.session_changes import RequestKind, should_store
 from tidegate.live.pages.timing import format_server_timing
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
     from starlette.requests import Request
     from starlette.responses import Response
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+    from tidegate.live.handler_start import HandlerStarter
+
+    FindStarter = Callable[[], HandlerStarter | None]
     CookieFilter = Callable[[Scope, RequestKind, list[str]], Awaitable[list[str]]]
 
 _SIGNED: Final = re.compile(r"(.+)\.[\w-]{6}\.[\w-]{27,}")
 """The cookie of Starlette's ``SessionMiddleware``: a payload, a timestamp and a signature."""
 
-_COVERED: Final = "_tidegate_covered"  # an attribute of the applications of `track_first_requests`
+_STARTERS: Final = "_tidegate_starters"
+"""An attribute of the applications of `track_first_requests`, with a `FindStarter` per route."""
 
 
 class RequestHook:
@@ -44,9 +49,18 @@ class RequestHook:
         filter_cookies: returns the ``Set-Cookie`` headers that a refresh, a poll or a stream may
             send.
         renew_sessions: filter only the cookies of requests for scripts.
+        starters: start the handlers before a request, if the application may get no lifespan.
     """
 
-    def __init__(self, app: ASGIApp, filter_cookies: CookieFilter, *, renew_sessions: bool) -> None:
+    def __init__(
+        self,
+        app: ASGIApp,
+        filter_cookies: CookieFilter,
+        *,
+        renew_sessions: bool,
+        starters: Sequence[FindStarter] = (),
+    ) -> None:
+        self._starters = starters
         self.app = app  # by this name, other libraries walk through a stack
         self._filter_cookies = filter_cookies
         self._renew_sessions = renew_sessions
@@ -56,7 +70,7 @@ class RequestHook:
         # The hook of an outer application may be tracking it.
         tracked = None if find_tracked(scope) else track_asgi_request(scope)
         if tracked is None:
-            await self.app(scope, receive, send)
+            await self._call_app(scope, receive, send)
             return
         tracked.renews_session = self._renew_sessions
         tracked.arrival = note_arrival(scope)
@@ -75,10 +89,16 @@ class RequestHook:
 
         token = context_origin.set(tracked)
         try:
-            await self.app(scope, receive, send_filtered)
+            await self._call_app(scope, receive, send_filtered)
         finally:
             tracked.finish()
             context_origin.reset(token)
+
+    async def _call_app(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "lifespan":
+            for find_starter in self._starters:
+                await start_handlers(find_starter)
+        await self.app(scope, receive, send)
 
     async def _protect_session(self, scope: Scope, kind: RequestKind, start: Message) -> Message:
         headers = []
@@ -93,6 +113,13 @@ class RequestHook:
         return {**start, "headers": headers}
 
 
+async def start_handlers(find_starter: FindStarter) -> None:
+    """In a request, start the handlers of ``live.bus`` unless a lifespan does."""
+    starter = find_starter()
+    if starter and (start := starter.start_in_loop(asyncio.get_running_loop())):
+        await start.wait()
+
+
 def track_requests(app: Any, *, renew_sessions: bool) -> None:
     """Add the hook to a Starlette application that has started. Idempotent."""
     stack = getattr(app, "middleware_stack", None)
@@ -101,23 +128,30 @@ def track_requests(app: Any, *, renew_sessions: bool) -> None:
         app.middleware_stack = RequestHook(stack, _filter_cookies, renew_sessions=renew_sessions)
 
 
-def track_first_requests(app: Any, *, renew_sessions: bool) -> None:
+def track_first_requests(app: Any, find_starter: FindStarter, *, renew_sessions: bool) -> None:
     """Cover a Starlette application that gets no lifespan, such as a mounted one.
 
     Its first request builds the stack, and has passed the middleware when it reaches a route.
     """
-    if not isinstance(app, Starlette) or hasattr(app, _COVERED):  # a bare router has no stack
+    if not isinstance(app, Starlette):  # a bare router has no stack
         return
-    set_hook_attribute(app, _COVERED, value=True)
+    if hasattr(app, _STARTERS):
+        getattr(app, _STARTERS).append(find_starter)
+        return
+    starters = [find_starter]
+    set_hook_attribute(app, _STARTERS, starters)
     # The class's method is looked up later, because a tracing library may yet replace it.
     build = vars(app).get("build_middleware_stack", lambda: type(app).build_middleware_stack(app))
+
+    def add_hook(inner: ASGIApp) -> ASGIApp:
+        return RequestHook(inner, _filter_cookies, renew_sessions=renew_sessions, starters=starters)
 
     def build_with_hook() -> ASGIApp:
         stack = build()
         if not isinstance(stack, ServerErrorMiddleware):
-            return RequestHook(stack, _filter_cookies, renew_sessions=renew_sessions)
+            return add_hook(stack)
         # Tracing libraries expect Starlette's own class as the result, so the hook goes inside.
-        stack.app = RequestHook(stack.app, _filter_cookies, renew_sessions=renew_sessions)
+        stack.app = add_hook(stack.app)
         return stack
 
     set_hook_attribute(app, "build_middleware_stack", build_with_hook)

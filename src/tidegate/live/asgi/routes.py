@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
     from starlette.types import ASGIApp, Receive, Scope, Send
 
+    from tidegate.live.asgi.requests import FindStarter
     from tidegate.live.service import LiveService
 
 
@@ -83,11 +84,12 @@ def add_routes(
     choose: Callable[..., Any],
     get_service: Callable[[], LiveService],
     *,
+    find_starter: FindStarter,
     renew_sessions: bool,
 ) -> None:
     """Stream the channels that ``choose`` returns at ``path``."""
     router: Any = find_router(app_or_router, path)
-    track_first_requests(app_or_router, renew_sessions=renew_sessions)
+    track_first_requests(app_or_router, find_starter, renew_sessions=renew_sessions)
     respond = partial(respond_to_choice, get_service)
     serve_blocks = build_blocks_route().endpoint
     # Routers can be nested and mounted later, so a block finds its URL through this name.

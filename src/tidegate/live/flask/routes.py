@@ -32,9 +32,11 @@ if TYPE_CHECKING:
 
     from tidegate.gateway import Grant
     from tidegate.live.binding import Binding
+    from tidegate.live.handler_start import HandlerStarter
     from tidegate.live.outbox import Outbox
 
 
+_STARTERS: Final = "tidegate.starters"  # in an application's extensions: a list of `find_starter`
 _STANDBY_ADVICE: Final = (
     "Without a broker such as Redis, one host serves live updates, or one process if its history "
     'is in memory. Pass a broker to Live, as in broker="redis://HOST".'
@@ -56,6 +58,7 @@ class AppBindings:
         # The application of the latest context, for code that uses its engine outside of one.
         self._latest: tuple[Any, sa.Engine] | None = None
         flask.appcontext_tearing_down.connect(self._note_app)
+        flask.request_started.connect(_start_handlers)
 
     def get_outbox(self) -> Outbox:
         """Return the current application's outbox, or else one that no connection reaches."""
@@ -80,6 +83,8 @@ class AppBindings:
             bindings: dict[AppBindings, Binding] = app.extensions.setdefault("tidegate", {})
             if self not in bindings:
                 bindings[self] = self._bind(engine)
+                bindings[self].use_flask_app(app)
+                _add_starter(app, lambda: bindings[self].starter)
             return bindings[self]
 
     def _note_app(self, *_: object, **__: object) -> tuple[Any, sa.Engine] | None:
@@ -108,6 +113,7 @@ def add_routes(
     choose: Callable[..., Any],
     get_binding: Callable[[], Binding],
     *,
+    find_starter: Callable[[], HandlerStarter | None],
     renew_sessions: bool,
     wsgi_push: bool,
 ) -> None:
@@ -139,6 +145,8 @@ def add_routes(
         mark_view(script, "script")
     track_requests(app, renew_sessions=renew_sessions)
     flask.request_started.connect(_note_start)
+    _add_starter(app, find_starter)
+    flask.request_started.connect(_start_handlers)
     if wsgi_push:  # a poll keeps no stream
         note_arrivals(app)
     check_refreshes()
@@ -190,6 +198,21 @@ def keep_flashed_messages(template_globals: MutableMapping[str, Any]) -> None:
 
 def _note_start(_app: flask.Flask, **_: object) -> None:
     note_request_start(flask.request.environ)
+
+
+def _add_starter(
+    app: flask.Flask | flask.Blueprint, find_starter: Callable[[], HandlerStarter | None]
+) -> None:
+    if isinstance(app, flask.Blueprint):
+        app.record(lambda state: _add_starter(state.app, find_starter))  # type: ignore[arg-type]
+    else:
+        app.extensions.setdefault(_STARTERS, []).append(find_starter)
+
+
+def _start_handlers(app: flask.Flask, **_: object) -> None:
+    for find_starter in app.extensions.get(_STARTERS, ()):
+        if (starter := find_starter()) and (start := starter.start_in_flask(app)):
+            start.wait_sync()
 
 
 def _add_app_context(grant: Grant) -> Grant:
