@@ -100,8 +100,8 @@ async def test_a_wrong_use_is_explained(bus):
 @pytest.mark.parametrize(
     ("event_type", "retry", "error", "attempts"),
     [
-        ("order.paid", None, KeyError, 1),
-        ("stock.low", None, KeyError, 5),
+        ("order.paid", None, KeyError, 10),
+        ("stock.low", None, KeyError, 10),
         ("order.paid", Retry(attempts=3, base=3600), KeyError, 3),
         ("order.paid", Retry(attempts=None), KeyError, 100),
         ("order.paid", Retry(), Permanent, 1),

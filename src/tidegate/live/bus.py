@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from tidegate.errors import InvalidConfig
 from tidegate.events.bus import EventBus
@@ -21,7 +21,23 @@ if TYPE_CHECKING:
     from tidegate.events.model.declaration import Declaration
     from tidegate.events.publish.publisher import Options, SendResult
     from tidegate.events.transports.base import Frame
-    from tidegate.live.handler_start import HandlerStarter
+
+
+class _Start(Protocol):
+    async def wait(self) -> None: ...
+
+    def wait_sync(self) -> None: ...
+
+
+class Starter(Protocol):
+    """What the bus needs of a `HandlerStarter`."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a request has started the service, or is starting it."""
+
+    def start_for_publish(self) -> _Start | None:
+        """Start if the caller is a request."""
 
 
 class LiveBus(EventBus):
@@ -40,7 +56,7 @@ class LiveBus(EventBus):
         database: DatabaseConfig,
         inbox: InboxConfig,
         watches: Sequence[graph.Declaration],
-        starter: HandlerStarter | None,
+        starter: Starter | None,
         **options: Any,
     ) -> None:
         super().__init__(**options)

@@ -17,7 +17,7 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from contextvars import Context
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import anyio.from_thread
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from types import FrameType
 
-    from tidegate.live.binding import Binding
+    from tidegate.live.runtime import Runtime
     from tidegate.live.service import LiveService
 
 
@@ -41,6 +41,15 @@ _START_SECONDS: Final = 5.0
 """Requests wait for a start only this long after it began, so that an outage delays few."""
 
 _ASGI_MODULES: Final = ("starlette.routing", "fastapi.routing", "litestar.routes")
+
+
+class _Binding(Protocol):
+    @property
+    def service(self) -> LiveService: ...
+
+    def get_runtime(self, *, for_clients: bool) -> Runtime[LiveService]: ...
+
+    def use_flask_app(self, app: Any) -> None: ...
 
 
 class Start:
@@ -108,7 +117,7 @@ class HandlerStarter:
     Each ``start`` method returns what a request may wait for, or ``None`` if there is no need.
     """
 
-    def __init__(self, binding: Binding) -> None:
+    def __init__(self, binding: _Binding) -> None:
         self._binding = binding
         self._start: Start | None = None
 

@@ -3,9 +3,12 @@
 import asyncio
 
 from tidegate import EventBus
+from tidegate.events import Retry
+
+ONCE = Retry(attempts=1)
 
 
-def make_bus(url, pattern="item", **outbox):
+def make_bus(url, pattern="item", *, retry=ONCE, **outbox):
     errors = []
     events = {
         "database": {"url": url},
@@ -14,7 +17,9 @@ def make_bus(url, pattern="item", **outbox):
         "transports": {"outbox": {"enabled": True, **outbox}},
         "routing": [{"pattern": pattern, "transports": ["outbox", "memory"]}],
     }
-    bus = EventBus.from_config({"events": events}, error_sink=lambda e, _: errors.append(e))
+    bus = EventBus.from_config(
+        {"events": events}, retry=retry, error_sink=lambda e, _: errors.append(e)
+    )
     bus.admin, bus.errors = bus.transports["outbox"].admin, errors
     return bus
 

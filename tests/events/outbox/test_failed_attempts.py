@@ -60,18 +60,39 @@ async def test_a_retry_policy_that_raises_makes_a_dead_letter(config, tmp_path):
     assert letter.error == f"ZeroDivisionError: {TEXT} ?"
 
 
+@pytest.mark.parametrize(("route", "attempts"), [(["outbox"], 10), ([], 5)])
+async def test_the_default_attempts_on_redis(tmp_path, monkeypatch, route, attempts):
+    monkeypatch.setattr(Retry, "_after", lambda *_: 0.0)  # the delays would take eight minutes
+    with redis_server() as server:
+        events = {
+            "database": {"url": await create_tables(f"sqlite:///{tmp_path}/shop.db")},
+            "redis": {"url": server.url},
+            "transports": {"outbox": {"enabled": True}, "redis_stream": {"enabled": True}},
+            "routing": [{"pattern": "item", "transports": [*route, "redis_stream"]}],
+        }
+        bus = EventBus.from_config({"events": events})
+        bus.subscribe("item", lambda number: 1 / number, group="g")
+        async with bus:
+            await bus.publish(item(0))
+            (letter,) = await until(bus.dlq.list)
+    assert letter.attempts == attempts
+
+
 @sqlite_only
-async def test_dead_job_log_suggests_retry(url, caplog):
-    bus = make_handler_bus(url)
+async def test_a_job_has_ten_attempts_by_default(url, monkeypatch):
+    monkeypatch.setattr(Retry, "_after", lambda *_: 0.0)
+    bus = make_handler_bus(url, retry=None)
+    calls = []
 
     @bus.on("item")
-    async def handler(permanent):
-        raise Permanent if permanent else ConnectionError
+    async def handler(number):
+        calls.append(number)
+        raise ConnectionError
 
     async with bus:
-        await bus.publish_batch(map(item, [True, False]))
-        await until_status(bus, dead=2)
-    assert caplog.text.count("has no retry=") == 1
+        await bus.publish(item(1))
+        await until_status(bus, dead=1)
+    assert len(calls) == 10
 
 
 async def test_errors_are_stored_whatever_the_database_encoding(postgres):
