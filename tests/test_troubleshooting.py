@@ -114,7 +114,6 @@ SELF_EXPLANATORY = {
     ],
     "events/outbox/handlers/worker.py": [
         "while the relay could not renew its lease",
-        "is now a dead row: handler",
         "cannot decode event …, and retries it in this process",
     ],
     "events/outbox/relay/checkpoint_sender.py": [

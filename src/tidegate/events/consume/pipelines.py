@@ -153,7 +153,8 @@ class Pipelines:
         self._lacks_database = False  # warn once
         _LOG.warning(
             "The inbox is off because there is no database, so handlers can receive duplicates. "
-            'Set url in [events.database], or mode = "off" in [events.inbox].'
+            'Set url in [events.database], or mode = "off" in [events.inbox]. On live.bus, pass '
+            "deduplicate=True."
         )
 
     async def _open_inbox(self, url: str, subscription: HandlerSubscription, name: str) -> Inbox:

@@ -27,7 +27,7 @@ from tidegate.events.consume.attempts import delay_undecodable, judge_failure
 from tidegate.events.consume.dispatch import Dispatcher
 from tidegate.events.consume.handler_health import HandlerHealth
 from tidegate.events.consume.job_receipt import JobReceipt
-from tidegate.events.consume.retry import Retry
+from tidegate.events.consume.retry import OUTBOX_RETRY, Retry
 from tidegate.events.dlq import dead_letter, describe_error
 from tidegate.events.transports.base import Frame
 
@@ -457,7 +457,7 @@ class Worker:
 
     def _fail(self, job: Job, frame: Frame, error: BaseException) -> None:
         """Schedule a retry of a job whose handler has raised, or mark it dead."""
-        retry = self._spec.retry or _ONCE
+        retry = self._spec.retry or OUTBOX_RETRY
         error, counts, delay = judge_failure(retry, error, job.attempts + 1)
         # A handler's own exceptions arrive as `HandlerCrashed`, so this one is from decoding.
         if delay is None and isinstance(error, UnknownPayload):
@@ -479,15 +479,6 @@ class Worker:
                 self._spec.will_retry(error, frame, job.attempts, delay)
             return
         self._give_up(job, frame, error)
-        if retry is _ONCE and Retry().delay(error, 1, 0) is not None:  # a retry might have helped
-            _LOG.error(
-                "%s %s is now a dead row: handler %s has no retry=, so it gets one attempt. "
-                "Subscribe it with retry=Retry() for five. To run it again, find the row with "
-                "`tidegate outbox list --status dead` and requeue it.",
-                frame.envelope.type,
-                frame.envelope.id,
-                self._spec.name,
-            )
 
     def _warn_undecodable(self, frame: Frame, problem: str) -> None:
         if monotonic() >= self._warn_undecodable_at:
