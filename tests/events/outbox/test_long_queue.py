@@ -16,7 +16,8 @@ from tidegate.events import Retry
 from tidegate.events.outbox.handlers.cursor import Cursor
 from tidegate.events.outbox.handlers.jobs import JobStore
 from tidegate.events.outbox.handlers.long_queue import LongQueue
-from tidegate.events.outbox.handlers.registry import LOCK, Identity
+from tidegate.events.outbox.handlers.owners import Identity
+from tidegate.events.outbox.handlers.registry import LOCK
 from tidegate.events.sql.tables import Tables
 
 MODULE = "tidegate.events.outbox.handlers.long_queue"

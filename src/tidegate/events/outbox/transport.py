@@ -28,6 +28,7 @@ from tidegate.errors import (
 )
 from tidegate.events.outbox.admin import OutboxAdmin, OutboxDeadLetters, OutboxStatus
 from tidegate.events.outbox.database import OutboxDatabase, bind_execute
+from tidegate.events.outbox.handlers.expiry import Expiry
 from tidegate.events.outbox.handlers.queue import HandlerQueue
 from tidegate.events.outbox.handlers.registry import Registry
 from tidegate.events.outbox.log import TARGET, Log, LogWriter, claim_cleanup
@@ -113,6 +114,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._tables = tables = Tables(sa.MetaData(schema=schema))
         self._writer = Writer(database, tables.outbox, notify=config.notify == "on")
         self._registry = Registry(database, tables, config.unclaimed_ttl)
+        self._expiry = Expiry(database, tables, self._registry, config.unclaimed_ttl)
         self.admin = OutboxAdmin(database, tables, self._writer, self._registry)
         self.admin.on_queued = self._announce
         self.dead_letters = OutboxDeadLetters(self.admin)
@@ -195,6 +197,8 @@ class OutboxTransport(PreparesRelay, Monitored):
         """Register the relay, unless `runs_relay` is off or the relay runs only on demand."""
         if self._queue is None or self._context is None:
             return
+        if self._upgraded:
+            await self._queue.check_names()
         self._reader = self._reader or self._create_reader(self._context)
         if not self._is_on_demand:
             await self._register_relay()
@@ -473,7 +477,7 @@ class OutboxTransport(PreparesRelay, Monitored):
     async def _clean_up(self) -> None:
         await self.admin.purge(status="completed", older_than=self._config.completed_ttl)
         if self._upgraded:
-            await self._registry.expire()
+            await self._expiry.run()
             if self._database.dialect == "sqlite" and not self._is_on_demand:
                 await self._claim_cleanup()
 

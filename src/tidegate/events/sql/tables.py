@@ -133,11 +133,11 @@ class Tables:
             sa.Column("state", sa.String(16), nullable=False),  # active, replaced or ended
             sa.Column("successors", sa.Text, nullable=False),  # ids, separated by spaces
             sa.Column("revision", sa.String(32), nullable=False),  # changes with each new job
-            # The last job that its successors have; in the lock row, the last job of all.
+            # In the lock row, the last job of all. Elsewhere, how far 0.12.0 has copied its jobs.
             sa.Column("last_job", sa.BigInteger, nullable=False, server_default="0"),
             sa.Column("created_at", _TIME, nullable=False),
             sa.Column("seen_at", _TIME, nullable=False),
-            sa.Column("newest_peer_at", _TIME, nullable=False),  # latest created_at in its process
+            sa.Column("newest_peer_at", _TIME, nullable=False),  # see `are_versions`
         )
         self.job = self._table(
             "tidegate_outbox_job",

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from uuid import uuid4
 
 from tidegate.events.outbox.database import bind_fetch
-from tidegate.events.outbox.handlers.registry import Identity, find_owners, find_skipped
+from tidegate.events.outbox.handlers.owners import Identity, find_owners, find_skipped
 from tidegate.events.outbox.handlers.skipped import build_note
 from tidegate.events.outbox.writer import EVENT_COLUMNS, build_row
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import sqlalchemy as sa
 
 from tidegate.events.outbox.handlers.long_queue import LongQueue
-from tidegate.events.outbox.handlers.registry import matching
+from tidegate.events.outbox.handlers.owners import matching
 from tidegate.events.outbox.handlers.row import Job
 from tidegate.events.outbox.handlers.statements import HEAD_ROWS
 from tidegate.events.outbox.row import escape_error
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.outbox.database import OutboxDatabase
-    from tidegate.events.outbox.handlers.registry import Identity
+    from tidegate.events.outbox.handlers.owners import Identity
     from tidegate.events.outbox.handlers.statements import Statements
     from tidegate.events.outbox.sqlalchemy_writer import Writer
     from tidegate.events.sql.tables import Tables

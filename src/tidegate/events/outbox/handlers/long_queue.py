@@ -10,7 +10,7 @@ keep their ids, and a process of an earlier release may make them:
 - An inheritance changes the predecessor's row in the transaction of each copy. `_Marks` has those
   rows. They are read last, so a cursor is discarded before any job that is newer than a copy runs.
 - An adoption leaves no such trace. So no cursor passes an unclaimed job that could be adopted.
-- This release also stamps the lock row with every copy, which covers a hand-over.
+- This release also stamps the lock row with every copy, which covers a hand-over and a takeover.
 
 Only the owner of a slot ends its jobs, and a worker rewinds whenever its slots change. A former
 owner or an operator may still delete the failed job that blocks a key. So a cursor that has been
@@ -28,7 +28,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from tidegate._internal.clock import monotonic
 from tidegate.events.model.patterns import Pattern
 from tidegate.events.outbox.handlers.cursor import Cursor
-from tidegate.events.outbox.handlers.registry import LOCK, Identity
+from tidegate.events.outbox.handlers.owners import Identity
+from tidegate.events.outbox.handlers.registry import LOCK
 from tidegate.events.outbox.handlers.row import Job
 
 if TYPE_CHECKING:

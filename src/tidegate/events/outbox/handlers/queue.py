@@ -12,14 +12,14 @@ from tidegate._internal.health import Health, Problems
 from tidegate._internal.tasks import on_the_second, wait_for_event
 from tidegate._internal.throttle import Throttle
 from tidegate.backends.postgres.listener import NotifySubscription
-from tidegate.errors import DatabaseUnavailable
+from tidegate.errors import DatabaseUnavailable, InvalidConfig
 from tidegate.events.consume.dispatch import finish
 from tidegate.events.consume.handler_subscription import stable_name
 from tidegate.events.model.envelope import DLQ_PREFIX
 from tidegate.events.model.patterns import Pattern
 from tidegate.events.outbox.handlers.batch import JobBatch, NewJobs
 from tidegate.events.outbox.handlers.jobs import JobStore
-from tidegate.events.outbox.handlers.registry import Identity, find_owners
+from tidegate.events.outbox.handlers.owners import Identity, find_owners
 from tidegate.events.outbox.handlers.worker import Worker
 from tidegate.events.outbox.notifier import JOBS_CHANNEL
 
@@ -44,7 +44,7 @@ _LISTENING_POLL: Final = 1.0
 """The same while all relays notify. It limits the delay after a lost notification."""
 
 _MAINTENANCE_INTERVAL: Final = 2.0
-"""How often a process checks its registrations, and looks for a stopped predecessor's jobs."""
+"""How often a process checks its registrations, and looks for the jobs of stopped versions."""
 
 _WARNING_INTERVAL: Final = 60.0
 
@@ -79,6 +79,7 @@ class HandlerQueue:
         self._dialect = database.dialect
         self._router = router
         self._registry = registry
+        registry.local = {}
         self._polling = False  # `start` has been called
         self._listener = None if database.shared is None else database.shared.listener
         self._announcements = NotifySubscription(JOBS_CHANNEL, self._on_announcement, self.wake)
@@ -87,6 +88,7 @@ class HandlerQueue:
         self._workers: dict[Identity, Worker] = {}  # all that have not been unsubscribed
         self._unrouted: set[Identity] = set()  # they get no outbox rows so far
         self._unregistered: set[Identity] = set()  # `_maintain` has yet to store them
+        self._refused: dict[Identity, str] = {}  # they get no further; with the reason
         self._running: dict[Identity, tuple[Worker, asyncio.Task[None]]] = {}
         self._ended: set[Identity] = set()  # unsubscribed; `poll` has yet to store that
 
@@ -107,7 +109,8 @@ class HandlerQueue:
 
         def remove() -> None:
             del self._workers[identity]
-            self._registry.named.discard(identity.id)
+            self._registry.local.pop(identity, None)
+            self._refused.pop(identity, None)
             self._unregistered.discard(identity)
             if identity in self._unrouted:
                 self._unrouted.remove(identity)
@@ -118,23 +121,31 @@ class HandlerQueue:
         store = JobStore(*self._storage, self._registry.statements, identity)
         worker = Worker(spec, deliver, store, self._isolation, remove)
         self._workers[identity] = worker
-        if spec.is_named:
-            self._registry.named.add(identity.id)
+        self._registry.local[identity] = spec.is_named
         self._unrouted.add(identity)
         if any(target in route.relayed for route in self._router.find_routes(spec.pattern)):
             self._activate(identity)
         return worker
 
+    async def check_names(self) -> None:
+        """Raise `InvalidConfig` if a handler would be refused, before any is registered."""
+        unnamed = [
+            identity for identity in self._unregistered if not self._registry.local[identity]
+        ]
+        if unnamed:
+            with contextlib.suppress(DatabaseUnavailable):
+                if refusals := await self._registry.find_refusals(unnamed):
+                    raise InvalidConfig("\n".join(sorted(refusals.values())))
+
     async def start(self) -> None:
         """Register the subscriptions together, so that none of them misses an event."""
         self._polling = True
-        await self.register()
+        await self._register_new(self._unregistered.copy())
 
     async def register(self) -> None:
-        """Make all relays add jobs for the subscriptions. `poll` makes up for an outage."""
-        if self._polling and self._unregistered:
-            with contextlib.suppress(DatabaseUnavailable):
-                await self._registry.register(self._local())
+        """Make all relays add jobs for the subscription that was just added."""
+        if self._polling:
+            await self._register_new(self._unregistered & {next(reversed(self._workers))})
 
     def expect(self, target: str, frames: Sequence[Frame]) -> None:
         """Activate the unrouted subscriptions that match events which are about to become jobs.
@@ -261,7 +272,25 @@ class HandlerQueue:
 
     def _local(self) -> list[Identity]:
         """Return this process's subscriptions that get jobs."""
-        return [identity for identity in self._workers if identity not in self._unrouted]
+        left_out = self._unrouted | self._refused.keys()
+        return [identity for identity in self._workers if identity not in left_out]
+
+    async def _register_new(self, new: set[Identity]) -> None:
+        """Raise `InvalidConfig` if one of these is refused. `poll` makes up for an outage."""
+        if new:
+            with contextlib.suppress(DatabaseUnavailable):
+                await self._register_local()
+        if reasons := [self._refused[identity] for identity in new & self._refused.keys()]:
+            raise InvalidConfig("\n".join(sorted(reasons)))
+
+    async def _register_local(self) -> None:
+        """Renew the registrations. A refused subscription must not hold up the others."""
+        refusals = await self._registry.register(self._local())
+        for identity, reason in refusals.items():
+            if identity in self._unregistered:
+                self._unregistered.remove(identity)
+                self._refused[identity] = reason
+                _LOG.error("A durable handler was refused, and does not run. %s", reason)
 
     def _activate(self, identity: Identity) -> None:
         self._unrouted.remove(identity)
@@ -270,13 +299,12 @@ class HandlerQueue:
         self.wake()
 
     async def _maintain(self) -> None:
-        """Renew the registrations, and collect jobs that are unclaimed or a predecessor's."""
-        local = self._local()
+        """Renew the registrations, and collect jobs that are unclaimed or another version's."""
         new = self._unregistered.copy()
-        await self._registry.register(local)
-        await self._registry.inherit({identity.id for identity in local})
+        await self._register_local()
+        await self._registry.take_over(self._local(), is_start=bool(new))
         if new:
-            await self._registry.register(self._local())  # those added meanwhile adopt too
+            await self._register_local()  # those added meanwhile adopt too
             await self._registry.adopt({identity.target for identity in new})
         self._unregistered -= new
         self._maintain_at = monotonic() + _MAINTENANCE_INTERVAL

@@ -1,4 +1,4 @@
-"""The registered subscriptions, and which of them an event becomes a job for.
+"""The registered subscriptions, and the moves of jobs between them.
 
 Every transaction that adds jobs or registrations first locks one row. A relay therefore either
 sees a new subscription, or commits its unclaimed jobs before that subscription looks for them.
@@ -6,30 +6,34 @@ sees a new subscription, or commits its unclaimed jobs before that subscription 
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from datetime import datetime, timedelta
-from functools import cache, cached_property, lru_cache
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import uuid4
 
 import sqlalchemy as sa
 
 from tidegate.backends.postgres.session import INDEX_SCANS
-from tidegate.errors import TidegateError
-from tidegate.events.model.patterns import Pattern
 from tidegate.events.outbox.database import OutboxDatabase, bind_fetch
+from tidegate.events.outbox.handlers.missed import match_inherited, match_lacking, match_missed
+from tidegate.events.outbox.handlers.owners import (
+    NAME_MARK,
+    Identity,
+    are_namesakes,
+    are_versions,
+    choose_owners,
+    compile_pattern,
+    explain_refusal,
+    list_successors,
+    matching,
+    overlap,
+    select_types,
+)
 from tidegate.events.outbox.handlers.skipped import has_note, has_skipped
 from tidegate.events.outbox.handlers.statements import HandlerRow, Statements
-from tidegate.events.outbox.handlers.succession import (
-    NAME_MARK,
-    add_successors,
-    choose_heirs,
-    find_passed_over,
-    is_candidate,
-)
 from tidegate.events.outbox.writer import EVENT_COLUMNS
-from tidegate.events.sql.database import unit_of_work
+from tidegate.events.sql.database import read_only_work, unit_of_work
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -37,34 +41,13 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.outbox.database import Fetch
-    from tidegate.events.outbox.row import Row
     from tidegate.events.sql.tables import Tables
-    from tidegate.events.transports.base import Frame
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _CHUNK: Final = 200
 _HEARTBEAT: Final = 60.0
 """The age in seconds at which a process renews the ``seen_at`` of its subscriptions."""
-
-_compile: Final = lru_cache(4096)(Pattern)
-
-
-class Identity(NamedTuple):
-    """What identifies a subscription across restarts and processes.
-
-    A target alone identifies the owner of its events that match no subscription.
-    """
-
-    target: str
-    name: str = ""
-    group_name: str | None = None
-    pattern: str = ""
-
-    @property
-    def id(self) -> str:
-        """The stored id, which is also the name of the lease claim."""
-        return "@" + hashlib.sha256(ascii(tuple(self)).encode()).hexdigest()[:16]
 
 
 LOCK: Final = Identity("")
@@ -79,19 +62,16 @@ class Locked(NamedTuple):
     now: datetime
 
 
-class StillCopying(TidegateError):
-    """A hand-over has to wait for the end of an inheritance."""
-
-
 class Registry:
     """A subscription is ``active``, ``replaced`` or ``ended``. Only the last gets no new jobs.
 
-    A rename looks like one service stopping and another starting. The successor therefore gets
-    copies of the jobs, and the ``replaced`` subscription keeps its own in case it returns.
-    ``succession.py`` chooses the successor.
+    Time never ends an active subscription, because a removed handler looks like a stopped service.
+    A stopped subscription is ``replaced`` when another version of its handler takes its jobs; see
+    ``owners.py``. Releases up to 0.12.0 add a job for every version, and copy jobs to guessed
+    successors. So a subscription can hold jobs that its successors have had.
 
     Attributes:
-        named: the ids of this process's subscriptions that have an explicit name.
+        local: this bus's subscriptions, and whether each has an explicit name.
         table_id: tells this table from those in other schemas, which share the notifications.
             It is known after `register` or `lock`.
     """
@@ -102,7 +82,7 @@ class Registry:
         self._handler = tables.handler
         self._job = tables.job
         self._ttl = ttl
-        self.named: set[str] = set()
+        self.local: dict[Identity, bool] = {}
         self.table_id = ""
         self._all = sa.select(tables.handler).where(tables.handler.c.id != LOCK.id)
         self._insert_lock = self._build_insert(LOCK.id, LOCK)
@@ -143,38 +123,50 @@ class Registry:
                 await self._update(connection, list(handlers), revision=uuid4().hex)
         return count
 
+    @read_only_work
+    async def find_refusals(self, local: Collection[Identity]) -> dict[Identity, str]:
+        """Return what `register` would refuse, and store nothing."""
+        async with self._database.connect() as connection:
+            handlers = self._index_handlers(await bind_fetch(connection)(self.statements.handlers))
+        return self._list_refusals(local, handlers)
+
     @unit_of_work
-    async def register(self, local: Collection[Identity]) -> None:
-        """Record that this process has these subscriptions."""
+    async def register(self, local: Collection[Identity]) -> dict[Identity, str]:
+        """Record that this process has these subscriptions. Return the refused ones, and why."""
         max_age = timedelta(seconds=min(_HEARTBEAT, self._ttl / 4))
         handlers = (await self.read_handlers()).values()
         fresh = {row.id: row.state for row in handlers if row.now - row.seen_at < max_age}
         are_active = all(fresh.get(identity.id) == "active" for identity in local)
-        if not are_active or any(mark not in fresh for mark in self._list_marks(local)):
-            async with self._database.begin() as connection:
-                await self.register_in(connection, local)
+        if are_active and all(mark in fresh for mark in self._list_marks(local)):
+            return {}
+        async with self._database.begin() as connection:
+            return await self.register_in(connection, local)
 
-    async def register_in(self, connection: AsyncConnection, local: Collection[Identity]) -> None:
-        """Take the lock, and store subscriptions as active."""
+    async def register_in(
+        self, connection: AsyncConnection, local: Collection[Identity]
+    ) -> dict[Identity, str]:
+        """Take the lock, and store subscriptions as active. Return the refused ones, and why."""
         known = await self._lock(connection)
-        handler = self._handler
-        ids = [identity.id for identity in local]
-        for identity in local:
-            if identity.id not in known:
-                await connection.execute(self._build_insert(identity.id, identity))
-        if marks := self._list_marks(local):
+        now = self._database.now()
+        refusals = self._list_refusals(local, known)
+        accepted = [identity for identity in local if identity not in refusals]
+        new = [identity for identity in accepted if identity.id not in known]
+        for identity in new:
+            await connection.execute(self._build_insert(identity.id, identity))
+        if marks := self._list_marks(accepted):
             for mark in marks:
                 if mark not in known:
                     await connection.execute(self._build_insert(mark, Identity("")))
-            await self._update(connection, marks, seen_at=self._database.now())
-        await self._update(
-            connection, ids, state="active", successors="", seen_at=self._database.now()
-        )
-        rows = {row.id: row for row in await connection.execute(self._all)}
-        # These run side by side, so `is_candidate` must not take one for another's successor.
-        newest = max(rows[handler_id].created_at for handler_id in ids)
-        older = handler.update().where(handler.c.id.in_(ids), handler.c.newest_peer_at < newest)
-        await connection.execute(older.values(newest_peer_at=newest))
+            await self._update(connection, marks, seen_at=now)
+        ids = [identity.id for identity in accepted]
+        # After a rollback, the version that has the queue keeps it until its processes stop.
+        if returning := [row_id for row_id in ids if _was_taken_over(row_id, known)]:
+            await self._update(connection, returning, created_at=now)
+        await self._update(connection, ids, state="active", successors="", seen_at=now)
+        await self._record_peers(connection)
+        if new:
+            await self._report_stopped(connection, new, known.values())
+        return refusals
 
     @unit_of_work
     async def end(self, handler_id: str, lease_id: str = "") -> bool:
@@ -195,13 +187,9 @@ class Registry:
         The successor gets the jobs that it has missed, and those that it had are deleted. If
         neither is known, the job stays. Each chunk of jobs is moved in one transaction, so an
         interrupted call can be repeated.
-
-        Raises:
-            StillCopying: `inherit` has copied only some of the jobs.
         """
         job = self._job
         own = job.c.handler == old_id
-        list_types = sa.select(job.c.event_type).where(own).distinct()
         stored: set[str] = set()  # that query reads all jobs, so it runs only if a chunk is empty
         while True:
             async with self._database.begin() as connection:
@@ -212,13 +200,12 @@ class Registry:
                     return False
                 if old_id in await self.running(connection):
                     return False
-                _check_not_copying(old, heir)
-                types = [name for name in stored if _compile(heir.pattern).matches(name)]
-                missed = _match_missed(job, heir, old, types, handlers)
-                if rows := await self._chunk(connection, own, missed):
+                types = select_types(heir, stored)
+                missed = match_missed(job, heir, old, types, handlers)
+                if rows := await self.read_chunk(connection, own, missed):
                     moved = await self._copy(connection, rows, heir)
-                    await connection.execute(job.delete().where(own, self._has_id(moved)))
-                elif unseen := set(await connection.scalars(list_types)) - stored:
+                    await connection.execute(job.delete().where(own, self.has_id(moved)))
+                elif unseen := await self.list_types(connection, own) - stored:
                     stored |= unseen
                 else:
                     now = self._database.now()
@@ -227,8 +214,9 @@ class Registry:
                     )
                     break
         handled = job.c.event_type.in_(types)
-        # The earlier jobs that remain are those that an inferred succession has copied.
+        # The earlier jobs that remain are those that an earlier release has copied.
         is_known = (job.c.created_at <= heir.created_at) | has_note(job)
+        is_known &= job.c.id > old.last_job
         await self.purge(own, handled, is_known, ~has_skipped(job, [heir_id]))
         async with self._database.connect() as connection:
             kept = await connection.scalar(sa.select(sa.func.count()).where(own, handled))
@@ -252,14 +240,10 @@ class Registry:
         async with self._database.connect() as connection:
             handlers = {row.id: row for row in await connection.execute(self._all)}
             old = handlers[handler_id]
-            heirs = [
-                handlers[successor] for successor in old.successors.split() if successor in handlers
-            ]
-            stored = await connection.scalars(sa.select(job.c.event_type).where(own).distinct())
-            types = [event_type for event_type in stored if matching(heirs, old.target, event_type)]
-        await self.purge(
-            own, job.c.event_type.in_(types), ~has_skipped(job, old.successors.split())
-        )
+            heirs = [heir for heir in list_successors(old, handlers) if heir.state != "ended"]
+            stored = await self.list_types(connection, own)
+        is_inherited = match_inherited(job, heirs, stored)
+        await self.purge(own, is_inherited, ~has_skipped(job, old.successors.split()))
 
     async def running(self, connection: AsyncConnection, except_lease: str = "") -> set[str]:
         """Return the names of the claims that live processes have joined."""
@@ -277,77 +261,49 @@ class Registry:
             unclaimed = job.c.handler == Identity(target).id
             async with self._database.connect() as connection:
                 handlers = (await connection.execute(self._all)).all()
-                query = sa.select(job.c.event_type).where(unclaimed).distinct()
-                stored = await connection.scalars(query)
+                stored = await self.list_types(connection, unclaimed)
                 types = [name for name in stored if matching(handlers, target, name)]
             last = 0
             while types:
                 async with self._database.begin() as connection:
-                    current = (await self._lock(connection)).values()
-                    rows = await self._chunk(
+                    current = await self._lock(connection)
+                    rows = await self.read_chunk(
                         connection, unclaimed, job.c.event_type.in_(types), job.c.id > last
                     )
                     if not rows:
                         break
                     last = rows[-1].id
+                    owners = {name: choose_owners(current, target, name) for name in types}
                     moved = set()
-                    for handler in current:
-                        moved |= await self._copy(connection, rows, handler)
-                    await connection.execute(job.delete().where(unclaimed, self._has_id(moved)))
+                    for handler in current.values():
+                        own = [row for row in rows if handler.id in owners[row.event_type]]
+                        moved |= await self._copy(connection, own, handler)
+                    await connection.execute(job.delete().where(unclaimed, self.has_id(moved)))
 
     @unit_of_work
-    async def inherit(self, local: Collection[str]) -> None:
-        """Hand over the earlier jobs of the subscriptions that local ones may have replaced."""
-        handlers = (await self.read_handlers()).values()
-        own = [handler for handler in handlers if handler.id in local]
-        others = [handler for handler in handlers if handler.id not in local]
-        predecessors = [old for old in others if any(is_candidate(new, old) for new in own)]
-        if not predecessors:
-            return
-        async with self._database.connect() as connection:
-            running = await self.running(connection)
-        # After two renames, the second must be recorded first, or a job could be copied twice.
-        predecessors.sort(key=lambda old: old.created_at, reverse=True)
-        for old in predecessors:
-            if old.id in running:  # It still runs somewhere, so nothing has replaced it.
+    async def take_over(self, local: Collection[Identity], *, is_start: bool) -> None:
+        """Move the jobs of the stopped versions of these subscriptions to them.
+
+        A version that is no longer active gets none of their jobs, so only a start looks at it.
+        """
+        handlers = await self.read_handlers()
+        ids = {identity.id for identity in local}
+        own = [row for row in handlers.values() if row.id in ids]
+        for old in handlers.values():
+            if old.id in ids or not (is_start or old.state == "active"):
                 continue
-            has_more = True
-            while has_more:
-                has_more = await self._inherit_chunk(old.id, local)
-
-    @unit_of_work
-    async def expire(self) -> None:
-        """End subscriptions that were absent for the retention, and delete old unclaimed jobs."""
-        handler = self._handler
-        job = self._job
-        outbox = self._tables.outbox
-        async with self._database.connect() as connection:
-            now = (await connection.execute(sa.select(self._database.now()))).scalar_one()
-            limit = now - timedelta(seconds=self._ttl)
-            absent = (await connection.execute(self._all.where(handler.c.seen_at < limit))).all()
-        for subscription in absent:
-            if subscription.state != "ended" and await self.end(subscription.id):
+            heirs = [heir for heir in own if are_versions(old, heir, handlers)]
+            if not heirs or not await self._move_to_versions(old.id, heirs):
+                continue
+            pattern = compile_pattern(old.pattern)
+            is_covered = any(compile_pattern(heir.pattern).covers(pattern) for heir in heirs)
+            if old.state == "active" and not is_covered:
                 _LOG.warning(
-                    "No process has run handler %s for unclaimed_ttl, so it gets no more events.",
-                    subscription.name,
+                    "Handler %s has a narrower pattern than before (%s), so it takes only the jobs "
+                    "that match. To run any others, deploy the old pattern until they are done.",
+                    old.name,
+                    old.pattern,
                 )
-        gone = sa.and_(handler.c.state == "ended", handler.c.seen_at < limit)
-        # This includes the unclaimed jobs, because their owner has no row.
-        expired = job.c.handler.not_in(sa.select(handler.c.id).where(~gone))
-        if count := await self.purge(expired, job.c.created_at < limit):
-            _LOG.error("Deleted %d events that no handler claimed within unclaimed_ttl.", count)
-        if absent:
-            # Delete ended subscriptions that no job and no dead row refers to.
-            used = sa.union(
-                sa.select(job.c.handler),
-                sa.select(outbox.c.delivered).where(outbox.c.delivered.startswith("@")),
-            )
-            async with self._database.begin() as connection:
-                handlers = (await self._lock(connection)).values()
-                # Nobody renews a stopped subscription's mark, but its name must stay explicit.
-                marks = [row.id + NAME_MARK for row in handlers if row.state != "active"]
-                unused = handler.c.id.not_in([LOCK.id, *marks, *await connection.scalars(used)])
-                await connection.execute(handler.delete().where(gone, unused))
 
     @unit_of_work
     async def purge(self, *conditions: sa.ColumnElement[bool]) -> int:
@@ -361,83 +317,28 @@ class Registry:
             async with self._database.connect() as connection:
                 # Two queries, because MySQL would not use the index to compare a pair of columns.
                 rest = job.c.handler == owner, job.c.id > last
-                rows = await self._chunk(connection, *rest, *conditions) if owner else []
-                rows = rows or await self._chunk(connection, job.c.handler > owner, *conditions)
+                rows = await self.read_chunk(connection, *rest, *conditions) if owner else []
+                rows = rows or await self.read_chunk(connection, job.c.handler > owner, *conditions)
             if not rows:
                 return total
             # Subscriptions share job ids, so each statement deletes the jobs of only one.
             owner = rows[0].handler
             ids = [row.id for row in rows if row.handler == owner]
             last = ids[-1]
-            delete = job.delete().where(job.c.handler == owner, self._has_id(ids))
+            delete = job.delete().where(job.c.handler == owner, self.has_id(ids))
             async with self._database.begin() as connection:
                 await self._lock(connection)
                 total += (await connection.execute(delete.where(*conditions))).rowcount
 
-    async def _inherit_chunk(self, old_id: str, local: Collection[str]) -> bool:
-        """Copy some jobs to the heirs, or else record the succession. Return whether to go on."""
-        job = self._job
-        async with self._database.begin() as connection:
-            handlers = await self._lock(connection)
-            old = handlers.get(old_id)
-            if old is None:
-                return False
-            candidates = [new for new in handlers.values() if is_candidate(new, old)]
-            if not candidates:
-                return False  # another process has done it
-            heirs = choose_heirs(old, handlers, local)
-            if not heirs:
-                await self._rule_out(connection, old, candidates)
-                return False
-            newest = max(heir.created_at for heir in heirs)
-            # `last_job` is how far the copying has come. Heirs have the jobs since their creation.
-            earlier = job.c.id > old.last_job, job.c.created_at <= newest
-            if rows := await self._chunk(connection, job.c.handler == old_id, *earlier):
-                for heir in heirs:
-                    missed = [row for row in rows if row.created_at <= heir.created_at]
-                    await self._copy(connection, missed, heir)
-                await self._update(connection, [old_id], last_job=rows[-1].id)
-                return True
-            await self._update(
-                connection,
-                [old_id],
-                state="replaced" if old.state == "active" else old.state,
-                successors=" ".join(heir.id for heir in heirs),
-                newest_peer_at=max(new.created_at for new in [*candidates, *heirs]),
-                last_job=0,
-            )
-            running = await self.running(connection)
-        _report_succession(old, heirs, handlers.values())
-        for new in find_passed_over(old, heirs, handlers, local, running):
-            _LOG.warning(
-                "Handler %s is new too, but got none of the jobs of %s. If it is the successor, "
-                "run `tidegate outbox forget %s --successor %s`. Without that option, the command "
-                "deletes those jobs.",
-                new.name,
-                old.name,
-                old.id,
-                new.id,
-            )
-        return False
+    async def list_types(
+        self, connection: AsyncConnection, condition: sa.ColumnElement[bool]
+    ) -> set[str]:
+        """Return the event types of some jobs. This reads all of those jobs."""
+        query = sa.select(self._job.c.event_type).where(condition).distinct()
+        return set(await connection.scalars(query))
 
-    async def _rule_out(
-        self, connection: AsyncConnection, old: HandlerRow, candidates: Sequence[HandlerRow]
-    ) -> None:
-        """Keep these from inheriting later, when the rows of their own predecessors expire."""
-        newest = max(candidate.created_at for candidate in candidates)
-        await self._update(connection, [old.id], newest_peer_at=newest)
-        if old.state == "active":
-            newer = sorted(f"{new.name} is {new.id}" for new in candidates)
-            _LOG.warning(
-                "Handler %s is not running, and has no successor, so its jobs wait. If one of the "
-                "newer handlers replaces it (%s), run `tidegate outbox forget %s --successor ID` "
-                "with that handler's id. If it was removed, omit `--successor`.",
-                old.name,
-                ", ".join(newer),
-                old.id,
-            )
-
-    async def _chunk(self, connection: AsyncConnection, *conditions: Any) -> Sequence[Any]:
+    async def read_chunk(self, connection: AsyncConnection, *conditions: Any) -> Sequence[Any]:
+        """Return as many matching jobs as one transaction should change, by owner and id."""
         job = self._job
         if self._database.dialect == "postgresql":  # or it may sort all jobs for each chunk
             settings = [sa.func.set_config(*setting, sa.true()) for setting in INDEX_SCANS.items()]
@@ -446,6 +347,92 @@ class Registry:
         query = query.where(*conditions).order_by(job.c.handler, job.c.id).limit(_CHUNK)
         return (await connection.execute(query)).all()
 
+    def has_id(self, ids: Collection[int]) -> sa.ColumnElement[bool]:
+        """Match jobs by id. See `Statements` for why the range is needed."""
+        job_id = self._job.c.id
+        return job_id.in_(ids) & job_id.between(min(ids, default=0), max(ids, default=0))
+
+    def _list_refusals(
+        self, local: Collection[Identity], handlers: Mapping[str, HandlerRow]
+    ) -> dict[Identity, str]:
+        subscribed = self.local.copy()  # a relay's thread may call this
+        reasons = {new: explain_refusal(new, subscribed, handlers) for new in local}
+        return {new: reason for new, reason in reasons.items() if reason}
+
+    async def _record_peers(self, connection: AsyncConnection) -> None:
+        """Keep `are_versions` from merging the namesakes that this bus has side by side."""
+        ids = {identity.id for identity in self.local.copy()}
+        own = [row for row in (await self._lock(connection)).values() if row.id in ids]
+        for row in own:
+            times = [other.created_at for other in own if are_namesakes(row, other)]
+            if times and max(times) > row.newest_peer_at:
+                await self._update(connection, [row.id], newest_peer_at=max(times))
+
+    async def _report_stopped(
+        self, connection: AsyncConnection, new: Collection[Identity], known: Collection[HandlerRow]
+    ) -> None:
+        """Warn of stopped handlers that differ from a new one only in their name or their group."""
+        present = await self.running(connection) | {identity.id for identity in self.local.copy()}
+        for old in known:
+            if old.state != "active" or old.id in present:
+                continue
+            for identity in new:
+                keeps_name = identity.name == old.name
+                keeps_group = identity.group_name == old.group_name
+                is_alike = (identity.target, identity.pattern) == (old.target, old.pattern)
+                if is_alike and (keeps_name or keeps_group):
+                    _LOG.warning(
+                        "Handler %s is not running, so its jobs wait. If the new handler %s "
+                        "replaces it, run `tidegate outbox forget %s --successor %s`.",
+                        old.name,
+                        identity.name,
+                        old.id,
+                        identity.id,
+                    )
+
+    async def _move_to_versions(self, old_id: str, heirs: Sequence[HandlerRow]) -> bool:
+        """Move a stopped subscription's jobs, and mark it as replaced. Return false if it runs."""
+        job = self._job
+        own = job.c.handler == old_id
+        async with self._database.connect() as connection:
+            if old_id in await self.running(connection):
+                return False
+        stored: set[str] = set()  # as in `hand_over`
+        last = 0  # so that no chunk passes the jobs that stay again
+        is_done = False
+        while not is_done:
+            async with self._database.begin() as connection:
+                handlers = await self._lock(connection)
+                if (old := handlers.get(old_id)) is None:
+                    return False
+                is_new = ~match_inherited(job, list_successors(old, handlers), stored)
+                is_new &= job.c.id > max(last, old.last_job)
+                missed = [match_lacking(job, heir, stored) for heir in heirs]
+                if rows := await self.read_chunk(connection, own, is_new, sa.or_(*missed)):
+                    moved = set()
+                    for heir in heirs:
+                        moved |= await self._copy(connection, rows, heir)
+                    if not moved:
+                        return False  # an heir had ended
+                    await connection.execute(job.delete().where(own, self.has_id(moved)))
+                    last = rows[-1].id
+                elif last:
+                    last = 0  # a copy may have arrived behind it
+                elif unseen := await self.list_types(connection, own) - stored:
+                    stored |= unseen
+                else:
+                    successors = {*old.successors.split(), *(heir.id for heir in heirs)}
+                    state = "replaced" if old.state == "active" else old.state
+                    await self._update(
+                        connection, [old_id], state=state, successors=" ".join(sorted(successors))
+                    )
+                    is_done = True
+                # A worker that has started meanwhile may have read these jobs.
+                if old_id in await self.running(connection):
+                    await connection.rollback()
+                    return False
+        return True
+
     async def _copy(self, connection: AsyncConnection, rows: Sequence[Any], to: Any) -> set[int]:
         """Copy the matching jobs of one owner to a subscription, and return their ids."""
         job = self._job
@@ -453,7 +440,7 @@ class Registry:
         ids = {row.id for row in rows if matching([to], row.targets, row.event_type)}
         if ids:
             source = sa.select(*job.c[names], sa.literal(to.id))
-            source = source.where(job.c.handler == rows[0].handler, self._has_id(ids))
+            source = source.where(job.c.handler == rows[0].handler, self.has_id(ids))
             insert = self._database.insert_new(job).from_select([*names, "handler"], source)
             await connection.execute(insert)
             await self._update(connection, [to.id], revision=uuid4().hex)
@@ -475,14 +462,9 @@ class Registry:
         rows = await self._database.fetch_on_listener(statement)
         return await self._database.fetch(statement) if rows is None else rows
 
-    def _has_id(self, ids: Collection[int]) -> sa.ColumnElement[bool]:
-        """Match jobs by id. See `Statements` for why the range is needed."""
-        job_id = self._job.c.id
-        return job_id.in_(ids) & job_id.between(min(ids, default=0), max(ids, default=0))
-
     def _list_marks(self, local: Collection[Identity]) -> list[str]:
         """Return the ids of the rows that mark the explicit names among these."""
-        return [identity.id + NAME_MARK for identity in local if identity.id in self.named]
+        return [identity.id + NAME_MARK for identity in local if self.local.get(identity)]
 
     def _build_insert(self, row_id: str, identity: Identity) -> sa.Insert:
         times = dict.fromkeys(("created_at", "seen_at", "newest_peer_at"), self._database.now())
@@ -495,135 +477,15 @@ class Registry:
         await connection.execute(handler.update().where(handler.c.id.in_(ids)).values(new))
 
 
-def addressees(delivered: str | None) -> list[str]:
-    """Return the subscriptions that an outbox row is restricted to, because it failed there."""
-    return [token for token in (delivered or "").split() if token.startswith("@")]
-
-
-def matching(handlers: Collection[Any], target: str, event_type: str) -> list[str]:
-    """Return the ids of the subscription rows that get a job for an event."""
-    return [
-        handler.id
-        for handler in handlers
-        if handler.target == target
-        and handler.state != "ended"
-        and _compile(handler.pattern).matches(event_type)
-    ]
-
-
-def find_owners(
-    handlers: dict[str, HandlerRow], target: str, events: Sequence[tuple[Row, Frame]]
-) -> list[list[str]]:
-    """Return, for each event, the ids of the subscriptions that get a job."""
-
-    @cache
-    def find(delivered: str | None, event_type: str) -> list[str]:
-        # A row that has failed in one subscription is only for that one, or its successors.
-        failed = addressees(delivered)
-        owners = [
-            owner
-            for owner in add_successors(failed, handlers)
-            if owner in failed or _compile(handlers[owner].pattern).matches(event_type)
-        ]
-        return owners or matching(handlers.values(), target, event_type)
-
-    return [find(row.delivered, frame.envelope.type) for row, frame in events]
-
-
-def find_skipped(
-    handlers: dict[str, HandlerRow],
-    target: str,
-    events: Sequence[tuple[Row, Frame]],
-    owners: Sequence[list[str]],
-) -> list[list[str]]:
-    """Return, for each event, the ids of the subscriptions that match it but are no owners."""
-
-    @cache
-    def find(event_type: str, event_owners: frozenset[str]) -> list[str]:
-        others = [row for row in handlers.values() if row.id not in event_owners]
-        peers = [row for row in others if row.target == target]
-        return [row.id for row in peers if _compile(row.pattern).matches(event_type)]
-
-    return [
-        find(frame.envelope.type, frozenset(event_owners))
-        for (_row, frame), event_owners in zip(events, owners, strict=True)
-    ]
+def _was_taken_over(handler_id: str, handlers: Mapping[str, HandlerRow]) -> bool:
+    old = handlers.get(handler_id)
+    if old is None:
+        return False
+    return any(are_versions(old, heir, handlers) for heir in list_successors(old, handlers))
 
 
 def _can_succeed(heir: HandlerRow, old: HandlerRow) -> bool:
     # Only a newer subscription is known to lack the jobs from before its creation.
     if heir.state != "active" or heir.created_at <= old.created_at:
         return False
-    return heir.target == old.target and _compile(heir.pattern).overlaps(_compile(old.pattern))
-
-
-def _check_not_copying(old: HandlerRow, heir: HandlerRow) -> None:
-    # Only the end of an inheritance records which candidates have received the copies. The worker
-    # of any other successor would not continue it, so a refusal might never end.
-    if old.last_job and is_candidate(heir, old):
-        raise StillCopying(
-            f"A worker is still copying the jobs of {old.name} to a handler that seems to replace "
-            f"it, so a hand-over would repeat jobs. Keep the worker of {heir.name} running, and "
-            "try again when the copy has ended."
-        )
-
-
-def _match_missed(
-    job: sa.Table,
-    heir: HandlerRow,
-    old: HandlerRow,
-    types: Collection[str],
-    handlers: Mapping[str, HandlerRow],
-) -> sa.ColumnElement[bool]:
-    """Match the jobs of these types whose events are known not to have reached ``heir``."""
-
-    def has_missed(handler_id: str) -> sa.ColumnElement[bool]:
-        is_earlier = job.c.created_at <= handlers[handler_id].created_at
-        return is_earlier | has_skipped(job, [handler_id])
-
-    # Earlier successions may lead from `old` to `heir`. They have passed on the jobs of their
-    # types, except for those that every subscription on the way has missed.
-    successors = add_successors(old.successors.split(), handlers)
-    way = [step for step in successors if heir.id in add_successors([step], handlers)]
-    patterns = [_compile(handlers[step].pattern) for step in way if step in old.successors.split()]
-    passed_on = {name for name in types if any(pattern.matches(name) for pattern in patterns)}
-    was_left_out = sa.and_(has_skipped(job, way), *map(has_missed, way))
-    return sa.or_(
-        job.c.event_type.in_(set(types) - passed_on) & has_missed(heir.id),
-        job.c.event_type.in_(passed_on) & was_left_out,
-    )
-
-
-def _report_succession(
-    old: HandlerRow, heirs: Sequence[HandlerRow], handlers: Collection[HandlerRow]
-) -> None:
-    """Log who replaces ``old``, and whether the jobs of several handlers may have been mixed."""
-    heir_ids = {heir.id for heir in heirs}
-    new_names = sorted({heir.name for heir in heirs if not heir.successors})
-    old_names = {old.name}
-    for other in handlers:
-        if other.id not in heir_ids and heir_ids.intersection(other.successors.split()):
-            old_names.add(other.name)
-    if len(new_names) > 1 or len(old_names) > 1:
-        _LOG.warning(
-            "The names do not show which handler replaces which, so the waiting jobs and requeued "
-            "dead letters of %s go to %s. Check for repeated work. To avoid this, give each "
-            "handler a name= before you rename it.",
-            " and ".join(sorted(old_names)),
-            " and ".join(new_names),
-        )
-    if not any(_compile(heir.pattern).covers(_compile(old.pattern)) for heir in heirs):
-        _LOG.warning(
-            "Handler %s has a narrower pattern than before (%s), so it inherits only the jobs that "
-            "match. To run any others, deploy the old pattern until they are done.",
-            old.name,
-            old.pattern,
-        )
-    if old.state == "active":
-        _LOG.warning(
-            "Handler %s is not running, and %s seems to replace it. Its events are kept as "
-            "unclaimed. If it will not return, run `tidegate outbox forget %s`.",
-            old.name,
-            " or ".join(new_names),
-            old.id,
-        )
+    return overlap(heir, old)

@@ -1,6 +1,7 @@
 """A job's note of the subscriptions that match its event, but got no job for it.
 
-An ended subscription is skipped, and a requeued dead letter skips those in which it did not fail.
+An ended subscription is skipped, and so are a handler's other versions. A requeued dead letter
+skips those in which it did not fail.
 A finished job leaves no trace, so only this note tells later whether a successor had the event.
 
 The note is the job's first ``last_error``, and is empty if nobody was skipped. A job has no note
@@ -42,3 +43,8 @@ def has_skipped(job: sa.Table, handler_ids: Collection[str]) -> sa.ColumnElement
     note = sa.func.coalesce(job.c.last_error, "")
     named = [note.like(f"{_PREFIX}%{handler_id}%") for handler_id in handler_ids]
     return sa.or_(sa.false(), *named)
+
+
+def has_skipped_any(job: sa.Table) -> sa.ColumnElement[bool]:
+    """Match the jobs whose note names a subscription. The result is never NULL."""
+    return sa.func.coalesce(job.c.last_error, "").startswith(_PREFIX)
