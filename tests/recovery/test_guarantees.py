@@ -253,7 +253,7 @@ async def test_the_advice_for_unclaimed_dead_and_replaced_handlers_works(url, ca
         listing = await follow(find_advice(caplog.text, "outbox list --status dead"))
         await follow(["outbox", "requeue", re.search(r"(\d+) +dead", listing)[1]])
         await until_status(old, dead=0, backlog=0)
-    after = durable.record(new, "new")
+    after = durable.record(new, name="new")
     async with new:
         await eventually(lambda: "outbox forget" in caplog.text, 60)
         await follow(find_advice(caplog.text, "outbox forget"))

@@ -24,7 +24,7 @@ def make_bus(url, pattern="item", *, retry=ONCE, **outbox):
     return bus
 
 
-def record(bus, name="handler", pattern="item", *, fail=(), hang=(), **options):
+def record(bus, function="handler", pattern="item", *, fail=(), hang=(), **options):
     seen = []
 
     async def handler(data):
@@ -34,6 +34,6 @@ def record(bus, name="handler", pattern="item", *, fail=(), hang=(), **options):
         if data in hang:
             await asyncio.Event().wait()
 
-    handler.__qualname__ = name
+    handler.__qualname__ = function
     bus.subscribe(pattern, handler, **options)
     return seen

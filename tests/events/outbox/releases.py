@@ -5,12 +5,12 @@ from tests.events.outbox.support import item, sql, until_status
 from tests.events.transports.durable.support import until
 
 
-def build_release(url, *names, failing=(), pattern="item", group=None, route="item"):
+def build_release(url, *names, failing=(), pattern="item", group=None, route="item", **outbox):
     """Return a bus with handlers of these dotted names. Its `calls` has their events by name.
 
     A name that starts with "=" is explicit.
     """
-    bus = make_bus(url, route)
+    bus = make_bus(url, route, **outbox)
     bus.calls = {name: [] for name in names}
 
     def subscribe(name):
@@ -66,13 +66,3 @@ async def deploy(url, *names):
         received = await collect(bus)
     await until_stopped(url)
     return received
-
-
-async def register_beside(url, old_names, *releases):
-    """Run releases in turn, while the old handlers run in another process."""
-    async with build_release(url, *old_names) as old:
-        await collect(old)
-        for names in releases:
-            async with build_release(url, *names) as new:
-                await collect(new)
-    await until_stopped(url)

@@ -23,10 +23,11 @@ from tidegate.events import RawEvent, Retry, Route, ShutdownTimeout
 from tidegate.events.transports import MemoryTransport, OutboxTransport
 
 
-@pytest.mark.parametrize("name", ["handler", "renamed"])
-async def test_a_stop_keeps_the_backlog_and_the_cancelled_job(url, name):
+@pytest.mark.parametrize("pattern", ["item", "it*"])
+async def test_a_stop_keeps_the_backlog_and_the_cancelled_job(url, pattern):
     old, new = make_bus(url), make_bus(url)
-    before, after = record(old, hang=[2]), record(new, name)
+    before = record(old, hang=[2], name="handler")
+    after = record(new, pattern=pattern, name="handler")
     async with old:
         await old.publish_batch(map(item, range(300)), key="k")
         await until(lambda: 2 in before)
@@ -110,28 +111,6 @@ async def test_stop_releases_unstarted_jobs(url):
     assert (started, seen[63:]) == (["slow"], [0])
 
 
-@sqlite_only
-async def test_rename_detection_ignores_other_services(url):
-    old, other, new = make_bus(url), make_bus(url), make_bus(url)
-    record(old)
-    in_other, in_new = record(other, "other"), record(new, "renamed")
-    async with old, other:
-        pass
-    await sql(
-        url,
-        "UPDATE tidegate_outbox_handler SET created_at = created, newest_peer_at = created FROM "
-        "(SELECT id AS own, '2020' || substr(created_at, 5) AS created "
-        "FROM tidegate_outbox_handler) WHERE id = own",
-    )
-    async with other:
-        await other.publish(item(1))
-        await until(lambda: in_other)
-        assert {handler.state for handler in (await other.admin.status()).handlers} == {"active"}
-        async with new:
-            await until(lambda: in_new)
-    assert in_other == in_new == [1]
-
-
 async def test_unclaimed_events_are_reported_and_adopted_in_order(url, caplog):
     async with make_bus(url) as script:
         await script.publish_batch(map(item, range(250)), key="k")
@@ -146,7 +125,7 @@ async def test_unclaimed_events_are_reported_and_adopted_in_order(url, caplog):
     assert first == second == list(range(251))
 
 
-async def test_a_removed_handlers_jobs_stay_visible_until_they_expire(url, caplog):
+async def test_a_removed_handlers_jobs_stay_visible(url):
     old = make_bus(url)
     record(old)
     async with old:
@@ -159,9 +138,7 @@ async def test_a_removed_handlers_jobs_stay_visible_until_they_expire(url, caplo
         assert await bus.admin.forget(handler.id)
         row, _ = await bus.admin.records("unclaimed")
         assert await bus.admin.purge([row.id], status="unclaimed") == 1
-    async with make_bus(url, unclaimed_ttl=0.05, cleanup_interval=0.05) as bus:
-        await until_status(bus, unclaimed=0, handlers=[])
-    assert "Deleted 1 events that no handler claimed" in caplog.text
+        await until_status(bus, unclaimed=1)
 
 
 async def test_requeueing_a_dead_job_runs_only_its_handler(url):

@@ -99,7 +99,7 @@ async def outage(url):
 
 
 def insert_stopped_handler(tx):
-    """Register "old". Its `newest_peer_at` keeps the worker from inheriting its jobs by itself."""
+    """Register "old"."""
     now = datetime.now(UTC)
     row = {"id": OLD, "target": "memory", "name": "old", "pattern": "item", "state": "active"}
     row |= {"successors": "", "revision": "", "seen_at": now}

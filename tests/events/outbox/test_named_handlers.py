@@ -11,7 +11,6 @@ from tests.events.outbox.releases import (
     collect,
     deploy,
     leave_jobs,
-    register_beside,
     until_stopped,
 )
 from tests.events.outbox.support import by_default_on, item, sql, until_status
@@ -94,31 +93,13 @@ async def test_naming_two_handlers_at_once_mixes_no_jobs(url, caplog):
     await leave_jobs(url, "a.mail", "a.ship")
     assert await deploy(url, "=receipts", "=shipping") == {"=receipts": [], "=shipping": []}
     handlers = await list_handlers(url)
-    assert f"forget {handlers['a.mail'].id} --successor" in caplog.text
-    assert f"receipts is {handlers['receipts'].id}" in caplog.text
+    assert f"forget {handlers['a.mail'].id} --successor {handlers['receipts'].id}" in caplog.text
     for _ in range(2):
         assert await hand_over(url, "a.mail", "receipts")
         assert await hand_over(url, "a.ship", "shipping")
     received = await deploy(url, "=receipts", "=shipping")
     assert received == {"=receipts": ["a.mail"], "=shipping": ["a.ship"]}
     assert [handler.jobs for handler in (await list_handlers(url)).values()] == [0, 0, 0, 0]
-
-
-@on_sqlite
-@pytest.mark.parametrize(
-    ("old", "received"),
-    [
-        ("=receipts", {"=audit": []}),
-        ("=receipts", {"stats.count": []}),
-        ("a.mail", {"=b.mail": [], "stats.count": []}),
-        ("a.mail", {"=audit": [], "b.mail": ["a.mail"]}),
-    ],
-    ids=["both named", "old named", "best match named", "named bystander"],
-)
-async def test_no_guess_involves_an_explicit_name(url, old, received, caplog):
-    await leave_jobs(url, old)
-    assert await deploy(url, *received) == received
-    assert "--successor" in caplog.text
 
 
 @on_sqlite
@@ -135,22 +116,7 @@ async def test_a_name_stays_explicit_after_unclaimed_ttl(url):
     async with make_bus(url, cleanup_interval=0.05):
         await until(has_cleaned_up)
     assert await deploy(url, "stats.count") == {"stats.count": []}
-    assert (await list_handlers(url))["receipts"].jobs == 1
-
-
-@on_sqlite
-async def test_an_equal_name_inherits(url):
-    await leave_jobs(url, "=receipts", "=shipping")
-    async with build_release(url, "=receipts", "=shipping", pattern="it*") as bus:
-        assert await collect(bus) == {"=receipts": ["=receipts"], "=shipping": ["=shipping"]}
-
-
-@on_postgres
-async def test_another_process_knows_that_a_name_is_explicit(url):
-    await register_beside(url, ["a.mail"], ["=b.mail"])
-    await deploy(url, "stats.count")
-    handlers = await list_handlers(url)
-    assert handlers["a.mail"].state == "active"
+    assert (await list_handlers(url))["receipts"].state == "active"
 
 
 @on_sqlite
@@ -159,39 +125,8 @@ async def test_a_name_that_becomes_explicit_is_recorded_at_once(url):
     async with build_release(url, "=a.mail", failing=["=a.mail"]) as bus:
         await until_status(bus, dead=1)
     await until_stopped(url)
-    await deploy(url, "b.mail")
+    await deploy(url, "b.mail")  # it would be refused beside an unnamed a.mail
     assert (await list_handlers(url))["a.mail"].state == "active"
-
-
-async def test_a_wrong_guess_is_corrected(url, caplog):
-    await leave_jobs(url, "mail.on_paid")
-    async with build_release(url, "mail.send", "stats.on_paid") as bus:
-        assert await collect(bus) == {"mail.send": [], "stats.on_paid": ["mail.on_paid"]}
-        handlers = await list_handlers(url)
-        command = f"forget {handlers['mail.on_paid'].id} --successor {handlers['mail.send'].id}"
-        assert command in caplog.text
-        assert await hand_over(url, "mail.on_paid", "mail.send")
-        await until_status(bus, backlog=0, unclaimed=0)
-    assert bus.calls["mail.send"] == ["end", "mail.on_paid"]
-
-
-@on_sqlite
-async def test_a_handler_is_named_although_another_service_resembles_it(url, caplog):
-    async with build_release(url, "billing.charge") as neighbour:
-        await collect(neighbour)
-        async with build_release(url, "mail.on_paid") as old:
-            await collect(old)
-        async with build_release(url, "mail.send", "stats.on_paid"):
-            await until(lambda: "Handler mail.send is new too" in caplog.text)
-
-
-@on_sqlite
-async def test_confirming_a_right_guess_repeats_nothing(url):
-    await leave_jobs(url, "a.mail")
-    assert await deploy(url, "b.mail") == {"b.mail": ["a.mail"]}
-    assert await deploy(url, "c.mail") == {"c.mail": []}
-    assert await hand_over(url, "a.mail", "c.mail")
-    assert await deploy(url, "c.mail") == {"c.mail": []}
 
 
 @pytest.mark.parametrize("is_requeued_first", [False, True])
@@ -207,7 +142,7 @@ async def test_dead_letters_reach_only_the_chosen_successor(url, is_requeued_fir
             await until_status(bus, pending=0, queued=2)
         assert await hand_over(url, "mail.on_paid", "receipts")
         await bus.admin.requeue()
-        await until_status(bus, dead=0, backlog=0)
+        await until_status(bus, dead=0, backlog=0, unclaimed=0)
     assert bus.calls == {"=receipts": ["end", "order"], "=audit": ["end"]}
 
 
@@ -245,25 +180,6 @@ async def test_a_job_that_the_successor_may_lack_is_kept(url, last_error, caplog
     async with make_bus(url, relay=False) as bus:
         assert await bus.admin.forget(old.id)
         await until_status(bus, unclaimed=0)
-
-
-@on_sqlite
-async def test_a_letter_that_was_requeued_before_a_guess_is_not_deleted(url):
-    async with build_release(url, "a.mail", failing=["a.mail"]) as old:
-        await old.publish(item("order"), key="k")
-        await until_status(old, dead=1, backlog=0)
-        async with build_release(url, "b.mail"):
-            pass  # it is registered, but cannot inherit from a running handler
-    await until_stopped(url)
-    async with make_bus(url) as relay:
-        await relay.admin.requeue()
-        await until_status(relay, queued=1)
-    assert await deploy(url, "b.mail") == {"b.mail": []}
-    async with make_bus(url, relay=False) as bus:
-        assert await bus.admin.forget((await list_handlers(url))["a.mail"].id)
-    assert (await list_handlers(url))["a.mail"].jobs == 1
-    assert await hand_over(url, "a.mail", "b.mail")
-    assert await deploy(url, "b.mail") == {"b.mail": ["order"]}
 
 
 @on_postgres
@@ -321,3 +237,16 @@ async def test_the_mark_of_a_name_is_renewed_with_its_subscription(url):
     await deploy(url, "=receipts")
     stale = "SELECT id FROM tidegate_outbox_handler WHERE seen_at < '2021-01-01'"
     assert len(await sql(url, stale)) == 1  # the row that serves as a lock
+
+
+@on_sqlite
+async def test_a_hand_over_keeps_the_jobs_that_an_earlier_release_may_have_copied(url, caplog):
+    await deploy(url, "=old")
+    for data in "copied", "waiting":
+        await queue_job(url, data)
+    first = "(SELECT min(id) FROM tidegate_outbox_job)"
+    await sql(url, f"UPDATE tidegate_outbox_handler SET last_job = {first} WHERE name = 'old'")
+    await deploy(url, "=new")
+    assert await hand_over(url, "old", "new")
+    assert await deploy(url, "=new") == {"=new": ["waiting"]}
+    assert "1 of the jobs of old stay unclaimed" in caplog.text

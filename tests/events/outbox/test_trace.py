@@ -8,13 +8,13 @@ from uuid import uuid4
 import pytest
 
 from tests.events.outbox.durable import make_bus, record
-from tests.events.outbox.releases import build_release, leave_jobs
+from tests.events.outbox.releases import build_release, leave_jobs, until_stopped
 from tests.events.outbox.support import Sink, item, sql, sqlite_only, until_status
 from tests.events.outbox.support import make_bus as make_relay
 from tests.events.transports.durable.support import until
 from tidegate import EventBus
 from tidegate.cli.app import run
-from tidegate.events import Permanent, Retry
+from tidegate.events import Permanent, RawEvent, Retry
 from tidegate.events.inbox.store import storable
 
 SLOW_RETRY = Retry(attempts=5, base=600, cap=600)
@@ -64,7 +64,7 @@ async def test_each_handler_has_its_own_state(url, trace):
     async def bill(data):
         raise Permanent("no account")
 
-    record(bus, name="leaves_no_record")
+    record(bus, "leaves_no_record")
     others = (None, "relayed"), ("archive", "retrying"), ("bill", "dead")
     async with bus:
         await bus.publish(item(1), id="mail:1")
@@ -181,13 +181,13 @@ async def test_the_job_of_a_forgotten_handler_is_not_due(url):
 
 
 @sqlite_only
-async def test_the_job_of_a_renamed_handler_is_replaced(url):
-    await leave_jobs(url, "mail.send")
-    async with make_bus(url, relay=False) as bus:
-        [job] = await bus.admin.records("queued")
-    async with build_release(url, "shop.mail.send") as bus:
-        relayed = [(None, "relayed")] * 2  # `leave_jobs` has requeued the event
-        await until_states(bus, job.event_id, *relayed, ("mail.send", "replaced"))
+async def test_the_job_outside_a_narrowed_pattern_is_replaced(url):
+    async with build_release(url, "=mail", pattern="it*", route="*"):
+        pass
+    await until_stopped(url)
+    async with build_release(url, "=mail", route="*") as bus:
+        await bus.publish(RawEvent("its", 1), id="left")
+        await until_states(bus, "left", (None, "relayed"), ("mail", "replaced"))
 
 
 @sqlite_only

@@ -77,38 +77,21 @@ def are_versions(first: HandlerRow, second: HandlerRow, handlers: Handlers) -> b
     return newer.created_at > older.newest_peer_at
 
 
-def explain_refusal(new: Identity, local: Mapping[Identity, bool], handlers: Handlers) -> str:
-    """Return why a subscription must not be registered, or an empty string.
+def explain_refusals(
+    wanted: Collection[Identity], local: Mapping[Identity, bool], handlers: Handlers
+) -> dict[Identity, str]:
+    """Return the subscriptions that must not be registered, each with the reason.
 
     A renamed function looks like another service's new handler, and only its author can tell.
 
     Args:
-        new: one of ``local``.
-        local: the subscriptions of the bus, and whether each has an explicit name.
+        wanted: the subscriptions to register.
+        local: all subscriptions of their bus, and whether each has an explicit name.
         handlers: the stored subscriptions, by id.
     """
-    if local.get(new, True) or new.id in handlers:
-        return ""
-    local_ids = {identity.id for identity in local}
-    named = [identity for identity, is_named in local.items() if is_named]
-    missing = []
-    for row in handlers.values():
-        if row.state != "active" or row.id in local_ids or row.id + NAME_MARK in handlers:
-            continue
-        is_continued = any(are_namesakes(row, identity) for identity in named)
-        if row.group_name == new.group_name and overlap(row, new) and not is_continued:
-            missing.append(row)
-    if not missing:
-        return ""
-    missing.sort(key=lambda row: row.name)
-    stored = " and ".join(f"{row.name} on {row.pattern} ({row.id})" for row in missing)
-    names = " or ".join(f'name="{row.name}"' for row in missing)
-    return (
-        f"The handler {new.name} on {new.pattern} is new and has no name=, and the database has "
-        f"{stored}, which this bus lacks. If you renamed, moved or edited that handler, its events "
-        f"could run twice: pass {names} to keep its jobs. A new handler needs any other name=. If "
-        "the old handler is gone for good, end it with `tidegate outbox forget ID`."
-    )
+    unnamed = [new for new in wanted if not local.get(new) and new.id not in handlers]
+    reasons = {new: _explain_refusal(new, local, handlers) for new in unnamed}
+    return {new: reason for new, reason in reasons.items() if reason}
 
 
 def addressees(delivered: str | None) -> list[str]:
@@ -197,6 +180,29 @@ def select_types(handler: HandlerRow, types: Collection[str]) -> list[str]:
 def list_successors(old: HandlerRow, handlers: Handlers) -> list[HandlerRow]:
     """Return the direct successors that are still stored."""
     return [handlers[heir_id] for heir_id in old.successors.split() if heir_id in handlers]
+
+
+def _explain_refusal(new: Identity, local: Mapping[Identity, bool], handlers: Handlers) -> str:
+    local_ids = {identity.id for identity in local}
+    named = [identity for identity, is_named in local.items() if is_named]
+    missing = []
+    for row in handlers.values():
+        if row.state != "active" or row.id in local_ids or row.id + NAME_MARK in handlers:
+            continue
+        is_continued = any(are_namesakes(row, identity) for identity in named)
+        if row.group_name == new.group_name and overlap(row, new) and not is_continued:
+            missing.append(row)
+    if not missing:
+        return ""
+    missing.sort(key=lambda row: row.name)
+    stored = " and ".join(f"{row.name} on {row.pattern} ({row.id})" for row in missing)
+    names = " or ".join(f'name="{row.name}"' for row in missing)
+    return (
+        f"The handler {new.name} on {new.pattern} is new and has no name=, and the database has "
+        f"{stored}, which this bus lacks. If you renamed, moved or edited that handler, its events "
+        f"could run twice: pass {names} to keep its jobs. A new handler needs any other name=. If "
+        "the old handler is gone for good, end it with `tidegate outbox forget ID`."
+    )
 
 
 def _stands_for(row: HandlerRow, other: HandlerRow, handlers: Handlers) -> bool:

@@ -24,7 +24,7 @@ from tidegate.events.outbox.handlers.owners import (
     are_versions,
     choose_owners,
     compile_pattern,
-    explain_refusal,
+    explain_refusals,
     list_successors,
     matching,
     overlap,
@@ -128,7 +128,7 @@ class Registry:
         """Return what `register` would refuse, and store nothing."""
         async with self._database.connect() as connection:
             handlers = self._index_handlers(await bind_fetch(connection)(self.statements.handlers))
-        return self._list_refusals(local, handlers)
+        return explain_refusals(local, self.local.copy(), handlers)
 
     @unit_of_work
     async def register(self, local: Collection[Identity]) -> dict[Identity, str]:
@@ -148,7 +148,9 @@ class Registry:
         """Take the lock, and store subscriptions as active. Return the refused ones, and why."""
         known = await self._lock(connection)
         now = self._database.now()
-        refusals = self._list_refusals(local, known)
+        subscribed = self.local.copy()  # it may change meanwhile, also in another thread
+        local = [identity for identity in local if identity in subscribed]
+        refusals = explain_refusals(local, subscribed, known)
         accepted = [identity for identity in local if identity not in refusals]
         new = [identity for identity in accepted if identity.id not in known]
         for identity in new:
@@ -351,13 +353,6 @@ class Registry:
         """Match jobs by id. See `Statements` for why the range is needed."""
         job_id = self._job.c.id
         return job_id.in_(ids) & job_id.between(min(ids, default=0), max(ids, default=0))
-
-    def _list_refusals(
-        self, local: Collection[Identity], handlers: Mapping[str, HandlerRow]
-    ) -> dict[Identity, str]:
-        subscribed = self.local.copy()  # a relay's thread may call this
-        reasons = {new: explain_refusal(new, subscribed, handlers) for new in local}
-        return {new: reason for new, reason in reasons.items() if reason}
 
     async def _record_peers(self, connection: AsyncConnection) -> None:
         """Keep `are_versions` from merging the namesakes that this bus has side by side."""

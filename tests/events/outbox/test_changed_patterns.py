@@ -1,0 +1,148 @@
+"""A named handler whose pattern changes runs each event once, also in a deploy or a rollback."""
+
+import asyncio
+
+import pytest
+
+from tests.events.outbox.durable import make_bus, record
+from tests.events.outbox.releases import build_release, collect, deploy, leave_jobs, until_stopped
+from tests.events.outbox.support import by_default_on, item, sql, until_status
+from tests.events.transports.durable.support import until
+from tidegate.events import RawEvent
+
+on_sqlite = by_default_on("sqlite")
+
+
+def build_version(url, calls, *patterns, gate=None):
+    async def handler(data):
+        if gate is not None:
+            await gate.wait()
+        calls.append(data)
+
+    bus = make_bus(url, "*")
+    for pattern in patterns:
+        bus.subscribe(pattern, handler, name="mail")
+    return bus
+
+
+async def until_running(bus, count):
+    await until_status(bus, lambda status: sum(row.running for row in status.handlers) == count)
+
+
+@pytest.mark.parametrize("patterns", [("item", "it*"), ("it*", "item")], ids=["wider", "narrower"])
+async def test_a_rolling_deploy_and_its_rollback_keep_a_key_in_order(url, patterns):
+    calls = []
+    gate = asyncio.Event()
+    running = build_version(url, calls, patterns[0], gate=gate)
+    await running.start()
+    try:
+        for step, pattern in enumerate([patterns[1], patterns[0], patterns[1]]):
+            first = step * 300
+            await until_running(running, 1)
+            await running.publish_batch(map(item, range(first, first + 250)), key="k")
+            await until_status(running, pending=0)
+            old, old_gate = running, gate
+            gate = asyncio.Event()
+            running = build_version(url, calls, pattern, gate=gate)
+            try:
+                await running.start()
+                await until_running(running, 2)
+                await running.publish_batch(map(item, range(first + 250, first + 300)), key="k")
+                status = await until_status(running, pending=0)
+                assert min(row.jobs for row in status.handlers) == 0
+            finally:
+                old_gate.set()
+                await old.stop(30)
+        gate.set()
+        await until_status(running, backlog=0, unclaimed=0)
+    finally:
+        gate.set()
+        await running.stop(30)
+    assert calls == list(range(900))
+
+
+async def test_a_rollback_repeats_nothing_and_gets_its_own_types(url, caplog):
+    calls = []
+    for number, pattern in enumerate(["it*", "item", "it*"]):
+        async with build_version(url, calls, pattern) as bus:
+            await bus.publish_batch([item(number), RawEvent("its", -number - 1)])
+            await until_status(bus, backlog=0)
+        await until_stopped(url)
+    assert sorted(calls) == [-3, -2, -1, 0, 1, 2]
+    assert caplog.text.count("narrower pattern") == 1
+
+
+@on_sqlite
+async def test_a_pattern_that_is_split_passes_each_job_on_once(url):
+    calls = []
+    async with build_version(url, calls, "it*"):
+        pass
+    async with make_bus(url, "*") as web:
+        await web.publish_batch([item(1), RawEvent("its", 2)])
+        await until_status(web, queued=2)
+    async with build_version(url, calls, "item", "its") as bus:
+        await until_status(bus, backlog=0, unclaimed=0)
+    assert sorted(calls) == [1, 2]
+
+
+async def test_a_requeued_letter_reaches_only_the_new_version(url):
+    async with build_release(url, "=mail", "=ship", failing=["=mail"]) as old:
+        await old.publish(item("order"), key="k")
+        await until_status(old, dead=1, backlog=0)
+    await until_stopped(url)
+    async with build_release(url, "=mail", "=ship", pattern="it*") as new:
+        await collect(new)
+        await new.admin.requeue()
+        await until_status(new, dead=0, backlog=0, unclaimed=0)
+    assert new.calls == {"=mail": ["end", "order"], "=ship": ["end"]}
+
+
+@on_sqlite
+async def test_a_job_that_has_failed_is_taken_over(url):
+    await deploy(url, "=mail")
+    async with build_release(url, "=mail") as old:
+        await collect(old)
+        async with build_release(url, "=mail", pattern="it*"):
+            pass
+    async with make_bus(url) as web:
+        await web.publish(item("failed"))
+        await until_status(web, queued=1)
+    await sql(url, "UPDATE tidegate_outbox_job SET last_error = 'OSError', attempts = 1")
+    async with build_release(url, "=mail", pattern="it*") as new:
+        await until_status(new, backlog=0, unclaimed=0)
+    assert new.calls == {"=mail": ["failed"]}
+
+
+@on_sqlite
+async def test_the_copies_of_an_earlier_release_are_not_taken_over_again(url):
+    await leave_jobs(url, "=mail")
+    async with build_release(url, "=mail", pattern="it*") as new:
+        assert await collect(new) == {"=mail": ["=mail"]}
+    await until_stopped(url)
+    async with make_bus(url) as web:
+        await web.publish(item("copied"))
+        await until_status(web, queued=1)
+    old = "(SELECT id FROM tidegate_outbox_handler WHERE pattern = 'item')"
+    await sql(url, f"UPDATE tidegate_outbox_job SET handler = {old}, last_error = NULL")
+    async with build_release(url, "=mail", pattern="it*") as new:
+        assert await collect(new) == {"=mail": []}
+
+
+@on_sqlite
+@pytest.mark.parametrize("name", ["same", None])
+async def test_functions_that_share_a_name_in_one_bus_each_get_a_job(url, name):
+    bus = make_bus(url)
+    first = record(bus, name=name)
+    second = record(bus, pattern="it*", name=name)
+    async with bus:
+        await bus.publish(item(1))
+        await until(lambda: first and second)
+
+
+@on_sqlite
+async def test_the_same_name_in_another_group_is_another_handler(url):
+    first = build_release(url, "=mail", group="shop")
+    second = build_release(url, "=mail", group="billing", pattern="it*")
+    async with first, second:
+        await collect(first)
+        await until(lambda: second.calls["=mail"])
