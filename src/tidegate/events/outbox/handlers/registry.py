@@ -239,10 +239,10 @@ class Registry:
         """Delete those jobs of a replaced subscription that its successors have received too."""
         job = self._job
         own = job.c.handler == handler_id
+        handlers = await self.read_handlers()
+        old = handlers[handler_id]
+        heirs = [heir for heir in list_successors(old, handlers) if heir.state != "ended"]
         async with self._database.connect() as connection:
-            handlers = {row.id: row for row in await connection.execute(self._all)}
-            old = handlers[handler_id]
-            heirs = [heir for heir in list_successors(old, handlers) if heir.state != "ended"]
             stored = await self.list_types(connection, own)
         is_inherited = match_inherited(job, heirs, stored)
         await self.purge(own, is_inherited, ~has_skipped(job, old.successors.split()))
