@@ -53,6 +53,9 @@ async def test_a_rolling_deploy_and_its_rollback_keep_a_key_in_order(url, patter
             finally:
                 old_gate.set()
                 await old.stop(30)
+            await until_status(
+                running, lambda status: any(row.state == "replaced" for row in status.handlers)
+            )
         gate.set()
         await until_status(running, backlog=0, unclaimed=0)
     finally:
