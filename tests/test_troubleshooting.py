@@ -106,11 +106,8 @@ SELF_EXPLANATORY = {
     "events/outbox/backlog_check.py": ["Events have waited in the outbox of"],
     "events/outbox/handlers/registry.py": [
         "stay unclaimed, because it is unknown",
-        "seems to replace it",
-        "and has no successor",
-        "is new too, but got none of the jobs",
+        "is not running, so its jobs wait",
         "has a narrower pattern than before",
-        "which handler replaces which",
     ],
     "events/outbox/handlers/worker.py": [
         "while the relay could not renew its lease",
