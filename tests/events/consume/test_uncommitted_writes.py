@@ -94,6 +94,7 @@ def run_jobs(tmp_path):
             for number in *numbers, None:
                 await bus.publish(RawEvent("credit", number), key="account")
             await ended.wait()
+        async with bus:  # the stop has recorded every outcome
             return [str(letter) for letter in await bus.dlq.list()]
 
     return run_jobs
