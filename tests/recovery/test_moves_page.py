@@ -606,16 +606,15 @@ async def test_a_redis_group_is_rewound_and_removed(shell, redis_url, tmp_path):
 
 
 @needs_nats_cli
-async def test_an_old_nats_consumer_is_drained_and_removed(shell):
+async def test_a_pattern_is_replaced_on_nats(shell):
     with nats_server() as server:
         url = server.url
         await work_until("old", create_worker(url, "$"), publishes=True)
         (old_consumer,) = shell(LIST_CONSUMERS, NATS_URL=url).split()
-        await publish_order(create_worker(url), "skipped")
+        await publish_order(create_worker(url), "waiting")
+        assert await work_until("waiting", create_worker(url, "$")) == ["waiting"]
+        shell(REMOVE_CONSUMER, NATS_URL=url, CONSUMER=old_consumer)
         handled = await work_until("new", create_worker(url, "$"), "order.*", publishes=True)
         assert handled == ["new"]
-
-        assert await work_until("new", create_worker(url, "$")) == ["skipped", "new"]
-        shell(REMOVE_CONSUMER, NATS_URL=url, CONSUMER=old_consumer)
         (remaining,) = shell(LIST_CONSUMERS, NATS_URL=url).split()
         assert remaining != old_consumer

@@ -62,6 +62,11 @@ class Pattern:
         self._covering = _PositionMasks(tokens, frozenset.issuperset)
         self._meeting = _PositionMasks(tokens, frozenset.intersection)
 
+    @property
+    def tokens(self) -> Sequence[frozenset[str] | None]:
+        """The characters that each position allows, or ``None`` for a ``*``."""
+        return self._tokens
+
     def matches(self, event_type: str) -> bool:
         """Whether an event type matches."""
         if event_type.startswith(DLQ_PREFIX) and not self._of_dlq:

@@ -1,16 +1,19 @@
-"""A changed pattern on NATS causes a warning, and the warning's advice works."""
+"""A changed pattern on NATS is refused, and the error's remedies work."""
+
+import re
 
 import pytest
 from nats import connect
 
-from tests.events.transports.durable.support import groups, make_bus, record, until
+from tests.events.transports.durable.support import drained, make_bus, record, until
+from tidegate.errors import InvalidConfig
 from tidegate.events import RawEvent
 
 pytestmark = pytest.mark.backends
 
 
-def list_warnings(caplog):
-    return [text for text in caplog.messages if "old pattern" in text]
+async def ignore(data):
+    pass
 
 
 async def deploy(nats, pattern, start_id, new):
@@ -26,7 +29,7 @@ async def deploy(nats, pattern, start_id, new):
 async def leave_backlog(nats, pattern="order.paid"):
     await deploy(nats, pattern, "$", "handled")
     async with make_bus(nats) as bus:
-        await bus.publish_batch([RawEvent("order.paid", "waiting")] * 2, key="k")
+        await bus.publish(RawEvent("order.paid", "waiting"), key="k")
 
 
 @pytest.mark.parametrize(
@@ -39,70 +42,75 @@ async def leave_backlog(nats, pattern="order.paid"):
     ],
     ids=["restart", "unrelated", "added after", "added before"],
 )
-async def test_other_handlers_cause_no_warning(nats, caplog, monkeypatch, handlers):
-    monkeypatch.setattr("tidegate.events.transports.jetstream.transport._CHECK_INTERVAL", 0)
+async def test_other_handlers_are_accepted(nats, handlers):
     await leave_backlog(nats)
     bus = make_bus(nats)
     for group, pattern in handlers:
         record(bus, group, pattern)
     async with bus:
         pass
-    assert list_warnings(caplog) == []
 
 
-async def test_a_change_without_a_backlog_skips_and_repeats_nothing(nats, caplog):
-    await deploy(nats, "order.paid", "0", "handled")
-    assert await deploy(nats, "order.*", "$", "new") == ["new"]
-    assert list_warnings(caplog) == []
-
-
-@pytest.mark.parametrize(("old", "new"), [("order.paid", "order.*"), ("*", "order.paid")])
-async def test_skipped_events_are_reported_and_can_be_recovered(nats, caplog, old, new):
-    await leave_backlog(nats, old)
-    assert await deploy(nats, new, "$", "new") == ["new"]
-    assert await deploy(nats, old, "$", "last") == ["waiting", "waiting", "new", "last"]
-    (warning,) = list_warnings(caplog)
-    assert "has 2 waiting events" in warning
-    assert "skips those events" in warning
-
-    stream, consumer = warning.partition("nats consumer rm ")[2].split()
-    assert nats.server.api(f"CONSUMER.DELETE.{stream}.{consumer}")["success"]
-    async with make_bus(nats) as bus:
-        assert [group["lag"] for group in await groups(bus)] == [1]
-
-
-async def test_repeated_events_are_reported_while_the_worker_runs(nats, caplog):
-    await deploy(nats, "order.paid", "0", "handled")
+async def test_a_pattern_that_already_has_its_consumer_is_accepted(nats):
     bus = make_bus(nats)
-    seen = record(bus, "billing", "order.*")
+    record(bus, "billing", "order.paid")
+    record(bus, "billing", "order.*")
     async with bus:
-        await until(lambda: seen == ["handled"] and list_warnings(caplog))
-    (warning,) = list_warnings(caplog)
-    assert "repeats handled events" in warning
+        pass
+    assert await deploy(nats, "order.*", "0", "new") == ["new"]
 
 
-async def test_a_start_does_not_list_the_consumers_for_each_new_handler(nats, caplog):
+@pytest.mark.parametrize("start_id", ["0", "$"])
+@pytest.mark.parametrize(("old", "new"), [("order.paid", "order.*"), ("*", "order.paid")])
+async def test_a_changed_pattern_is_refused_until_the_old_consumer_is_removed(
+    nats, old, new, start_id
+):
+    await leave_backlog(nats, old)
+    for _ in range(2):  # a refusal must not create the consumer that the next start would find
+        with pytest.raises(InvalidConfig, match=re.escape(f"with the pattern '{old}'")) as refusal:
+            await deploy(nats, new, start_id, "refused")
+    assert await deploy(nats, old, start_id, "last") == ["waiting", "last"]
+
+    stream, consumer = re.search(r"`nats consumer rm (\S+) (\S+)`", str(refusal.value)).groups()
+    assert nats.server.api(f"CONSUMER.DELETE.{stream}.{consumer}")["success"]
+    assert await deploy(nats, new, "$", "new") == ["new"]
+
+
+async def test_further_types_can_be_added_beside_the_old_pattern(nats):
     await leave_backlog(nats)
+    bus = make_bus(nats)
+    seen = [record(bus, "billing", pattern) for pattern in ("order.refunded", "order.paid")]
+    async with bus:
+        await bus.publish(RawEvent("order.refunded", "refund"))
+        await drained(bus)
+    assert seen == [["refund"], ["waiting"]]
+
+
+async def test_a_pattern_that_changes_on_a_running_bus_is_refused(nats):
+    async with make_bus(nats) as bus:
+        old = bus.subscribe("order.paid", ignore, group="billing")
+        await old.ready()
+        await old.unsubscribe()
+        with pytest.raises(InvalidConfig, match="would skip or repeat"):
+            await bus.subscribe("order.*", ignore, group="billing").ready()
+        nats.delete_group("billing")
+        await bus.subscribe("order.*", ignore, group="billing").ready()
+
+
+async def test_a_start_does_not_list_the_consumers_for_each_new_handler(nats):
     bus = make_bus(nats)
     for number in range(40):
         record(bus, "billing", f"user.type{number}")
-    record(bus, "billing", "order.*")
     async with await connect(nats.server.url) as observer:
         listings = await observer.subscribe("$JS.API.CONSUMER.LIST.>")
         await observer.flush()
         async with bus:
             await observer.flush()
             assert 0 < listings.pending_msgs < 20
-    assert len(list_warnings(caplog)) == 1
 
 
-async def test_handlers_that_are_added_together_share_a_listing(nats, caplog):
-    await leave_backlog(nats)
-
-    async def ignore(data):
-        pass
-
-    patterns = [*(f"user.type{number}" for number in range(40)), "order.*"]
+async def test_handlers_that_are_added_together_share_a_listing(nats):
+    patterns = [f"user.type{number}" for number in range(40)]
     async with await connect(nats.server.url) as observer, make_bus(nats) as bus:
         listings = await observer.subscribe("$JS.API.CONSUMER.LIST.>")
         await observer.flush()
@@ -111,4 +119,3 @@ async def test_handlers_that_are_added_together_share_a_listing(nats, caplog):
             await subscription.ready()
         await observer.flush()
         assert 0 < listings.pending_msgs < 10
-    assert len(list_warnings(caplog)) == 1

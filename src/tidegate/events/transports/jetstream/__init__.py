@@ -13,7 +13,7 @@ Module                  Part
 ``ack_wait.py``         Changes ``claim_idle`` without taking events from other workers
 ``dead_letters.py``     Dead letters and quarantined messages
 ``retention.py``        Trims acknowledged events, and removes retired groups' consumers
-``pattern_changes.py``  Warns when a group's new pattern skips or repeats events
+``pattern_changes.py``  Refuses a changed pattern, which would skip or repeat events
 ======================  ===================================================================
 
 Several workers can hold events of the same type and key. To keep those events in order, the workers

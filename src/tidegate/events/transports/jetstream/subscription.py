@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from tidegate.config.events import JetStreamTransportConfig
     from tidegate.events.model.envelope import Envelope
     from tidegate.events.transports.base import Deliver, Frame, SubscriptionSpec
+    from tidegate.events.transports.jetstream.pattern_changes import PatternChanges
     from tidegate.events.transports.jetstream.store import JetStreamStore
 
 
@@ -63,7 +64,6 @@ class JetStreamSubscription(GroupSubscription):
 
     Attributes:
         name: the durable consumer's name.
-        is_new: that consumer did not exist before `join`.
     """
 
     def __init__(
@@ -73,6 +73,8 @@ class JetStreamSubscription(GroupSubscription):
         spec: SubscriptionSpec,
         deliver: Deliver,
         outcomes: Counter[str],
+        *,
+        pattern_changes: PatternChanges,
     ) -> None:
         super().__init__(spec, deliver, config.handler_timeout, outcomes)
         self._store = store
@@ -82,7 +84,8 @@ class JetStreamSubscription(GroupSubscription):
         self._pattern = Pattern(spec.pattern)
         identity = f"{self._group} {spec.pattern}"
         self.name = f"{re.sub(r'[^A-Za-z0-9-]', '_', identity)[:48]}_{digest(identity)[:12]}"
-        self.is_new = False
+        self._spec = spec
+        self._pattern_changes = pattern_changes
         self._inbox = f"{store.connection.inbox}.pull.{secrets.token_hex(6)}"
         self._announcements = store.build_announcement_subject(self.name)
         self._surveys = store.build_survey_subject(self.name)
@@ -462,12 +465,13 @@ class JetStreamSubscription(GroupSubscription):
         return info
 
     async def _create(self) -> Any:
+        is_new = not self._stream_created
+        if is_new:
+            await self._pattern_changes.check(self._spec)
         stream = await self._store.events.api("STREAM.INFO")
         last = stream["state"]["last_seq"]
         floor = self._order.floor
-        if not self._stream_created:
-            self.is_new = True
-        if not self._stream_created and self._config.start_id == "$":
+        if is_new and self._config.start_id == "$":
             floor = last  # a new group starts at the end, but a re-created consumer must not
         elif floor and self._floor_generation != self._store.events.generation:
             # Whatever was stored after the floor was read may reuse a sequence below it.
@@ -486,7 +490,10 @@ class JetStreamSubscription(GroupSubscription):
             "max_ack_pending": _MAX_PENDING,
             "metadata": metadata | {"instance": secrets.token_hex(8)},
         }
-        return await self._store.configure_consumer("create", config)
+        info = await self._store.configure_consumer("create", config)
+        if is_new:
+            self._pattern_changes.add(info)
+        return info
 
 
 def _decode(data: bytes, event_type: str) -> Envelope:

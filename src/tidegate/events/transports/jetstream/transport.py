@@ -64,8 +64,6 @@ class JetStreamTransport(GroupTransport[JetStreamSubscription]):
         self.dead_letters = JetStreamDeadLetters(self._get_store)
         self.attempt_timeout = self._config.handler_timeout + self._config.claim_idle
         self._store: JetStreamStore | None = None
-        self._pattern_changes = PatternChanges(self._config.start_id)
-        self._joining = 0  # the calls of `subscribe` in progress
 
     @classmethod
     def from_config(cls, config: EventsConfig) -> Self:
@@ -86,6 +84,7 @@ class JetStreamTransport(GroupTransport[JetStreamSubscription]):
             await store.connection.close()
             raise
         self._store = store
+        self._pattern_changes = PatternChanges(store)
         self.healthy = self._consuming = True
         store.connection.spawn(self._maintain(store))
 
@@ -109,30 +108,30 @@ class JetStreamTransport(GroupTransport[JetStreamSubscription]):
         return results
 
     async def subscribe(self, spec: SubscriptionSpec, deliver: Deliver) -> JetStreamSubscription:
-        """Join a consumer group, creating it at ``start_id`` if it is new."""
+        """Join a consumer group, creating it at ``start_id`` if it is new.
+
+        Raises:
+            InvalidConfig: the group has run with an overlapping pattern, which this bus lacks.
+        """
         if spec.group is None:
             raise GroupRequired(spec.pattern, self.name)
         store = self._get_store()
-        subscription = JetStreamSubscription(store, self._config, spec, deliver, self._outcomes)
-        self._joining += 1
-        try:
-            with translate_errors():
-                await subscription.join()
-            if subscription.is_new:
-                await self._pattern_changes.find(store, spec.group, spec.pattern)
-        finally:
-            self._joining -= 1
+        subscription = JetStreamSubscription(
+            store,
+            self._config,
+            spec,
+            deliver,
+            self._outcomes,
+            pattern_changes=self._pattern_changes,
+        )
+        with translate_errors():
+            await subscription.join()
         if not self._consuming:
             raise BusStopped
         task = store.connection.spawn(subscription.run())
         self._subscriptions[task] = subscription
         task.add_done_callback(self._subscriptions.pop)
         return subscription
-
-    async def stop_consuming(self, timeout: float) -> None:  # noqa: ASYNC109
-        """Stop reading and wait for running handlers. Publishing keeps working until `stop`."""
-        self._report_pattern_changes()  # the next start finds no new consumer, and would not warn
-        await super().stop_consuming(timeout)
 
     async def streams(self) -> list[StreamInfo]:
         """Describe the event stream, with one entry for each group and pattern."""
@@ -159,10 +158,6 @@ class JetStreamTransport(GroupTransport[JetStreamSubscription]):
         if self._store is None:
             raise BusStopped
         return self._store
-
-    def _report_pattern_changes(self) -> None:
-        in_use = {subscription.name for subscription in self._subscriptions.values()}
-        self._pattern_changes.report(in_use)
 
     async def _append(
         self,
@@ -196,8 +191,6 @@ class JetStreamTransport(GroupTransport[JetStreamSubscription]):
         retention = Retention(store, self._config)
         while True:
             await asyncio.sleep(_CHECK_INTERVAL)
-            if not self._joining:  # otherwise a handler with the old pattern may still follow
-                self._report_pattern_changes()
             try:
                 await store.events.probe()
                 await store.check_consumers()

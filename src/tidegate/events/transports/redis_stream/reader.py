@@ -180,7 +180,7 @@ class GroupReader:
         keys = [self.stream, store.dead_letters, store.registry]
         args: list[str | bytes | int] = [self._group, message_id, msgspec.json.encode(metadata)]
         if notification is not None:
-            keys.append(store.stream_for(notification.envelope))
+            keys += [store.stream_for(notification.envelope), store.stopped]
             frame = encode(notification.envelope, notification.body)
             args += [key or "", frame, store.config.max_len_approx]
         await store.run("dead_letter", keys, *args)

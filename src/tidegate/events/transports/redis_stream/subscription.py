@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
-import logging
 import math
 import secrets
-import shlex
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 from tidegate._internal.clock import monotonic
-from tidegate.errors import TransportUnavailable
 from tidegate.events.model.patterns import Pattern, is_pattern
 from tidegate.events.transports.consumer_groups import GroupSubscription
 from tidegate.events.transports.redis_stream.reader import (
@@ -31,7 +28,6 @@ if TYPE_CHECKING:
     from tidegate.events.transports.redis_stream.watcher import StreamWatcher
 
 
-_LOG: Final = logging.getLogger("tidegate.events")
 _BUSY_RECHECK: Final = 0.05
 _ERROR_PAUSE: Final = 0.25
 _STREAMS_PER_HEARTBEAT: Final = 500
@@ -62,41 +58,24 @@ class RedisStreamSubscription(GroupSubscription):
         self._heartbeat_at = self._claim_at = 0.0
 
     async def join(self) -> None:
-        """Create the group on the streams that are known now."""
+        """Record the pattern, and join the group on the streams that are known now.
+
+        Only a new group starts at ``start_id``. One that has run gets at least the events since its
+        first start, also from a stream that it has not read before.
+        """
         store = self._store
         pattern = self._pattern.text
-        self.discover(await store.list_streams())
+        start_id = store.config.start_id
+        keys = [store.registry, store.stopped]
         if not is_pattern(pattern):
-            self.discover(store.stream_key(pattern, n) for n in range(store.config.partitions))
-        steps = [reader.join(store.config.start_id) for reader in self.readers.values()]
-        if store.config.start_id == "$":
-            # The check must see the streams before the joins. They all share one connection, so
-            # sending it first is enough, and saves a round trip.
-            steps.insert(0, self._warn_of_skipped_streams())
+            keys += [store.stream_key(pattern, n) for n in range(store.config.partitions)]
+        expression = _build_lua_pattern(self._pattern)
+        streams = await store.run("register", keys, self.group, pattern, expression, start_id)
+        self.discover(sorted(stream.decode() for stream in streams))
+        steps = [reader.join(start_id) for reader in self.readers.values()]
         for error in await asyncio.gather(*steps, return_exceptions=True):
             if error is not None:
                 raise error
-
-    async def _warn_of_skipped_streams(self) -> None:
-        """Report the types and partitions that appeared while the group had no worker."""
-        keys = [self._store.stopped, *self.readers]
-        has_wildcard = "1" if is_pattern(self._pattern.text) else ""
-        try:
-            skipped = await self._store.run_in_order("skipped", keys, self.group, has_wildcard)
-        except TransportUnavailable:
-            # An ACL may refuse a command that only the warning needs. The joins report an outage.
-            return
-        for key, length in skipped:
-            stream = key.decode()
-            _LOG.warning(
-                "The consumer group %a has never read %s, and skips its %d events because start_id "
-                'is "$". To handle them, stop the group\'s workers and run `XGROUP SETID %s 0` in '
-                "Redis. That also repeats the stream's events that the group handles until then.",
-                self.group,
-                stream,
-                length,
-                shlex.join([stream, self.group]),
-            )
 
     def discover(self, streams: Iterable[str]) -> None:
         """Add the matching streams. Those that appear after `join` are read from their start."""
@@ -196,3 +175,14 @@ class RedisStreamSubscription(GroupSubscription):
             self._heartbeat_at = 0.0  # after a full batch, more entries may be claimable
         elif claim_limit:
             self._claim_at = monotonic() + config.claim_interval
+
+
+def _build_lua_pattern(pattern: Pattern) -> str:
+    parts = []
+    for allowed in pattern.tokens:
+        if allowed is None:
+            parts.append(".*")
+            continue
+        escaped = "".join(char if char.isalnum() else f"%{char}" for char in sorted(allowed))
+        parts.append(escaped if len(allowed) == 1 else f"[{escaped}]")
+    return f"^{''.join(parts)}$"
