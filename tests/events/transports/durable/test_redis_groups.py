@@ -188,6 +188,7 @@ async def test_a_swept_group_stays_away(redis):
             return not await groups(bus)
 
         await until(is_swept)
+    assert not redis.server.command("EXISTS", STOPPED)
     await publish(redis, "order.refunded")
     assert await list_streams_of(redis) == []
     assert await run_worker(redis, "order.*") == []
