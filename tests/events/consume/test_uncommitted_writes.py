@@ -468,6 +468,7 @@ async def main():
         for number in 1, 2, 3, 4:
             await bus.publish(RawEvent("credit", number), key="account")
         await ended.wait()
+    async with bus:
         for letter in await bus.dlq.list():
             print(letter)
 
