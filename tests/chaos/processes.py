@@ -97,3 +97,9 @@ def start(*processes):
         process.spawn()
     for process in processes:
         process.wait_until_ready(retries=10)
+
+
+def check_out(commit, folder):
+    archive = subprocess.check_output(["git", "archive", commit, "src"], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
+    return folder / "src"

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.chaos.deployment import SOURCE
-from tests.chaos.test_upgrade import check_out
+from tests.chaos.processes import check_out
 from tests.events.transports.durable.support import until
 from tidegate import EventBus
 from tidegate.events import RawEvent

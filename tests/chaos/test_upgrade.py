@@ -2,7 +2,6 @@
 
 import json
 import random
-import subprocess
 import time
 from contextlib import ExitStack
 from functools import partial
@@ -14,7 +13,7 @@ from tests.chaos.deployment import SOURCE, SUBSCRIPTIONS, Deployment
 from tests.chaos.faults import RedisFaults
 from tests.chaos.live_deployment import LiveDeployment
 from tests.chaos.oracle import Loss
-from tests.chaos.processes import ROOT, start
+from tests.chaos.processes import check_out, start
 from tests.chaos.programs.application import SLEEP_AFTER
 from tests.chaos.sleep_faults import PostgresSleepFaults
 from tests.chaos.worker_faults import WorkerFaults
@@ -27,12 +26,6 @@ BEFORE_CHECKPOINTS = "b845c70"
 BEFORE_SLEEP = "6d90cc0"
 BEFORE_HISTORY_FILE = "a7f89c3"
 BEFORE_LOG = "829b22e"
-
-
-def check_out(commit, folder):
-    archive = subprocess.check_output(["git", "archive", commit, "src"], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
-    return folder / "src"
 
 
 def restart_from(source, checker, *processes, loss=Loss.NONE):

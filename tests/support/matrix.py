@@ -100,7 +100,7 @@ RULES = {
     "events/outbox/test_fencing.py::test_expired_lease_fences_row_updates": KEEP_ALL,
     "events/outbox/test_handlers.py": ONLY_POSTGRESQL,
     "events/outbox/test_lanes.py": ONLY_POSTGRESQL,
-    "events/outbox/test_moved_handlers.py": ONLY_POSTGRESQL,
+    "events/outbox/test_changed_patterns.py": ONLY_POSTGRESQL,
     "events/outbox/test_operations.py": ONLY_POSTGRESQL,
     "events/outbox/test_relay.py": ONLY_POSTGRESQL,
     "events/outbox/test_relay.py::test_four_relays_keep_each_key_in_order_through_failures": (
