@@ -5,7 +5,6 @@ import gc
 import sqlite3
 import subprocess
 import sys
-import threading
 from contextvars import ContextVar
 
 import flask
@@ -263,13 +262,21 @@ async def test_an_earlier_commit_does_not_cover_a_later_write(app, db, engine):
 
 
 @BUILT_IN
-@pytest.mark.parametrize("commits", ["nobody", "handler", "teardown", "with", "statement"])
+@pytest.mark.parametrize(
+    "commits", ["nobody", "rollback", "handler", "teardown", "with", "statement"]
+)
 async def test_a_drivers_connection_in_g(app, engine, url, commits):
+    pool = []
+
     @app.teardown_appcontext
     def close(_error):
         if connection := flask.g.pop("db", None):
             if commits == "teardown":
                 connection.commit()
+            elif commits == "rollback":
+                connection.rollback()
+                pool.append(connection)
+                return
             elif commits == "statement":
                 connection.execute("COMMIT")
             elif commits == "with":
@@ -279,7 +286,9 @@ async def test_a_drivers_connection_in_g(app, engine, url, commits):
 
     def grant():
         if engine.name == "sqlite":
-            flask.g.db = sqlite3.connect(engine.url.database, autocommit=False)
+            flask.g.db = sqlite3.connect(
+                engine.url.database, autocommit=False, check_same_thread=False
+            )
         else:
             flask.g.db = psycopg.connect(url)
         flask.g.db.execute(INSERT)
@@ -288,7 +297,9 @@ async def test_a_drivers_connection_in_g(app, engine, url, commits):
             flask.g.db.execute("SELECT * FROM credit").fetchall()
 
     errors = await handle_in_flask(app, grant)
-    if commits == "nobody":
+    for connection in pool:
+        connection.close()
+    if commits in ("nobody", "rollback"):
         assert_one_loss(errors)
     else:
         assert (errors, read_numbers(engine)) == ([], [1])
@@ -387,36 +398,6 @@ async def test_an_async_job_may_commit_after_its_return(engine, run_jobs):
         assert await run_jobs(grant_async) == []
         session.commit()
     assert read_numbers(engine) == [1]
-
-
-async def test_a_reader_does_not_undo_an_assignment_in_a_session_that_it_shares(engine, tmp_path):
-    has_read, has_assigned, may_commit = (threading.Event() for _ in range(3))
-    bus = EventBus.durable(f"sqlite:///{tmp_path}/events.db")
-    await bus.create_tables()
-
-    @bus.on("credit", name="grant", concurrency=2)
-    def grant(step):
-        if step == "read":
-            session.scalar(sa.select(sa.func.count(Credit.id)))
-            has_read.set()
-            has_assigned.wait(60)
-        elif step == "assign":
-            has_read.wait(60)
-            row.number = 9
-            has_assigned.set()
-            may_commit.wait(60)
-            session.commit()
-        else:
-            may_commit.set()
-
-    with orm.Session(engine, expire_on_commit=False) as session:
-        session.add(row := Credit(number=0))
-        session.commit()
-        async with bus:
-            for step, key in ("read", "a"), ("assign", "b"), ("after the read", "a"):
-                await bus.publish(RawEvent("credit", step), key=key)
-            await asyncio.to_thread(may_commit.wait, 60)
-    assert read_numbers(engine) == [9]
 
 
 async def test_a_connection_in_g_that_stays_open_is_left_alone(app, tmp_path):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tidegate.backends.cleanup.django_connections import call_with_connections, roll_back_writes
 from tidegate.backends.cleanup.flask_contexts import CallContext
 from tidegate.backends.cleanup.transactions import Transactions, listen
-from tidegate.backends.cleanup.writes import has_uncommitted_writes, is_closed, list_committed
+from tidegate.backends.cleanup.writes import has_uncommitted_writes, list_discarded
 from tidegate.errors import Permanent
 
 if TYPE_CHECKING:
@@ -90,18 +90,17 @@ class HandlerCleanup:
             context.close(error)
             raise
         transactions.committed.clear()
-        committed = list_committed(drivers, partial(context.close, None))
-        committed += transactions.committed
+        discarded = list_discarded(drivers, partial(context.close, None))
+        committed = list(transactions.committed)
         if context.teardown_error is not None:
             # Flask has skipped the other functions, which would return the connections.
             transactions.roll_back()
             if _is_database_error(context.teardown_error):
                 committed = []  # it may be the commit that has failed
+                discarded = drivers
         if self._rule.middleware_may_commit:
             committed += transactions.list_open()
-        # A connection that stays open may be shared, and its writes may be another call's.
-        writers += filter(is_closed, drivers)
-        if any(writer not in committed for writer in writers):
+        if discarded or any(writer not in committed for writer in writers):
             transactions.roll_back()
             raise self._build_error() from context.teardown_error
         transactions.is_adoptable = not self._rule.middleware_may_commit

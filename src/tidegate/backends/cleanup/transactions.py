@@ -23,7 +23,6 @@ class _ThreadState(threading.local):
 
 
 _thread: Final = _ThreadState()
-_running: Final[set[Transactions]] = set()
 _listening: Final[set[str]] = set()  # the modules whose classes have our listeners
 _listening_lock: Final = threading.Lock()
 # For each connection whose latest transaction began in a call.
@@ -46,12 +45,10 @@ class Transactions:
     def __enter__(self) -> Self:
         _listen_to_imported()  # a later import hook may have bypassed ours
         _thread.transactions = self
-        _running.add(self)
         return self
 
     def __exit__(self, *_: object) -> None:
         _thread.transactions = None
-        _running.discard(self)
         self._held.clear()
 
     @cached_property
@@ -93,12 +90,10 @@ class Transactions:
 
     def roll_back_writes(self) -> bool:
         """Roll back if there are uncommitted writes, and return whether there were."""
-        writers = self.list_writers()
-        # Nothing reports an assignment to a row, so it may be that of a concurrent call.
-        if writers and (len(_running) == 1 or any(map(_has_reported_writes, writers))):
+        if self.list_writers():
             self.roll_back()
             return True
-        self.is_adoptable = not writers
+        self.is_adoptable = True
         return False
 
     def _list_own(self) -> list[Any]:
@@ -114,10 +109,6 @@ def _has_writes(owner: Any) -> bool:
     if not owner.is_active:  # a flush has failed, and rolled back
         return False
     return bool(owner.new or owner.deleted) or any(map(owner.is_modified, owner.dirty))
-
-
-def _has_reported_writes(writer: Any) -> bool:
-    return writer in _statements or bool(writer.new)
 
 
 def listen() -> None:

@@ -118,43 +118,49 @@ def has_uncommitted_writes(driver: Any) -> bool:
         return False
 
 
-def is_closed(driver: Any) -> bool:
-    """Return whether a connection of psycopg or sqlite3 has been closed."""
-    try:
-        return bool(driver.closed) if hasattr(driver, "closed") else driver.total_changes < 0
-    except driver.ProgrammingError:  # sqlite3 has no other way to tell
-        return True
-
-
-def list_committed(drivers: list[Any], call: Callable[[], None]) -> list[Any]:
-    """Call a function, and return the connections that it may have committed.
+def list_discarded(drivers: list[Any], call: Callable[[], None]) -> list[Any]:
+    """Call a function, and return the connections that it rolls back or closes without a commit.
 
     Drivers have no hook for a commit, and a closed connection does not say how its transaction
-    ended. So this watches the thread's calls.
+    ended. So this watches the thread's calls. A connection that it leaves alone may be shared, and
+    its writes may be another call's.
     """
     if not drivers or sys.getprofile() is not None:  # a profiler cannot be restored
         call()
-        return list(drivers)
-    receivers: list[Any] = []
+        return []
+    committers: list[Any] = []
+    ended: list[Any] = []
 
     def note_call(frame: FrameType, event: str, function: Any) -> None:
-        if event == "c_call" and function.__name__ in _MAY_COMMIT:
-            receivers.append(function.__self__)
-        elif event == "call" and frame.f_code.co_name in _MAY_COMMIT:
-            receivers.append(frame.f_locals.get("self"))
+        if event in ("c_call", "call"):
+            is_builtin = event == "c_call"
+            name = function.__name__ if is_builtin else frame.f_code.co_name
+            if name in _MAY_COMMIT or name in ("close", "rollback"):
+                receiver = function.__self__ if is_builtin else frame.f_locals.get("self")
+                (committers if name in _MAY_COMMIT else ended).append(receiver)
 
     sys.setprofile(note_call)
     try:
         call()
     finally:
         sys.setprofile(None)
-    return [driver for driver in drivers if any(_is_used(driver, used) for used in receivers)]
+    return [
+        driver
+        for driver in drivers
+        if any(_is_driver(driver, receiver) for receiver in ended)
+        and not any(_is_used(driver, receiver) for receiver in committers)
+    ]
 
 
 def _is_used(driver: Any, receiver: Any) -> bool:
-    """Also recognize its cursors, psycopg's transactions and the connection behind a proxy."""
+    """Also recognize its cursors and psycopg's transactions."""
     if hasattr(type(receiver), "fetchone") or hasattr(type(receiver), "savepoint_name"):
         receiver = getattr(receiver, "connection", None)
+    return _is_driver(driver, receiver)
+
+
+def _is_driver(driver: Any, receiver: Any) -> bool:
+    """Also recognize the connection behind a tracing proxy."""
     return receiver is driver or receiver is getattr(driver, "__wrapped__", driver)
 
 
