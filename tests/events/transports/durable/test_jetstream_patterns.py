@@ -86,6 +86,35 @@ async def test_further_types_can_be_added_beside_the_old_pattern(nats):
     assert seen == [["refund"], ["waiting"]]
 
 
+@pytest.mark.parametrize(
+    ("group", "pattern", "expected"),
+    [("billing", "order.refunded", ["since"]), ("billing", "order.*", []), ("new", "order.*", [])],
+)
+async def test_an_added_type_starts_where_its_group_did(nats, group, pattern, expected):
+    async with make_bus(nats) as publisher:
+        await publisher.publish(RawEvent("order.refunded", "before"))
+        await leave_backlog(nats)
+        await publisher.publish(RawEvent("order.refunded", "since"))
+    bus = make_bus(nats, start_id="$")
+    record(bus, "billing", "order.paid")
+    seen = record(bus, group, pattern)
+    async with bus:
+        await drained(bus)
+    assert seen == expected
+
+
+async def test_replacing_one_of_several_patterns_repeats_nothing(nats):
+    bus = make_bus(nats)
+    record(bus, "billing", "user.*")
+    async with bus:
+        await deploy(nats, "order.paid", "$", "handled")
+    with pytest.raises(InvalidConfig) as refusal:
+        await deploy(nats, "order.*", "$", "refused")
+    for stream, consumer in re.findall(r"`nats consumer rm (\S+) (\S+)`", str(refusal.value)):
+        assert nats.server.api(f"CONSUMER.DELETE.{stream}.{consumer}")["success"]
+    assert await deploy(nats, "order.*", "$", "new") == ["new"]
+
+
 async def test_a_pattern_that_changes_on_a_running_bus_is_refused(nats):
     async with make_bus(nats) as bus:
         old = bus.subscribe("order.paid", ignore, group="billing")

@@ -47,25 +47,49 @@ class PatternChanges:
             if self._failure:
                 raise self._failure
         pattern = Pattern(spec.pattern)
-        for consumer in self._consumers:
-            metadata = consumer["config"].get("metadata", {})
-            old = metadata.get("pattern", spec.pattern)
+        consumers = self._list_group(spec)
+        for consumer in consumers:
+            old = consumer["config"]["metadata"].get("pattern", spec.pattern)
             is_kept = old == spec.pattern or old in spec.group_patterns
-            if metadata.get("group") != spec.group or is_kept or not pattern.overlaps(Pattern(old)):
+            if is_kept or not pattern.overlaps(Pattern(old)):
                 continue
             self._expires_at = -math.inf  # the next attempt may follow the consumer's removal
+            removals = ", ".join(
+                f"`nats consumer rm {other['stream_name']} {other['name']}`" for other in consumers
+            )
             raise InvalidConfig(
                 f"The group {spec.group!a} has run with the pattern {old!a}, so on NATS the "
                 f"pattern {spec.pattern!a} would skip or repeat its events. Keep {old!a}, and "
                 "subscribe to further types separately. If this is another handler, give it its "
                 "own group. To replace the pattern, stop publishing, let the old workers finish, "
-                f"stop them, run `nats consumer rm {consumer['stream_name']} {consumer['name']}`, "
-                'and start the new workers with start_id = "$" before you publish again.'
+                f'stop them, run {removals}, and start the new workers with start_id = "$" before '
+                "you publish again."
             )
+
+    def find_start(self, spec: SubscriptionSpec, last: int) -> int:
+        """Return the sequence that a new consumer follows with ``start_id = "$"``, after `check`.
+
+        That is the group's earliest start, unless the group has handled some of these types.
+        """
+        pattern = Pattern(spec.pattern)
+        start = last
+        for consumer in self._list_group(spec):
+            config = consumer["config"]
+            if pattern.overlaps(Pattern(config["metadata"].get("pattern", spec.pattern))):
+                return last
+            start = min(start, config.get("opt_start_seq", 1) - 1)
+        return start
 
     def add(self, consumer: dict[str, Any]) -> None:
         """Note a consumer that was created after the listing."""
         self._consumers.append(consumer)
+
+    def _list_group(self, spec: SubscriptionSpec) -> list[dict[str, Any]]:
+        return [
+            consumer
+            for consumer in self._consumers
+            if consumer["config"].get("metadata", {}).get("group") == spec.group
+        ]
 
     async def _list(self) -> None:
         try:

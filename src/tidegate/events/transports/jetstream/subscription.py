@@ -472,7 +472,7 @@ class JetStreamSubscription(GroupSubscription):
         last = stream["state"]["last_seq"]
         floor = self._order.floor
         if is_new and self._config.start_id == "$":
-            floor = last  # a new group starts at the end, but a re-created consumer must not
+            floor = self._pattern_changes.find_start(self._spec, last)
         elif floor and self._floor_generation != self._store.events.generation:
             # Whatever was stored after the floor was read may reuse a sequence below it.
             newer = await self._store.events.get(start_time=self._floor_time, next_by_subj=">")
