@@ -23,7 +23,7 @@ FIXED = {
     r"entries of tidegate:(\{\*\}|events:):checkpoints": 2,
     r"entries of tidegate:\{cluster\}:v1:nodes": 2,
     r"entries of tidegate:events::streams": 3,
-    r"entries of tidegate:events::stopped": 4,  # the patterns, and three groups' first starts
+    r"entries of tidegate:events::stopped": 9,  # three groups' patterns, starts and joins
     r"groups of tidegate:events:order\.paid": 2,
     r"consumers of tidegate:events:order\.paid": 4,
     r"(groups|consumers) of tidegate:events:order\.audited": 1,

@@ -1,6 +1,8 @@
 """On Redis, `start_id` places only a new group. One that has run neither skips nor repeats."""
 
 import asyncio
+import re
+import shlex
 
 import pytest
 
@@ -20,6 +22,10 @@ PREFIX = "tidegate:events:"
 STOPPED = f"{PREFIX}:stopped"
 GROUP = "my group"
 SWEEPS = {"block_timeout": 0.05, "idle_group_retention": 0.2, "idle_group_sweep_interval": 0.1}
+
+
+async def ignore(data):
+    pass
 
 
 async def publish(redis, *types, **settings):
@@ -99,7 +105,7 @@ async def test_a_wider_group_gets_the_events_since_its_start(redis, start_id, re
 @pytest.mark.parametrize("has_first_start", [True, False])
 async def test_a_group_of_an_earlier_release_skips_no_new_type(redis, has_first_start):
     await run_worker(redis, "order.paid")
-    redis.server.command("HDEL", STOPPED, ":patterns")
+    redis.server.command("HDEL", STOPPED, f":patterns {GROUP}")
     if not has_first_start:
         redis.server.command("HDEL", STOPPED, f":started {GROUP}")
     await publish(redis, "order.refunded")
@@ -177,6 +183,102 @@ async def test_a_narrowed_group_keeps_its_other_patterns(redis):
     redis.server.command("XGROUP", "DESTROY", f"{PREFIX}order.sent", GROUP)
     await publish(redis, "order.refunded", "user.joined")
     assert await list_streams_of(redis) == ["order.paid", "user.joined"]
+
+
+@pytest.mark.parametrize("narrow", ["order.paid", "order.p*"])
+async def test_a_narrowed_pattern_is_not_added_to_new_types(redis, narrow):
+    await run_worker(redis, "order.*", "user.*")
+    await run_worker(redis, narrow)
+    await publish(redis, "order.paid", "order.viewed", "user.joined")
+    assert await list_streams_of(redis) == ["order.paid", "user.joined"]
+
+
+async def test_a_wide_pattern_stays_beside_a_narrow_one_of_its_bus(redis):
+    bus = make_bus(redis)
+    for pattern in ("order.*", "order.paid"):
+        bus.subscribe(pattern, ignore, group=GROUP)
+    async with bus:
+        pass
+    await publish(redis, "order.viewed")
+    assert await list_streams_of(redis) == ["order.paid", "order.viewed"]
+
+
+async def test_a_group_that_is_destroyed_after_a_crash_stays_away(redis):
+    await publish(redis, "order.paid")
+    bus = make_bus(redis)
+    record(bus, GROUP, "order.*")
+    async with bus:
+        before_stop = redis.server.command("DUMP", STOPPED)
+    redis.server.command("RESTORE", STOPPED, 0, before_stop, "REPLACE")
+    redis.server.command("XGROUP", "DESTROY", f"{PREFIX}order.paid", GROUP)
+    await publish(redis, "order.viewed")
+    assert await list_streams_of(redis) == []
+
+
+async def test_a_purged_stream_keeps_all_its_stopped_groups(redis):
+    await publish(redis, "order.paid")
+    for group in "ab":
+        await run_worker(redis, "order.*", group=group)
+    redis.server.command("DEL", f"{PREFIX}order.paid")
+    await publish(redis, "order.paid", "order.sent")
+    for group in "ab":
+        assert await list_streams_of(redis, group) == ["order.paid", "order.sent"]
+
+
+@pytest.mark.parametrize("deletes_stream", [False, True])
+async def test_the_commands_of_the_trim_warning_retire_a_pattern(redis, caplog, deletes_stream):
+    await run_worker(redis, "order.*")
+    await publish(redis, *["order.viewed"] * 600, max_len_approx=10)
+    assert f"until the group '{GROUP}' catches up" in caplog.text
+    for command in re.findall("`(.+?)`", caplog.text):
+        redis.server.command(*shlex.split(command))
+    if deletes_stream:
+        redis.server.command("DEL", f"{PREFIX}order.viewed")
+    await publish(redis, "order.viewed", "order.sent")
+    assert await list_streams_of(redis) == []
+
+
+async def test_a_worker_records_its_pattern_again_after_an_empty_restart(redis):
+    bus = make_bus(redis, claim_interval=600)
+    record(bus, GROUP, "order.*")
+    async with bus:
+        started = redis.server.command("HGET", STOPPED, f":started {GROUP}")
+        await asyncio.to_thread(redis.server.restart)
+        await until(lambda: redis.server.command("HGET", STOPPED, f":started {GROUP}") == started)
+    await publish(redis, *["order.imported"] * 600, max_len_approx=10)
+    assert len(await run_worker(redis, "order.*")) == 600
+
+
+async def test_a_running_worker_restores_a_withdrawn_pattern(redis):
+    bus = make_bus(redis, claim_interval=0.1)
+    record(bus, GROUP, "order.*")
+    async with bus:
+        redis.server.command("HDEL", STOPPED, f":patterns {GROUP}")
+        await until(lambda: redis.server.command("HEXISTS", STOPPED, f":patterns {GROUP}"))
+
+
+async def test_a_first_publish_does_not_list_the_groups_for_each_group(redis):
+    await publish(redis, "order.paid")
+    bus = make_bus(redis)
+    for number in range(30):
+        record(bus, f"g{number}", "order.*")
+    async with bus:
+        pass
+    redis.server.command("CONFIG", "RESETSTAT")
+    await publish(redis, "order.sent")
+    stats = redis.server.command("INFO", "commandstats")
+    assert int(re.search(rb"xinfo\|groups:calls=(\d+)", stats)[1]) < 5
+
+
+async def test_a_new_group_skips_the_old_events_of_other_partitions(redis):
+    settings = {"stream_prefix": "a[1]*:"}
+    await publish(redis, *["item"] * 40, "items", partitions=4, **settings)
+    bus = make_bus(redis, start_id="$", **settings)
+    seen = record(bus, GROUP)
+    async with bus:
+        assert len(await groups(bus)) == 4
+        await drained(bus)
+    assert seen == []
 
 
 async def test_a_swept_group_stays_away(redis):

@@ -55,7 +55,11 @@ class RedisStreamSubscription(GroupSubscription):
         tag = crc32(b"%f" % store.config.claim_idle)
         self._name = f"{store.config.consumer_id}-{tag:08x}{secrets.token_hex(12)}"
         self._pattern = Pattern(spec.pattern)
-        self._heartbeat_at = self._claim_at = 0.0
+        self._group_patterns = spec.group_patterns
+        self._record = group, spec.pattern, _build_lua_pattern(self._pattern)
+        self._first_start = 0  # of the group, in milliseconds by the Redis clock
+        self._generation = store.generation
+        self._heartbeat_at = self._claim_at = self._restore_at = 0.0
 
     async def join(self) -> None:
         """Record the pattern, and join the group on the streams that are known now.
@@ -69,8 +73,10 @@ class RedisStreamSubscription(GroupSubscription):
         keys = [store.registry, store.stopped]
         if not is_pattern(pattern):
             keys += [store.stream_key(pattern, n) for n in range(store.config.partitions)]
-        expression = _build_lua_pattern(self._pattern)
-        streams = await store.run("register", keys, self.group, pattern, expression, start_id)
+        self._first_start, streams = await store.run(
+            "register", keys, *self._record, start_id, *self._group_patterns
+        )
+        self._restore_at = monotonic() + store.config.claim_interval
         self.discover(sorted(stream.decode() for stream in streams))
         steps = [reader.join(start_id) for reader in self.readers.values()]
         for error in await asyncio.gather(*steps, return_exceptions=True):
@@ -132,6 +138,9 @@ class RedisStreamSubscription(GroupSubscription):
     async def _send_due_heartbeat(self, reapers: asyncio.Semaphore, watcher: StreamWatcher) -> None:
         """Send one heartbeat for all streams, so that only those with work cost a request."""
         now = monotonic()
+        if self._generation != self._store.generation:
+            self._generation = self._store.generation
+            self._heartbeat_at = self._restore_at = 0.0
         if now < self._heartbeat_at:
             return
         config = self._store.config
@@ -143,6 +152,11 @@ class RedisStreamSubscription(GroupSubscription):
                     await self._send_heartbeat(readers, config.claim_batch_size)
             else:
                 await self._send_heartbeat(readers, 0)
+            if now >= self._restore_at:
+                # Redis may have lost the pattern, or it was withdrawn although this worker runs.
+                keys = [self._store.stopped]
+                await self._store.run("restore", keys, *self._record, self._first_start)
+                self._restore_at = now + config.claim_interval
         except Exception as error:  # noqa: BLE001 - a subscription outlives every failure
             self.consumer.warn(error)
             self._heartbeat_at = monotonic() + _ERROR_PAUSE

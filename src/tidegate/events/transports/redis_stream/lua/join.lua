@@ -3,7 +3,8 @@
 -- Returns {oldest pending id, last delivered id}.
 local stream, name, start = KEYS[1], ARGV[1], ARGV[2]
 local last = '0-0'
-redis.call('HDEL', KEYS[3], stream .. ' ' .. name)
+-- This replaces the time of the last stop. Unlike that, it is also there after a crash.
+redis.call('HSET', KEYS[3], stream .. ' ' .. name, 'joined')
 if redis.call('EXISTS', stream) == 1 then
   for _, group in ipairs(xinfo('GROUPS', stream)) do
     if group.name == name then

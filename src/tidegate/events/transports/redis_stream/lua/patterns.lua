@@ -3,26 +3,30 @@
 -- Trimming spares only what a stream's own groups need, and a stopped group cannot join a new
 -- stream. So the groups record their patterns, and a stream's first publisher adds those that match.
 
-local PATTERNS = ':patterns'
+local PATTERNS = ':patterns '
 local DLQ_PREFIX = 'tidegate-dlq.'
 
 local function read_field(stopped, field)
   return redis.call('HMGET', stopped, field)[1]
 end
 
--- Returns {group: {glob: Lua pattern}}.
-local function read_patterns(stopped)
-  return cjson.decode(read_field(stopped, PATTERNS) or '{}')
+-- Returns a group's {glob: Lua pattern}.
+local function read_patterns(stopped, name)
+  return cjson.decode(read_field(stopped, PATTERNS .. name) or '{}')
 end
 
-local function write_patterns(stopped, patterns)
-  if next(patterns) then return redis.call('HSET', stopped, PATTERNS, cjson.encode(patterns)) end
-  redis.call('HDEL', stopped, PATTERNS)
+local function write_patterns(stopped, name, patterns)
+  if next(patterns) then return redis.call('HSET', stopped, PATTERNS .. name, cjson.encode(patterns)) end
+  redis.call('HDEL', stopped, PATTERNS .. name)
+end
+
+local function get_prefix(stopped)
+  return string.sub(stopped, 1, -#':stopped' - 1)
 end
 
 -- Returns a stream's event type, or false for another string.
 local function parse_type(stopped, stream)
-  local prefix = string.sub(stopped, 1, -#':stopped' - 1)
+  local prefix = get_prefix(stopped)
   return string.sub(stream, 1, #prefix) == prefix and string.match(stream, '^[^:]*', #prefix + 1)
 end
 
@@ -34,38 +38,54 @@ local function matches(expression, event_type)
   return string.find(event_type, expression) ~= nil
 end
 
-local function has_group(stream, name)
-  for _, group in ipairs(xinfo('GROUPS', stream)) do
-    if group.name == name then return true end
-  end
-  return false
+-- Returns the set of a stream's groups, or false if the key is no stream.
+local function read_groups(stream)
+  if redis.call('TYPE', stream).ok ~= 'stream' then return false end
+  local names = {}
+  for _, group in ipairs(xinfo('GROUPS', stream)) do names[group.name] = true end
+  return names
 end
 
 -- Removes a group's patterns that match a stream, because the group was removed from that stream.
-local function withdraw(stopped, patterns, name, stream)
-  local own = patterns[name] or {}
-  for glob, expression in pairs(own) do
-    if matches(expression, parse_type(stopped, stream)) then own[glob] = nil end
+local function withdraw(stopped, name, patterns, stream)
+  for glob, expression in pairs(patterns) do
+    if matches(expression, parse_type(stopped, stream)) then patterns[glob] = nil end
   end
-  if not next(own) then patterns[name] = nil end
-  write_patterns(stopped, patterns)
+  write_patterns(stopped, name, patterns)
 end
 
-local function wants(own, event_type)
-  for _, expression in pairs(own or {}) do
+local function wants(patterns, event_type)
+  for _, expression in pairs(patterns) do
     if matches(expression, event_type) then return true end
   end
   return false
 end
 
--- XGROUP DESTROY leaves the record of the group's stop behind, which shows that it was retired.
-local function withdraw_if_destroyed(stopped, patterns, name, fields)
-  local suffix = ' ' .. name
-  for _, field in ipairs(fields) do
-    local stream = string.sub(field, 1, -#suffix - 1)
-    local event_type = string.sub(field, -#suffix) == suffix and parse_type(stopped, stream)
-    if event_type and wants(patterns[name], event_type) and redis.call('TYPE', stream).ok == 'stream' then
-      if not has_group(stream, name) then withdraw(stopped, patterns, name, stream) end
+-- Returns {group: patterns}, and {group: the streams that it has joined}.
+local function read_records(stopped)
+  local patterns, joined, prefix = {}, {}, get_prefix(stopped)
+  for field, value in pairs(to_map(redis.call('HGETALL', stopped))) do
+    if string.sub(field, 1, #PATTERNS) == PATTERNS then
+      patterns[string.sub(field, #PATTERNS + 1)] = cjson.decode(value)
+    elseif parse_type(stopped, field) then
+      local stream, name = string.match(field, '^(%S+) (.+)', #prefix + 1)
+      if name then
+        joined[name] = joined[name] or {}
+        table.insert(joined[name], prefix .. stream)
+      end
+    end
+  end
+  return patterns, joined
+end
+
+-- XGROUP DESTROY leaves the record of the join behind, which shows that the group was retired.
+-- A deleted stream shows nothing: it may have been purged or evicted while the workers were stopped.
+local groups_of = {}
+local function withdraw_if_destroyed(stopped, name, patterns, streams)
+  for _, stream in ipairs(streams) do
+    if wants(patterns, parse_type(stopped, stream)) then
+      if groups_of[stream] == nil then groups_of[stream] = read_groups(stream) end
+      if groups_of[stream] and not groups_of[stream][name] then withdraw(stopped, name, patterns, stream) end
     end
   end
 end
@@ -76,19 +96,18 @@ local function is_unused(stream)
 end
 
 -- Adds the matching groups to a stream that is about to get its first entry.
-local known_patterns, known_fields, checked_groups = nil, nil, {}
+local known_patterns, unchecked_streams
 local function add_groups(stopped, stream)
   if not is_unused(stream) then return end
-  known_patterns = known_patterns or read_patterns(stopped)
-  local event_type = parse_type(stopped, stream)
-  for name in pairs(known_patterns) do
-    if not checked_groups[name] and wants(known_patterns[name], event_type) then
-      checked_groups[name] = true
-      known_fields = known_fields or redis.call('HKEYS', stopped)
-      withdraw_if_destroyed(stopped, known_patterns, name, known_fields)
+  if not known_patterns then known_patterns, unchecked_streams = read_records(stopped) end
+  local event_type, present = parse_type(stopped, stream), read_groups(stream)
+  groups_of[stream] = present -- as it was before any group was added
+  for name, patterns in pairs(known_patterns) do
+    if unchecked_streams[name] and wants(patterns, event_type) then
+      withdraw_if_destroyed(stopped, name, patterns, unchecked_streams[name])
+      unchecked_streams[name] = nil
     end
-    local is_wanted = wants(known_patterns[name], event_type)
-    if is_wanted and (redis.call('EXISTS', stream) == 0 or not has_group(stream, name)) then
+    if wants(patterns, event_type) and not (present and present[name]) then
       redis.call('XGROUP', 'CREATE', stream, name, '0-0', 'MKSTREAM')
       -- The group counts as stopped here until a worker joins, so that sweep.lua can remove it.
       redis.call('HSET', stopped, stream .. ' ' .. name, string.format('%d 0-0', now_ms()))

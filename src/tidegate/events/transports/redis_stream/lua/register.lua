@@ -1,16 +1,28 @@
 -- Records a group's pattern and first start, and adds the group to the streams that match.
 -- KEYS: registry, stopped, the streams of a pattern without a wildcard.
--- ARGV: group, glob, the glob as a Lua pattern, start_id. Returns the matching streams.
+-- ARGV: group, glob, the glob as a Lua pattern, start_id, the globs of the group's handlers in this bus.
+-- Returns {first start, matching streams}.
 local registry, stopped = KEYS[1], KEYS[2]
 local name, glob, expression, start_id = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 
 for i = 3, #KEYS do redis.call('SADD', registry, KEYS[i]) end
+
+-- Even a pattern without a wildcard needs the registry, for the partitions that other processes use.
+-- Redis filters it much faster than Lua.
+local filter = string.gsub(get_prefix(stopped), '%p', '\\%0') .. string.match(glob, '^[%w._-]*') .. '*'
+local candidates, cursor = {}, '0'
+repeat
+  local page = redis.call('SSCAN', registry, cursor, 'MATCH', filter, 'COUNT', 10000)
+  for _, stream in ipairs(page[2]) do candidates[stream] = true end
+  cursor = page[1]
+until cursor == '0'
+
 local streams, missing, destroyed, has_joined = {}, {}, {}, false
-for _, stream in ipairs(redis.call('SMEMBERS', registry)) do
+for stream in pairs(candidates) do
   if matches(expression, parse_type(stopped, stream) or '') then
     streams[#streams + 1] = stream
     local kind = redis.call('TYPE', stream).ok -- join.lua reports a key of another type
-    if kind == 'stream' and has_group(stream, name) then
+    if kind == 'stream' and read_groups(stream)[name] then
       has_joined = true
     elseif kind == 'stream' or kind == 'none' then
       missing[#missing + 1] = stream
@@ -42,10 +54,12 @@ for _, stream in ipairs(missing) do
   redis.call('XGROUP', 'CREATE', stream, name, find_start(stream), 'MKSTREAM')
 end
 
-local patterns = read_patterns(stopped)
-patterns[name] = patterns[name] or {}
-if not patterns[name][glob] then
-  patterns[name][glob] = expression
-  write_patterns(stopped, patterns)
+-- A recorded pattern that covers this one, and that this bus lacks, has been narrowed.
+local patterns, kept = read_patterns(stopped, name), {}
+for i = 5, #ARGV do kept[ARGV[i]] = true end
+for old_glob, old_expression in pairs(patterns) do
+  if not kept[old_glob] and matches(old_expression, glob) then patterns[old_glob] = nil end
 end
-return streams
+patterns[glob] = expression
+write_patterns(stopped, name, patterns)
+return {started, streams}

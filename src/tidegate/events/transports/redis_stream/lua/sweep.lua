@@ -21,10 +21,10 @@ for _, group in ipairs(xinfo('GROUPS', stream)) do
   local field = stream .. ' ' .. group.name
   if not keep[group.name] and is_retired(group, field) then
     redis.call('XGROUP', 'DESTROY', stream, group.name)
-    local patterns = read_patterns(KEYS[2])
-    withdraw(KEYS[2], patterns, group.name, stream)
+    local patterns = read_patterns(KEYS[2], group.name)
+    withdraw(KEYS[2], group.name, patterns, stream)
     -- A group with other patterns may still run, and needs its first start.
-    if not patterns[group.name] then redis.call('HDEL', KEYS[2], field, ':started ' .. group.name) end
+    if not next(patterns) then redis.call('HDEL', KEYS[2], field, ':started ' .. group.name) end
     -- Redis cannot always compute the lag.
     destroyed[#destroyed + 1] = {group.name, group.lag and group.lag + group.pending or redis.call('XLEN', stream)}
   end
