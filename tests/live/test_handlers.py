@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import ExitStack
 from dataclasses import dataclass
 
 import anyio
@@ -162,6 +163,62 @@ def test_inbox_retention_allows_longer_retries(create_shop):
         pass
     with pytest.raises(ConfigError, match="retention"):
         create_shop(inbox_retention="long")
+
+
+# Refused handlers
+
+
+def build_refused_release(create_shop, error):
+    """Return a release with a refused handler beside `Shop.handle`, and the name that it had."""
+    old = create_shop()
+    new = create_shop()
+
+    def mail(paid):
+        old.calls.append(paid.number)
+
+    def renamed(paid):
+        new.calls.append("refused")
+
+    old.live.bus.subscribe(Paid, mail)
+    with TestClient(old.add_channels(FastAPI())):
+        old.pay(0)
+        old.wait_for(0)
+    name = old.live.bus.subscriptions[0].name
+    if error is InvalidConfig:
+        new.live.bus.subscribe(Paid, renamed)
+    else:
+        retry = Retry(attempts=300)
+        new.live.bus.subscribe(Paid, renamed, name=name, deduplicate=True, retry=retry)
+    new.subscribe()
+    return new, name
+
+
+@pytest.mark.parametrize("error", [InvalidConfig, InboxRetentionTooShort])
+def test_a_refused_handler_fails_the_lifespan(create_shop, error):
+    shop, _ = build_refused_release(create_shop, error)
+    with pytest.raises(error), TestClient(shop.add_channels(FastAPI())):
+        pass
+
+
+@pytest.mark.parametrize("error", [InvalidConfig, InboxRetentionTooShort])
+@pytest.mark.parametrize("host", ["flask", "mounted"])
+def test_without_a_lifespan_only_the_refused_handler_waits(create_shop, caplog, host, error):
+    shop, name = build_refused_release(create_shop, error)
+    with ExitStack() as stack:
+        if host == "flask":
+            shop.add_channels(flask.Flask(__name__)).test_client().get("/")
+        else:
+            stack.enter_context(TestClient(mount(shop.add_channels(FastAPI())))).get("/api/")
+        shop.pay(1)
+        shop.wait_for(1)
+        assert shop.live.gateway.is_running
+    shop.live.close()
+    assert caplog.text.count("was refused, and does not run") == 1
+
+    fixed = create_shop()
+    fixed.live.bus.subscribe(Paid, fixed.handle, name=name)
+    with TestClient(fixed.add_channels(FastAPI())):
+        fixed.wait_for(1)
 
 
 # The start

@@ -11,7 +11,7 @@ from tidegate.events.publish.publisher import NO_TX
 from tidegate.live.outbox import MIGRATION_ADVICE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from datetime import datetime
 
     from tidegate.capture.models import ModelEvents
@@ -48,6 +48,7 @@ class LiveBus(EventBus):
         inbox: the settings of that inbox.
         watches: the watched models, including those that are added later.
         starter: starts the service when a request publishes.
+        on_refusal: gets the error of a handler that a start refuses, and may raise it.
         options: the arguments of `EventBus`.
     """
 
@@ -57,10 +58,12 @@ class LiveBus(EventBus):
         inbox: InboxConfig,
         watches: Sequence[graph.Declaration],
         starter: Starter | None,
+        on_refusal: Callable[[Exception], None],
         **options: Any,
     ) -> None:
         super().__init__(**options)
         self._pipelines.offer_inbox(database, inbox)
+        self._attachments.on_refusal = on_refusal
         self._watches = watches
         self._starter = starter
 

@@ -1,6 +1,7 @@
 """A named handler whose pattern changes runs each event once, also in a deploy or a rollback."""
 
 import asyncio
+from contextlib import AsyncExitStack
 
 import pytest
 
@@ -8,6 +9,7 @@ from tests.events.outbox.durable import make_bus, record
 from tests.events.outbox.releases import build_release, collect, deploy, leave_jobs, until_stopped
 from tests.events.outbox.support import by_default_on, item, sql, until_status
 from tests.events.transports.durable.support import until
+from tidegate.errors import InvalidConfig
 from tidegate.events import RawEvent
 
 on_sqlite = by_default_on("sqlite")
@@ -62,6 +64,87 @@ async def test_a_rolling_deploy_and_its_rollback_keep_a_key_in_order(url, patter
         gate.set()
         await running.stop(30)
     assert calls == list(range(900))
+
+
+async def publish_both_types(bus, first):
+    events = [
+        RawEvent("its" if number % 2 else "item", number) for number in range(first, first + 6)
+    ]
+    await bus.publish_batch(events, key="k")
+    await until_status(bus, pending=0)
+
+
+@pytest.mark.parametrize("patterns", [["it*"], ["it*", "i*"], ["i*", "it*"]], ids="+".join)
+async def test_a_wider_pattern_keeps_the_types_of_a_key_in_order(url, patterns):
+    calls = []
+    gate = asyncio.Event()
+    async with AsyncExitStack() as stack:
+        old = await stack.enter_async_context(build_version(url, calls, "item", gate=gate))
+        for count, pattern in enumerate(patterns, 1):
+            await until_running(old, count)
+            new = await stack.enter_async_context(build_version(url, calls, pattern))
+        stack.callback(gate.set)
+        await until_running(new, len(patterns) + 1)
+        await publish_both_types(new, 0)
+        await asyncio.sleep(0.5)  # time to overtake
+        assert calls == []
+        stopping = asyncio.create_task(old.stop(30))
+        await asyncio.sleep(0.2)
+        gate.set()
+        await stopping
+        await until(lambda: 0 in calls)
+        if len(patterns) == 1:
+            await publish_both_types(new, 6)
+            await until(lambda: len(calls) == 12)
+        else:
+            await until(lambda: len(calls) == 6)
+    assert calls == list(range(len(calls)))
+
+
+@on_sqlite
+async def test_a_rollback_before_the_takeover_keeps_the_waiting_jobs(url, caplog, monkeypatch):
+    monkeypatch.setattr("tidegate.events.outbox.handlers.queue._LONG_WAIT", 0)
+    calls = []
+    async with build_version(url, calls, "item") as old:
+        await until_running(old, 1)
+        async with build_version(url, calls, "it*") as new:
+            await publish_both_types(new, 0)
+            await until(lambda: "waits for the processes" in caplog.text)
+        await old.publish(item(6), key="k")
+        await until(lambda: 6 in calls)
+    assert calls == [0, 2, 4, 6]
+    async with build_version(url, calls, "it*"):
+        await until(lambda: len(calls) == 7)
+
+
+@on_sqlite
+async def test_a_pattern_without_overlap_is_reported_once_the_old_one_stops(url, caplog):
+    calls = []
+    async with build_version(url, calls, "item") as old:
+        await until_running(old, 1)
+        async with build_version(url, calls, "its") as new:
+            await publish_both_types(new, 0)
+            await until(lambda: len(calls) == 6)
+            assert "is not running" not in caplog.text
+            await old.stop()
+            await until(lambda: "mail on item is not running" in caplog.text)
+
+
+@on_sqlite
+async def test_a_late_handler_is_told_to_follow_the_existing_one(url):
+    async def first(data):
+        pass
+
+    async def second(data):
+        pass
+
+    async with make_bus(url) as bus:
+        await bus.subscribe("item", first).ready()
+    async with make_bus(url) as bus:
+        with pytest.raises(InvalidConfig, match="subscribe it first"):
+            await bus.subscribe("item", second).ready()
+        for handler in first, second:
+            await bus.subscribe("item", handler).ready()
 
 
 async def test_a_rollback_repeats_nothing_and_gets_its_own_types(url, caplog):

@@ -26,6 +26,7 @@ from tidegate.errors import (
     InvalidConfig,
     SubscribeUnsupported,
 )
+from tidegate.events.consume.subscriptions import raise_refusal
 from tidegate.events.outbox.admin import OutboxAdmin, OutboxDeadLetters, OutboxStatus
 from tidegate.events.outbox.database import OutboxDatabase, bind_execute
 from tidegate.events.outbox.handlers.expiry import Expiry
@@ -119,6 +120,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         self.admin.on_queued = self._announce
         self.dead_letters = OutboxDeadLetters(self.admin)
         self.standalone = False
+        self._on_refusal: Callable[[InvalidConfig], None] = raise_refusal
         self._context: BusContext | None = None  # set by `bind`
         self._running = False  # from `start` until `stop`
         self._upgraded = False  # as at the relay's last start; see relay/legacy.py
@@ -161,6 +163,10 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._log = log
         self._writer.log = LogWriter(log, self._config.completed_ttl)
 
+    def _report_refusals_to(self, on_refusal: Callable[[InvalidConfig], None]) -> None:
+        """Before `start`: if ``on_refusal`` returns, a start goes on without a refused handler."""
+        self._on_refusal = on_refusal
+
     def bind(self, context: BusContext) -> None:
         """Attach the transport to its bus."""
         self._context = context
@@ -188,7 +194,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._upkeep = Jobs(_LOG)
         if self.runs_relay and (context := self._context) is not None:
             parts = self._database, self._tables, self._writer, self._registry, context.router
-            self._queue = queue = HandlerQueue(*parts)
+            self._queue = queue = HandlerQueue(*parts, on_refusal=self._on_refusal)
             for name, transport in context.transports.items():
                 if add_job_source(transport, self.name, queue):
                     queue.targets.add(name)

@@ -2,7 +2,8 @@
 
 A subscription's id includes its pattern, so a named handler whose pattern changes has several
 subscriptions: its *versions*. An event becomes a job for only one of them. That is the version
-which has been active the longest, so that a key's jobs stay in one queue during a deploy.
+which has been active the longest, so that a key's jobs stay in one queue during a deploy. A newer
+version runs no job until it has taken that queue over. The oldest never waits, so none deadlock.
 """
 
 from __future__ import annotations
@@ -75,6 +76,12 @@ def are_versions(first: HandlerRow, second: HandlerRow, handlers: Handlers) -> b
     # Namesakes that one bus has had side by side may be different functions.
     older, newer = sorted((first, second), key=lambda row: row.created_at)
     return newer.created_at > older.newest_peer_at
+
+
+def is_ahead(first: HandlerRow, second: HandlerRow, handlers: Handlers) -> bool:
+    """Whether ``first`` is a version that gets the events which both subscriptions match."""
+    is_older = first.state == "active" and first.created_at < second.created_at
+    return is_older and are_versions(first, second, handlers)
 
 
 def explain_refusals(

@@ -24,7 +24,7 @@ from tidegate.events.outbox.handlers.worker import Worker
 from tidegate.events.outbox.notifier import JOBS_CHANNEL
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from tidegate.events.outbox.database import OutboxDatabase
     from tidegate.events.outbox.handlers.registry import Registry
@@ -47,6 +47,11 @@ _MAINTENANCE_INTERVAL: Final = 2.0
 """How often a process checks its registrations, and looks for the jobs of stopped versions."""
 
 _WARNING_INTERVAL: Final = 60.0
+
+_LONG_WAIT: Final = 600.0
+"""A deploy has usually stopped the old release after this many seconds."""
+
+_LATE_ADVICE: Final = " If this bus subscribes that handler later, subscribe it first."
 
 _MYSQL_NAME_BYTES: Final = 65_535
 """The size of a ``TEXT`` column in MySQL, which would truncate a longer name."""
@@ -72,12 +77,15 @@ class HandlerQueue:
         writer: Writer,
         registry: Registry,
         router: Router,
+        *,
+        on_refusal: Callable[[InvalidConfig], None],
     ) -> None:
         self.targets: set[str] = set()
         self.closed = False  # from `close` until `reopen`
         self._storage = database, tables, writer  # what each `JobStore` needs
         self._dialect = database.dialect
         self._router = router
+        self._on_refusal = on_refusal  # raises, unless a start may go on without the handler
         self._registry = registry
         registry.local = {}
         self._polling = False  # `start` has been called
@@ -90,6 +98,7 @@ class HandlerQueue:
         self._unregistered: set[Identity] = set()  # `_maintain` has yet to store them
         self._refused: dict[Identity, str] = {}  # they get no further; with the reason
         self._running: dict[Identity, tuple[Worker, asyncio.Task[None]]] = {}
+        self._waiting: dict[Identity, float] = {}  # for an older version; with the time to warn
         self._ended: set[Identity] = set()  # unsubscribed; `poll` has yet to store that
 
         self._isolation = asyncio.Semaphore()  # shared by all workers; see `Worker`
@@ -128,24 +137,29 @@ class HandlerQueue:
         return worker
 
     async def check_names(self) -> None:
-        """Raise `InvalidConfig` if a handler would be refused, before any is registered."""
+        """Report the handlers that would be refused, before any is registered."""
         unnamed = [
             identity for identity in self._unregistered if not self._registry.local[identity]
         ]
         if unnamed:
             with contextlib.suppress(DatabaseUnavailable):
                 if refusals := await self._registry.find_refusals(unnamed):
-                    raise InvalidConfig("\n".join(sorted(refusals.values())))
+                    self._on_refusal(InvalidConfig("\n".join(sorted(refusals.values()))))
+                    self._unregistered.difference_update(refusals)
+                    self._refused |= refusals
 
     async def start(self) -> None:
         """Register the subscriptions together, so that none of them misses an event."""
         self._polling = True
-        await self._register_new(self._unregistered.copy())
+        if reasons := await self._register_new(self._unregistered.copy()):
+            self._on_refusal(InvalidConfig(reasons))
 
     async def register(self) -> None:
         """Make all relays add jobs for the subscription that was just added."""
         if self._polling:
-            await self._register_new(self._unregistered & {next(reversed(self._workers))})
+            new = self._unregistered & {next(reversed(self._workers))}
+            if reason := await self._register_new(new):
+                raise InvalidConfig(reason + _LATE_ADVICE)
 
     def expect(self, target: str, frames: Sequence[Frame]) -> None:
         """Activate the unrouted subscriptions that match events which are about to become jobs.
@@ -257,7 +271,7 @@ class HandlerQueue:
         if not added.owners:
             self.wake()
         for identity, (worker, _task) in self._running.items():
-            if identity.id in added.owners:
+            if identity.id in added.owners and identity not in self._waiting:
                 worker.notify(added.revision)
 
     def _choose_identity(self, target: str, spec: SubscriptionSpec) -> Identity:
@@ -275,13 +289,12 @@ class HandlerQueue:
         left_out = self._unrouted | self._refused.keys()
         return [identity for identity in self._workers if identity not in left_out]
 
-    async def _register_new(self, new: set[Identity]) -> None:
-        """Raise `InvalidConfig` if one of these is refused. `poll` makes up for an outage."""
+    async def _register_new(self, new: set[Identity]) -> str:
+        """Return the reasons if any of these are refused. `poll` makes up for an outage."""
         if new:
             with contextlib.suppress(DatabaseUnavailable):
                 await self._register_local()
-        if reasons := [self._refused[identity] for identity in new & self._refused.keys()]:
-            raise InvalidConfig("\n".join(sorted(reasons)))
+        return "\n".join(sorted(self._refused[identity] for identity in new & self._refused.keys()))
 
     async def _register_local(self) -> None:
         """Renew the registrations. A refused subscription must not hold up the others."""
@@ -302,12 +315,28 @@ class HandlerQueue:
         """Renew the registrations, and collect jobs that are unclaimed or another version's."""
         new = self._unregistered.copy()
         await self._register_local()
-        await self._registry.take_over(self._local(), is_start=bool(new))
+        is_start = bool(new or self._waiting)
+        self._note_waiting(await self._registry.take_over(self._local(), is_start=is_start))
         if new:
             await self._register_local()  # those added meanwhile adopt too
             await self._registry.adopt({identity.target for identity in new})
         self._unregistered -= new
         self._maintain_at = monotonic() + _MAINTENANCE_INTERVAL
+
+    def _note_waiting(self, waiting: set[Identity]) -> None:
+        now = monotonic()
+        self._waiting = {
+            identity: self._waiting.get(identity, now + _LONG_WAIT) for identity in waiting
+        }
+        for identity in waiting:
+            if now >= self._waiting[identity]:
+                self._waiting[identity] = now + _LONG_WAIT
+                _LOG.warning(
+                    "Handler %s on %s waits for the processes that run its earlier pattern. Stop "
+                    "them. If they have another handler, give this one its own name=.",
+                    identity.name,
+                    identity.pattern,
+                )
 
     def _notify(self, lease: Lease, revisions: dict[str, str]) -> None:
         """Start the workers of registered subscriptions, and give each worker its revision."""
@@ -321,7 +350,8 @@ class HandlerQueue:
                 task = asyncio.create_task(worker.run(), name=f"tidegate jobs of {identity.name}")
                 task.add_done_callback(lambda _: self.wake())  # for `_remove_ended`
                 self._running[identity] = worker, task
-            worker.notify(revisions.get(identity.id))
+            # Without a revision it reads no jobs. It has joined, so nobody takes its jobs over.
+            worker.notify(None if identity in self._waiting else revisions.get(identity.id))
 
     async def _remove_ended(self, lease: Lease) -> None:
         for identity, (worker, task) in list(self._running.items()):

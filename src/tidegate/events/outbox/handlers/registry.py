@@ -25,6 +25,7 @@ from tidegate.events.outbox.handlers.owners import (
     choose_owners,
     compile_pattern,
     explain_refusals,
+    is_ahead,
     list_successors,
     matching,
     overlap,
@@ -84,6 +85,7 @@ class Registry:
         self._ttl = ttl
         self.local: dict[Identity, bool] = {}
         self.table_id = ""
+        self._reported: set[str] = set()  # by `_report_unrelated`
         self._all = sa.select(tables.handler).where(tables.handler.c.id != LOCK.id)
         self._insert_lock = self._build_insert(LOCK.id, LOCK)
 
@@ -283,19 +285,39 @@ class Registry:
                     await connection.execute(job.delete().where(unclaimed, self.has_id(moved)))
 
     @unit_of_work
-    async def take_over(self, local: Collection[Identity], *, is_start: bool) -> None:
+    async def take_over(self, local: Collection[Identity], *, is_start: bool) -> set[Identity]:
         """Move the jobs of the stopped versions of these subscriptions to them.
 
         A version that is no longer active gets none of their jobs, so only a start looks at it.
+        Return the subscriptions that must run no job yet, because an older version has their queue.
         """
         handlers = await self.read_handlers()
         ids = {identity.id for identity in local}
         own = [row for row in handlers.values() if row.id in ids]
-        for old in handlers.values():
-            if old.id in ids or not (is_start or old.state == "active"):
+        names = {row.name for row in own}
+        others = [row for row in handlers.values() if row.name in names and row.id not in ids]
+        others = [row for row in others if is_start or row.state == "active"]
+        if not others:
+            return set()
+        async with self._database.connect() as connection:
+            running = await self.running(connection)
+        # These take nothing over yet, because the running version is the next in line.
+        behind = {
+            heir.id
+            for heir in own
+            if any(old.id in running and is_ahead(old, heir, handlers) for old in others)
+        }
+        waiting = behind.copy()
+        for old in others:
+            if old.id in running:
                 continue
             heirs = [heir for heir in own if are_versions(old, heir, handlers)]
-            if not heirs or not await self._move_to_versions(old.id, heirs):
+            if not heirs:
+                self._report_unrelated(old, own, handlers)
+                continue
+            is_next = behind.isdisjoint(heir.id for heir in heirs)
+            if not (is_next and await self._move_to_versions(old.id, heirs)):
+                waiting |= {heir.id for heir in heirs if is_ahead(old, heir, handlers)}
                 continue
             pattern = compile_pattern(old.pattern)
             is_covered = any(compile_pattern(heir.pattern).covers(pattern) for heir in heirs)
@@ -306,6 +328,7 @@ class Registry:
                     old.name,
                     old.pattern,
                 )
+        return {identity for identity in local if identity.id in waiting}
 
     @unit_of_work
     async def purge(self, *conditions: sa.ColumnElement[bool]) -> int:
@@ -385,13 +408,37 @@ class Registry:
                         identity.id,
                     )
 
+    def _report_unrelated(
+        self, old: HandlerRow, own: Collection[HandlerRow], handlers: Mapping[str, HandlerRow]
+    ) -> None:
+        """Warn once of a stopped subscription that has a local name, but none of its events.
+
+        It is not replaced, because it may be another service's handler.
+        """
+        if old.state != "active" or old.id in self._reported:
+            return
+        for row in own:
+            is_alike = (row.target, row.name, row.group_name) == (
+                old.target,
+                old.name,
+                old.group_name,
+            )
+            if is_alike and row.id + NAME_MARK in handlers and not overlap(row, old):
+                self._reported.add(old.id)
+                _LOG.warning(
+                    "Handler %s on %s is not running, so its jobs wait. If %s replaces that "
+                    "pattern, run `tidegate outbox forget %s`.",
+                    old.name,
+                    old.pattern,
+                    row.pattern,
+                    old.id,
+                )
+                return
+
     async def _move_to_versions(self, old_id: str, heirs: Sequence[HandlerRow]) -> bool:
         """Move a stopped subscription's jobs, and mark it as replaced. Return false if it runs."""
         job = self._job
         own = job.c.handler == old_id
-        async with self._database.connect() as connection:
-            if old_id in await self.running(connection):
-                return False
         stored: set[str] = set()  # as in `hand_over`
         last = 0  # so that no chunk passes the jobs that stay again
         is_done = False
