@@ -193,6 +193,7 @@ def build_refused_release(create_shop, error):
     return new, name
 
 
+@on_sqlite
 @pytest.mark.parametrize("error", [InvalidConfig, InboxRetentionTooShort])
 def test_a_refused_handler_fails_the_lifespan(create_shop, error):
     shop, _ = build_refused_release(create_shop, error)
@@ -200,6 +201,7 @@ def test_a_refused_handler_fails_the_lifespan(create_shop, error):
         pass
 
 
+@on_sqlite
 @pytest.mark.parametrize("error", [InvalidConfig, InboxRetentionTooShort])
 @pytest.mark.parametrize("host", ["flask", "mounted"])
 def test_without_a_lifespan_only_the_refused_handler_waits(create_shop, caplog, host, error):

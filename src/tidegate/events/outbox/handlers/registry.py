@@ -50,6 +50,9 @@ _CHUNK: Final = 200
 _HEARTBEAT: Final = 60.0
 """The age in seconds at which a process renews the ``seen_at`` of its subscriptions."""
 
+_TIME_TO_JOIN: Final = timedelta(seconds=5)
+"""A newer version looks stopped between its registration and the start of its worker."""
+
 
 LOCK: Final = Identity("")
 """The row that serves as the lock. Its ``seen_at`` is when jobs were last copied."""
@@ -315,9 +318,12 @@ class Registry:
             if not heirs:
                 self._report_unrelated(old, own, handlers)
                 continue
+            blocked = {heir.id for heir in heirs if is_ahead(old, heir, handlers)}
+            if not (is_start or blocked) and old.now - old.created_at < _TIME_TO_JOIN:
+                continue
             is_next = behind.isdisjoint(heir.id for heir in heirs)
             if not (is_next and await self._move_to_versions(old.id, heirs)):
-                waiting |= {heir.id for heir in heirs if is_ahead(old, heir, handlers)}
+                waiting |= blocked
                 continue
             pattern = compile_pattern(old.pattern)
             is_covered = any(compile_pattern(heir.pattern).covers(pattern) for heir in heirs)
