@@ -107,6 +107,7 @@ SELF_EXPLANATORY = {
     "events/outbox/handlers/registry.py": [
         "stay unclaimed, because it is unknown",
         "is not running, so its jobs wait",
+        "has stopped, but still collects jobs",
         "has a narrower pattern than before",
     ],
     "events/outbox/handlers/worker.py": [

@@ -125,9 +125,9 @@ async def test_a_pattern_without_overlap_is_reported_once_the_old_one_stops(url,
         async with build_version(url, calls, "its") as new:
             await publish_both_types(new, 0)
             await until(lambda: len(calls) == 6)
-            assert "is not running" not in caplog.text
+            assert "has stopped" not in caplog.text
             await old.stop()
-            await until(lambda: "mail on item is not running" in caplog.text)
+            await until(lambda: "mail on item has stopped" in caplog.text)
 
 
 @on_sqlite

@@ -432,8 +432,8 @@ class Registry:
             if is_alike and row.id + NAME_MARK in handlers and not overlap(row, old):
                 self._reported.add(old.id)
                 _LOG.warning(
-                    "Handler %s on %s is not running, so its jobs wait. If %s replaces that "
-                    "pattern, run `tidegate outbox forget %s`.",
+                    "Handler %s on %s has stopped, but still collects jobs. If %s replaces "
+                    "that pattern, run `tidegate outbox forget %s`.",
                     old.name,
                     old.pattern,
                     row.pattern,
