@@ -26,8 +26,6 @@ from tidegate.errors import ConfigError, InboxRetentionTooShort, InvalidConfig
 from tidegate.events import RawEvent, Retry
 from tidegate.testing import InterceptedBus
 
-pytestmark = pytest.mark.slow
-
 HANDLERS = ["outbox", "memory"]
 ROUTES = [{"pattern": "parcel.*", "transports": HANDLERS}]
 SECONDS = 60
