@@ -83,7 +83,7 @@ async def test_resumes_after_each_disconnect(service, proxy, http, watched, ids)
 
 async def test_a_reset_by_the_server_is_resumed_too(service, proxy, http, watched):
     service.create("reset")
-    await watched.open(proxy.url, "/session/reset/events?lastEventId=0&ids=epoch&maxQueued=16")
+    await watched.open(proxy.url, "/session/reset/events?lastEventId=0&maxQueued=16")
     await watched.until_type("replay_complete")
     proxy.stall()
     number = 0
@@ -101,7 +101,7 @@ async def test_a_reset_by_the_server_is_resumed_too(service, proxy, http, watche
 async def test_url_start_applies_until_first_cursor(service, proxy, http, watched):
     epoch = service.create("start")
     await publish(http, "start", 1, 5)
-    await watched.open(proxy.url, f"/session/start/events?lastEventId={epoch}-2&ids=epoch")
+    await watched.open(proxy.url, f"/session/start/events?lastEventId={epoch}-2")
     await watched.until_type("replay_complete")
     assert watched.ids == [f"{epoch}-{n}" for n in (3, 4, 5)]
     await publish(http, "start", 6, 7)
@@ -118,7 +118,7 @@ async def test_url_start_applies_until_first_cursor(service, proxy, http, watche
 async def test_disconnect_before_first_event_loses_nothing(service, proxy, http, watched):
     epoch = service.create("early")
     await publish(http, "early", 1, 2)
-    await watched.open(proxy.url, f"/session/early/events?lastEventId={epoch}-2&ids=epoch")
+    await watched.open(proxy.url, f"/session/early/events?lastEventId={epoch}-2")
     await watched.until_type("replay_complete")
     assert watched.ids == []
     proxy.down()
@@ -136,7 +136,7 @@ async def test_evicted_ring_triggers_resync(watched):
         epoch = service.create("ring")
         async with httpx.AsyncClient(base_url=service.url, timeout=20, trust_env=False) as http:
             await publish(http, "ring", 1, 1)
-            await watched.open(proxy.url, "/session/ring/events?lastEventId=0&ids=epoch")
+            await watched.open(proxy.url, "/session/ring/events?lastEventId=0")
             await watched.until_tick(1)
             proxy.down()
             await watched.until_state("connecting")
@@ -172,7 +172,7 @@ async def test_restart_resyncs_and_delivers_new_epoch_once(watched, how):
 
         with serve_process() as server, proxy_to(server.address) as proxy:
             first_life = await begin(server, 5)
-            await watched.open(proxy.url, "/session/life/events?lastEventId=0&ids=epoch")
+            await watched.open(proxy.url, "/session/life/events?lastEventId=0")
             await watched.until_tick(5)
             # Nobody answers until the session is there again: one that is unknown would be
             # final for an EventSource.
@@ -218,7 +218,7 @@ async def test_subscriber_limit_is_reported_and_retried(watched):
     ):
         service.create("full")
         taken = service.call(service.sessions.get("full").channel.subscribe)
-        await watched.open(proxy.url, "/session/full/events?lastEventId=0&ids=epoch")
+        await watched.open(proxy.url, "/session/full/events?lastEventId=0")
         await watched.until_type("stream_error")
         [refusal] = watched.of_type("stream_error")
         assert refusal["data"]["errorKind"] == "subscriber_limit"
@@ -233,7 +233,7 @@ async def test_subscriber_limit_is_reported_and_retried(watched):
 
 
 async def test_an_unknown_session_is_final(proxy, watched):
-    await watched.open(proxy.url, "/session/nobody/events?ids=epoch")
+    await watched.open(proxy.url, "/session/nobody/events")
     await watched.until_state("closed")
     assert watched.states == ["closed"]
     assert len(proxy.requests) == 1
@@ -242,7 +242,7 @@ async def test_an_unknown_session_is_final(proxy, watched):
 async def test_session_close_is_delivered_and_final(service, proxy, http, watched):
     epoch = service.create("end")
     await publish(http, "end", 1, 2)
-    await watched.open(proxy.url, "/session/end/events?lastEventId=0&ids=epoch")
+    await watched.open(proxy.url, "/session/end/events?lastEventId=0")
     await watched.until_type("replay_complete")
     assert (await http.delete("/session/end")).status_code == 204
     # It comes back once, as it does after every end, and finds that there is nothing.
@@ -257,7 +257,7 @@ async def test_evicted_page_resumes(service, proxy, http, watched, monkeypatch):
     # Treat the socket as always full, so that a burst evicts the client.
     monkeypatch.setattr("tidegate.channel.subscription.Subscriber.writable", False)
     epoch = service.create("burst")
-    await watched.open(proxy.url, "/session/burst/events?maxQueued=16&ids=epoch")
+    await watched.open(proxy.url, "/session/burst/events?maxQueued=16")
     await watched.until_state("open")
     await eventually(lambda: service.subscribers("burst") == 1)
     await publish(http, "burst", 1, 64)  # within one turn of the server's loop

@@ -134,6 +134,11 @@ class RawReader:
         ids = zip(self.frames, self.envelopes, strict=True)
         return [frame.id for frame, envelope in ids if "id" in envelope]
 
+    @property
+    def epoch(self) -> str:
+        """The epoch in the response's head."""
+        return self.head.partition("tidegate-epoch: ")[2].partition("\r\n")[0]
+
     def of_type(self, wanted: str) -> list[dict[str, Any]]:
         """The envelopes of one type read so far."""
         return [envelope for envelope in self.envelopes if envelope["type"] == wanted]

@@ -77,7 +77,7 @@ class Reader:
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
-@pytest.mark.parametrize("ids", ["", "?ids=epoch"])
+@pytest.mark.parametrize("ids", ["", "?ids=plain"])
 async def test_interrupted_stream_resumes_exactly(ids, seed):
     rng = random.Random(seed)
     with serve_sessions() as service, proxy_to(service.address) as proxy:
@@ -90,14 +90,14 @@ async def test_interrupted_stream_resumes_exactly(ids, seed):
             asyncio.TaskGroup() as group,
         ):
             url = f"{proxy.url}/session/cut/events{ids}"
-            reader = Reader(http, url, "0", send_epoch=not ids)
+            reader = Reader(http, url, "0", send_epoch=bool(ids))
             reading = group.create_task(reader.until("tick", 500))
             for first in range(1, 501, 10):
                 events = numbered(first, first + 9, text=TEXT)
                 await http.post("/session/cut/events", json=events)
                 # It is never far behind: most cuts are in live streams.
                 await eventually(lambda seen=first - 20: reading.done() or len(reader.ids) >= seen)
-        prefix = f"{epoch}-" if ids else ""
+        prefix = "" if ids else f"{epoch}-"
         assert reader.ids == [f"{prefix}{n}" for n in range(1, 501)]
         assert {kind for kind, _, _ in reader.events} <= {"tick", "replay_complete"}
         ticks = reader.of_type("tick")
@@ -115,8 +115,8 @@ async def test_a_restart_is_seen_as_a_new_epoch():
             url = f"{first_life}/session/life"
             await http.post(f"{first_life}/session", json={"sessionId": "life"})
             await http.post(f"{url}/events", json=numbered(1, 5))
-            plain = Reader(http, f"{url}/events", "0", send_epoch=True)
-            epochs = Reader(http, f"{url}/events?ids=epoch", "0", send_epoch=False)
+            plain = Reader(http, f"{url}/events?ids=plain", "0", send_epoch=True)
+            epochs = Reader(http, f"{url}/events", "0", send_epoch=False)
             readers = [plain, epochs]
             for reader in readers:
                 await reader.until("tick", 5)

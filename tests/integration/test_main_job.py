@@ -71,7 +71,7 @@ async def test_http_publishes_reach_all_clients_in_order(server):
             ]
         # Every client is told the same, to the byte.
         assert raw.envelopes == [dict(event.envelope) for event in received[0]]
-        assert raw.ids == [str(n) for n in range(1, 401)]
+        assert raw.ids == [f"{raw.epoch}-{n}" for n in range(1, 401)]
 
 
 def subscribers(server, name):
@@ -85,15 +85,14 @@ def test_reconnect_replays_missed_events_then_goes_live(server, http):
         wait_until(lambda: subscribers(server, "return") == 1)
         publish(http, "return", numbered(1, 120))
         reader.until("tick", 120)
-        epoch = reader.head.partition("tidegate-epoch: ")[2].partition("\r\n")[0]
     wait_until(lambda: subscribers(server, "return") == 0)
     publish(http, "return", numbered(121, 300))
-    cursor = ("Last-Event-ID: 120", f"Tidegate-Epoch: {epoch}")
+    cursor = ("Last-Event-ID: 120", f"Tidegate-Epoch: {reader.epoch}")
     with RawReader(server.address, "/session/return/events", *cursor) as reader:
         reader.until("replay_complete")
         publish(http, "return", numbered(301, 310))
         reader.until("tick", 310)
-        assert reader.ids == [str(n) for n in range(121, 311)]
+        assert reader.ids == [f"{reader.epoch}-{n}" for n in range(121, 311)]
         assert reader.envelopes[180]["type"] == "replay_complete"
         assert reader.envelopes[180]["data"] == {"replayedCount": 180, "lastReplayedEventId": 300}
         assert not reader.of_type("state_resync_required")
@@ -111,7 +110,7 @@ def test_deleted_session_closes_its_streams(server, http):
         assert http.delete("/session/gone").status_code == 204
         for reader in readers:
             reader.to_end()
-            assert reader.ids == ["1", "2", "3", "4"]
+            assert reader.ids == [f"{reader.epoch}-{n}" for n in range(1, 5)]
             last = reader.envelopes[-1]
             assert last["type"] == "session_closed"
             assert last["data"] == {"sessionId": "gone", "reason": "deleted"}
@@ -172,7 +171,7 @@ def test_stalled_client_is_evicted_and_resumes_losslessly():
             assert warning["queuedBytes"] > 12 * len(BIG)
             # It reads on: the warning stands where it was given, and nothing is missing.
             assert slow.until("slow_client_warning")["data"] == warning
-            assert slow.ids == [str(n) for n in range(1, published + 1)]
+            assert slow.ids == [f"{slow.epoch}-{n}" for n in range(1, published + 1)]
             # It stalls again, for good.
             eviction = publish_until("client_evicted")
             assert eviction["reason"] == "queue_overflow"
@@ -182,16 +181,16 @@ def test_stalled_client_is_evicted_and_resumes_losslessly():
             with pytest.raises(AssertionError, match="ended within the response"):
                 slow.to_end()
             assert slow.envelopes[-1]["type"] == "client_evicted"
-            assert slow.ids == [str(n) for n in range(1, len(slow.ids) + 1)]
+            assert slow.ids == [f"{slow.epoch}-{n}" for n in range(1, len(slow.ids) + 1)]
             # The other one got everything, and is told nothing of it.
             quick.until("tick", published)
-            assert quick.ids == [str(n) for n in range(1, published + 1)]
+            assert quick.ids == [f"{quick.epoch}-{n}" for n in range(1, published + 1)]
             assert {envelope["type"] for envelope in quick.envelopes} == {"tick"}
         assert [report[:2] for report in told].count(("slow", "client_evicted")) == 1
         cursor = f"Last-Event-ID: {slow.ids[-1]}"
         with RawReader(service.address, path, cursor) as returned:
             returned.until("replay_complete")
-        assert slow.ids + returned.ids == [str(n) for n in range(1, published + 1)]
+        assert slow.ids + returned.ids == [f"{slow.epoch}-{n}" for n in range(1, published + 1)]
 
 
 def test_a_burst_beyond_the_ring_warns_and_evicts_a_client():
@@ -205,7 +204,7 @@ def test_a_burst_beyond_the_ring_warns_and_evicts_a_client():
             publish(http, "burst", numbered(1, 64))  # within one turn of the server's loop
             reader.to_end()
     # Ten events fit in the ring and sixteen more in the backlog.
-    assert reader.ids == [str(n) for n in range(1, 27)]
+    assert reader.ids == [f"{reader.epoch}-{n}" for n in range(1, 27)]
     [warning] = reader.of_type("slow_client_warning")
     assert warning["data"]["lastEventId"] == 22
     queued = [envelope for envelope in reader.envelopes if envelope.get("id", 0) > 10]

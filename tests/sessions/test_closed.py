@@ -37,7 +37,7 @@ class Reader:
         queries = {
             "plain": f"lastEventId={position}",
             "header": "from=beginning",
-            "prefix": f"lastEventId={epoch}-{position}&ids=epoch",
+            "prefix": f"lastEventId={epoch}-{position}",
             "parameter": f"lastEventId={position}&epoch={epoch}",
             "beginning": "from=beginning",
             "live": "",

@@ -55,8 +55,9 @@ def test_a_burst_larger_than_backlog_and_socket_reaches_every_reader(http, clien
             read_until(stream, b"retry:")
         burst(server, sessions, 5000)
         for stream in streams:
-            received = read_until(stream, b"id: 5000\n")
-            assert list(map(int, re.findall(rb"id: (\d+)\n", received))) == list(range(1, 5001))
+            received = read_until(stream, b"-5000\n")
+            numbers = re.findall(rb"id: \w+-(\d+)\nevent: ", received)
+            assert list(map(int, numbers)) == list(range(1, 5001))
             assert b"slow_client_warning" not in received
 
 

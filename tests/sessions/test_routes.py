@@ -402,7 +402,7 @@ def test_mounted_app_serves_the_session_lifecycle():
     sessions, app = mounted(heartbeat=0.2)
     with serve_app(app) as url, httpx.Client(base_url=url + "/live", trust_env=False) as client:
         assert client.post("/session", json={"sessionId": "a"}).status_code == 201
-        with open_stream(url.address, "/live/session/a/events?ids=epoch") as stream:
+        with open_stream(url.address, "/live/session/a/events") as stream:
             read_until(stream, b": hb\n\n")
             assert client.post("/session/a/events", json={"type": "m"}).status_code == 202
             epoch = sessions.get("a").channel.epoch.encode()
@@ -506,7 +506,7 @@ def test_live_stream_reports_its_start_cursor():
     with serve_app(app) as url, httpx.Client(base_url=url, trust_env=False) as client:
         session = url.call(lambda: sessions.create("a"))
         url.call(lambda: session.publish("before"))
-        for ids, prefix in (("", ""), ("?ids=epoch", f"{session.channel.epoch}-")):
+        for ids, prefix in (("?ids=plain", ""), ("", f"{session.channel.epoch}-")):
             with client.stream("GET", f"/session/a/events{ids}") as answer:
                 start = answer.headers["last-event-id"]
             assert start == f"{prefix}{session.channel.last_event_id}"

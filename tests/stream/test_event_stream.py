@@ -74,7 +74,7 @@ async def test_response_headers(channel):
             "x-accel-buffering": "no",
             "tidegate-epoch": "e0",
             "x-qwen-event-epoch": "e0",
-            "last-event-id": str(channel.last_event_id),
+            "last-event-id": "e0-0",
         }
         assert stream_id
 
@@ -97,7 +97,7 @@ async def test_extra_headers_and_cookies_are_sent(channel):
 @pytest.mark.slow
 async def test_the_first_bytes_are_a_jittered_retry(channel, draw, retry):
     async with Answer(channel, extra={"rng": lambda: draw}) as exchange:
-        assert exchange.body == f"retry: {retry}\n\n".encode()
+        assert exchange.body == f"retry: {retry}\nid: e0-0\n\n".encode()
 
 
 # -- the cursor ----------------------------------------------------------------------------
@@ -112,16 +112,16 @@ async def replayed(channel, **scope):
 
 async def test_without_a_cursor_a_stream_is_live_only(channel):
     channel.publish("a")
-    assert await replayed(channel) == [("2", "end")]
+    assert await replayed(channel) == [("e0-2", "end")]
 
 
 async def test_the_cursor_of_the_header_resumes(channel):
     channel.publish("a")
     channel.publish("b")
     assert await replayed(channel, headers=[(b"Last-Event-ID", b"1")]) == [
-        ("2", "b"),
-        ("2", "replay_complete"),
-        ("3", "end"),
+        ("e0-2", "b"),
+        ("e0-2", "replay_complete"),
+        ("e0-3", "end"),
     ]
 
 
@@ -139,38 +139,41 @@ async def test_cursor_from_another_epoch_triggers_resync(channel, scope):
     assert first == "state_resync_required"
 
 
-async def test_epoch_ids_are_optional_and_resumable(channel):
+async def test_ids_carry_the_epoch_and_are_resumable(channel):
     channel.publish("a")
-    frames = await replayed(channel, query=b"ids=epoch&lastEventId=e0-0")
+    frames = await replayed(channel, query=b"lastEventId=e0-0")
     assert frames == [("e0-1", "a"), ("e0-1", "replay_complete"), ("e0-2", "end")]
 
 
 @pytest.mark.parametrize(
     ("ids", "query", "expected"),
     [
-        ("epoch", b"", "e0-1"),
+        ("epoch", b"ids=plain", "e0-1"),
         ("plain", b"ids=epoch", "1"),
-        ("auto", b"ids=other", "1"),
+        ("auto", b"ids=plain", "1"),
+        ("auto", b"ids=epoch", "e0-1"),
+        ("auto", b"ids=other", "e0-1"),
     ],
 )
 async def test_server_can_choose_id_format(channel, ids, query, expected):
     async with Answer(channel, extra={"ids": ids}, query=query) as exchange:
         channel.publish("a")
         await exchange.until(b"event: a")
-        assert parse(exchange.body)[0].id == expected
+        (event,) = parse(exchange.body)
+        assert (event.id, json.loads(event.data)["id"]) == (expected, 1)
 
 
 @pytest.mark.parametrize(
     ("query", "from_beginning", "id_line"),
     [
-        (b"ids=epoch", False, b"id: e0-2\n"),
-        (b"ids=epoch&format=raw", False, b"id: e0-2\n"),
-        (b"ids=epoch&lastEventId=invalid", False, b"id: e0-2\n"),
-        (b"ids=epoch", True, b"id: e0-0\n"),
-        (b"ids=epoch&lastEventId=e0-1", False, b""),
-        (b"ids=epoch&lastEventId=old-1", True, b""),
-        (b"", False, b""),
-        (b"", True, b""),
+        (b"", False, b"id: e0-2\n"),
+        (b"format=raw", False, b"id: e0-2\n"),
+        (b"lastEventId=invalid", False, b"id: e0-2\n"),
+        (b"", True, b"id: e0-0\n"),
+        (b"lastEventId=e0-1", False, b""),
+        (b"lastEventId=old-1", True, b""),
+        (b"ids=plain", False, b""),
+        (b"ids=plain", True, b""),
     ],
 )
 async def test_only_epoch_ids_without_a_cursor_open_with_a_position(
@@ -183,9 +186,26 @@ async def test_only_epoch_ids_without_a_cursor_open_with_a_position(
         assert exchange.body.startswith(b"retry: 3000\n%b\n" % id_line)
 
 
+@pytest.mark.parametrize("before", [0, 2])
+async def test_a_client_that_resumes_from_its_last_id_notices_a_restart(before):
+    old, new = Channel(), Channel()
+    decoder = Decoder()
+    async with Answer(old) as exchange:
+        for _ in range(before):
+            old.publish("a")
+        old.close()
+        await eventually(lambda: exchange.complete)
+        decoder.feed(exchange.body)
+    for _ in range(3):
+        new.publish("b")
+    frames = await replayed(new, headers=[(b"Last-Event-ID", decoder.last_event_id.encode())])
+    assert [kind for _, kind in frames[:4]] == ["state_resync_required", "b", "b", "b"]
+
+
 async def test_invalid_cursor_emits_one_diagnostic(channel, caplog):
     channel.publish("a")
-    assert await replayed(channel, headers=[(b"Last-Event-ID", "é\n".encode())]) == [("2", "end")]
+    frames = await replayed(channel, headers=[(b"Last-Event-ID", "é\n".encode())])
+    assert frames == [("e0-2", "end")]
     lines = [r.getMessage() for r in caplog.records if r.levelname == "WARNING"]
     assert lines == [r"invalid cursor ignored; sending live events only: '\xe9\n'"]
 
@@ -581,7 +601,7 @@ def test_channel_close_completes_the_response(channel, stack):
             lines = response.iter_lines()
             assert next(lines).startswith("retry: ")
             url.call(channel.close)
-            assert list(lines) == [""]
+            assert list(lines) == ["id: e0-0", ""]
         wait_until(lambda: not url.server.server_state.tasks)
 
 
@@ -672,7 +692,7 @@ def test_only_stalled_client_is_warned_and_evicted(way):
 
         url.call(publish_until_cut)
         ids = [event.id for event in parse(unchunked(reading.result(20))) if event.type == "m"]
-        assert ids == [str(number) for number in range(1, channel.last_event_id)]
+        assert ids == [f"{channel.epoch}-{number}" for number in range(1, channel.last_event_id)]
         assert [kind for kind, _ in reports] == ["slow_client_warning", "client_evicted"]
         check_cut(stalled, way, ["slow_client_warning", "client_evicted"])
 

@@ -99,10 +99,10 @@ class EventStream(Response):
         heartbeat: idle seconds before a heartbeat comment is written.
         retry_ms: reconnect delay sent to the client, with ±20% jitter.
         write_timeout: seconds that a write may stay blocked before the client is evicted.
-        ids: ``"plain"`` sends numbers. ``"epoch"`` sends ``<epoch>-<number>``, so that a native
-            EventSource detects a restart, and gives a client without a cursor its position in the
-            first frame. ``"auto"`` is plain unless the request has ``?ids=epoch``. Ignored for
-            gateway subscriptions, whose ids are cursors.
+        ids: ``"epoch"`` sends ``<epoch>-<number>``, so that a native EventSource detects a restart,
+            and gives a client without a cursor its position in the first frame. ``"plain"`` sends
+            only numbers. ``"auto"`` sends the epoch unless the request has ``?ids=plain``. Ignored
+            for gateway subscriptions, whose ids are cursors.
         drain: closes the stream at shutdown. Defaults to a subscription's drain, then to the drain
             in the lifespan state. A channel then falls back to that of its `Sessions`, or of the
             oldest `Sessions` that are entered on the event loop.
@@ -597,7 +597,7 @@ def _opener(
     channel = source if isinstance(source, Channel) else getattr(source, "channel", None)
     if isinstance(channel, Channel):
         if ids == "auto":
-            ids = "epoch" if query_of(request).get("ids") == "epoch" else "plain"
+            ids = "plain" if query_of(request).get("ids") == "plain" else "epoch"
         cursor = cursor_of(request)
         if cursor.rejected is not None:
             events = "all events from the beginning" if from_beginning else "live events only"
