@@ -1,7 +1,6 @@
 """A gateway inside a user's application."""
 
 import json
-import sys
 import time
 import uuid
 from contextlib import contextmanager
@@ -10,7 +9,7 @@ import httpx
 import pytest
 
 from tests.gateway.access.support import SECRET, bearer, rights, token
-from tests.support.servers import open_stream, read_until, serve_app, serve_command
+from tests.support.servers import open_stream, read_until, serve_app
 from tidegate.gateway import Gateway, Grant
 
 JWT = {"TIDEGATE__ACCESS__JWT_KEY": SECRET, "TIDEGATE__ACCESS__LEEWAY": "1h"}
@@ -80,28 +79,3 @@ def test_an_event_above_16_mib_is_delivered_if_the_limits_allow_it():
         assert client.post("/v1/publish", json=event).is_success
         line = next(line for line in stream.iter_lines() if len(line) > 10_000)
         assert len(json.loads(line[5:])["data"]) == 17_000_000
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.backends), 2])
-@pytest.mark.parametrize(
-    "command",
-    [
-        "uvicorn --port 0 --factory {}",
-        pytest.param(
-            "hypercorn -b 127.0.0.1:0 {}()",
-            marks=pytest.mark.backends,
-        ),
-        pytest.param(
-            "gunicorn -b 127.0.0.1:0 -k uvicorn_worker.UvicornWorker {}()",
-            marks=pytest.mark.backends,
-        ),
-    ],
-)
-def test_several_workers_without_a_shared_broker_log_a_warning(command, workers):
-    words = command.format("tidegate.gateway.gateway:Gateway").split()
-    with serve_command(
-        sys.executable, "-m", *words, "--workers", str(workers), alive="/v1/client.js"
-    ) as server:
-        pass
-    assert ("will miss events" in server.output) == (workers > 1)

@@ -16,7 +16,7 @@ from tidegate.stream import STATE_KEY, Drain, EventStream
 def make_app() -> FastAPI:
     """Create an application with a bare channel at /bare and sessions at /live."""
     channel = Channel("bare", max_subscribers=10_000)
-    sessions = Sessions(allow_unauthenticated=True)
+    sessions = Sessions(allow_unauthenticated=True, per_process=True)
     seconds = float(os.environ.get("DRAIN_SECONDS", "0"))
 
     @asynccontextmanager
@@ -30,7 +30,7 @@ def make_app() -> FastAPI:
 
     @app.get("/bare")
     async def bare(request: Request) -> EventStream:
-        return EventStream(channel, request)
+        return EventStream(channel, request, per_process=True)
 
     @app.get("/healthz")
     async def healthz() -> dict[str, int]:

@@ -10,7 +10,7 @@ from fastapi import FastAPI, Request
 from tidegate import Channel, EventStream
 from tidegate.sessions import Sessions
 
-sessions = Sessions(shutdown_timeout=json.loads(os.environ["SHUTDOWN_TIMEOUT"]))
+sessions = Sessions(shutdown_timeout=json.loads(os.environ["SHUTDOWN_TIMEOUT"]), per_process=True)
 news = Channel("news")
 
 
@@ -38,4 +38,4 @@ async def healthz() -> None:
 
 @app.get("/{name}")
 async def follow(request: Request, name: str) -> EventStream:
-    return EventStream(news if name == "news" else sessions.get(name), request)
+    return EventStream(news if name == "news" else sessions.get(name), request, per_process=True)

@@ -10,7 +10,8 @@ import tidegate
 from tidegate.sessions import Sessions
 
 KIND = os.environ["HOST_KIND"]
-host = {"gateway": tidegate.Gateway, "sessions": Sessions, "live": nullcontext}[KIND]()
+HOSTS = {"gateway": tidegate.Gateway, "sessions": Sessions}
+host = HOSTS[KIND](per_process=True) if KIND in HOSTS else nullcontext()
 
 
 @asynccontextmanager

@@ -13,7 +13,7 @@ from tidegate.runs import Runs
 from tidegate.stream import STATE_KEY, Drain, EventStream
 
 channel = Channel("news")
-gateway = Gateway("memory:", open_to_all=True)
+gateway = Gateway("memory:", open_to_all=True, per_process=True)
 runs = Runs(gateway, shutdown_timeout=float(os.environ.get("SHUTDOWN_TIMEOUT", "20")))
 
 
@@ -36,7 +36,9 @@ async def get_pid() -> int:
 
 @app.get("/stream")
 async def stream(request: Request) -> EventStream:
-    return EventStream(channel, request, heartbeat=1.5, headers={"pid": str(os.getpid())})
+    return EventStream(
+        channel, request, per_process=True, heartbeat=1.5, headers={"pid": str(os.getpid())}
+    )
 
 
 async def wait_for_listener_to_close(request):
@@ -67,7 +69,7 @@ async def stream_a_channel_that_ends(request: Request) -> EventStream:
         finite.close()
 
     app.state.publisher = asyncio.create_task(publish())
-    return EventStream(finite, request, drain=Drain())
+    return EventStream(finite, request, per_process=True, drain=Drain())
 
 
 @app.get("/answer")

@@ -19,7 +19,9 @@ from tidegate.stream import EventStream
 
 # ruff: noqa: T201 - the tests read the output
 
-gateway = Gateway("memory:", drain_seconds=float(os.environ.get("DRAIN_SECONDS", "0")))
+gateway = Gateway(
+    "memory:", per_process=True, drain_seconds=float(os.environ.get("DRAIN_SECONDS", "0"))
+)
 runs = Runs(gateway, shutdown_timeout=float(os.environ.get("SHUTDOWN_TIMEOUT", "60")))
 
 

@@ -103,7 +103,7 @@ from fastapi.responses import StreamingResponse
 from tidegate import Gateway
 from tidegate.runs import Runs
 
-gateway = Gateway(os.environ.get("SITE_BROKER", "memory:"))
+gateway = Gateway(os.environ.get("SITE_BROKER", "memory:"), per_process=True)
 runs = Runs(gateway, release_dependencies=True)
 
 @asynccontextmanager

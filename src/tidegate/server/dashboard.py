@@ -109,6 +109,7 @@ class Dashboard:
         return EventStream(
             self._samples,
             request,
+            per_process=True,  # each worker samples the whole cluster
             retry_ms=1000,
             drain=self._gateway.drain,
             expires=grant.expires,

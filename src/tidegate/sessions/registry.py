@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from tidegate._internal.server_processes import warn_if_several_workers
+from tidegate._internal.server_processes import refuse_several_workers
 from tidegate._internal.tasks import Jobs
 from tidegate.channel import Channel
 from tidegate.channel.options import checked_integer
@@ -21,6 +21,7 @@ from tidegate.sessions.session import Loaded, Session, Snapshot, is_session_id
 from tidegate.sessions.shutdown import SessionsDrain
 from tidegate.stream.deliveries import Deliveries
 from tidegate.stream.drain import add_fallback_drain, assign_drain
+from tidegate.stream.workers import allow_streams
 
 if TYPE_CHECKING:
     import builtins
@@ -48,6 +49,7 @@ class SessionRegistry:
     def __init__(
         self,
         *,
+        per_process: bool,
         max_sessions: int,
         idle_seconds: float | None,
         channel_options: dict[str, Any],
@@ -61,6 +63,7 @@ class SessionRegistry:
         checked_integer("max_sessions", max_sessions, 1)
         if idle_seconds is not None and idle_seconds <= 0:
             raise ValueError("idle_seconds must be positive, or None for never")
+        self._per_process = per_process
         self.max_sessions = max_sessions
         self._idle_seconds = idle_seconds
         self._channel_options = channel_options
@@ -96,8 +99,13 @@ class SessionRegistry:
             raise RuntimeError(
                 "these Sessions are already running; exit them before entering again"
             )
+        if not self._per_process:
+            refuse_several_workers(
+                "each session",
+                "Run one worker, or use a Gateway with a shared broker. If each worker feeds its "
+                "own clients, pass Sessions(per_process=True).",
+            )
         self._closed = False
-        warn_if_several_workers(_log, "each session", "Run one worker, or use a Gateway on Redis.")
         async with AsyncExitStack() as stack:
             stack.callback(self._close)
             await stack.enter_async_context(self._runs)
@@ -166,6 +174,8 @@ class SessionRegistry:
             session = Session(
                 session_id, channel, self._clock(), self._counts.deliveries, on_close=on_close
             )
+            if self._per_process:
+                allow_streams(channel)
             assign_drain(channel, self.drain)
             if isinstance(self.drain, SessionsDrain):
                 self.drain.add_session(session)

@@ -38,6 +38,7 @@ from tidegate.stream.options import intern_options
 from tidegate.stream.requests import REFUSAL, raw_header
 from tidegate.stream.responses import SSE_HEADERS, RefusalForm, deny, refuse
 from tidegate.stream.transport import transport_of
+from tidegate.stream.workers import check_workers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -103,6 +104,8 @@ class EventStream(Response):
             and gives a client without a cursor its position in the first frame. ``"plain"`` sends
             only numbers. ``"auto"`` sends the epoch unless the request has ``?ids=plain``. Ignored
             for gateway subscriptions, whose ids are cursors.
+        per_process: each of the server's workers publishes all events that its own clients need to
+            its copy of the channel. Ignored for gateway subscriptions.
         drain: closes the stream at shutdown. Defaults to a subscription's drain, then to the drain
             in the lifespan state. A channel then falls back to that of its `Sessions`, or of the
             oldest `Sessions` that are entered on the event loop.
@@ -123,6 +126,8 @@ class EventStream(Response):
             when the stream opens.
 
     Raises:
+        ConfigError: `source` is a channel, the server runs several workers, and neither this
+            stream nor the channel's `Sessions` has ``per_process``.
         TypeError: `source` has an unsupported type.
         ValueError: an option is invalid, or the channel's epoch is not valid in an id.
     """
@@ -146,6 +151,7 @@ class EventStream(Response):
         retry_ms: int = 3000,
         write_timeout: float = 30.0,
         ids: Literal["auto", "plain", "epoch"] = "auto",
+        per_process: bool = False,
         drain: Drain | None = None,
         headers: Mapping[str, str] | None = None,
         refusal: RefusalForm = "auto",
@@ -165,6 +171,8 @@ class EventStream(Response):
         self._opener = _opener(
             source, request, ids=ids, max_queued=max_queued, raw=raw, from_beginning=from_beginning
         )
+        if isinstance(self._opener, ChannelOpener) and not per_process:
+            check_workers(self._opener.channel)
         self._drain = self._opener.drain if drain is None else drain
         self._max_age = None if max_age is None else max_age * jittered(0.9, 1.1, rng)
         self._expires = expires
