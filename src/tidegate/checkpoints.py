@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from tidegate.errors import BrokerUnavailable
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
@@ -61,6 +63,18 @@ class Append[ItemT](msgspec.Struct, frozen=True):
     value: str = ""
 
 
+class ChannelNames(msgspec.Struct, frozen=True):
+    """A page of a store's channels. ``cursor`` leads to the next page, and is empty on the last."""
+
+    names: list[str]
+    cursor: str = ""
+
+    @classmethod
+    def from_sorted(cls, names: list[str]) -> ChannelNames:
+        """Return a page of a listing that continues after a name, and ends with an empty page."""
+        return cls(names, names[-1] if names else "")
+
+
 class CheckpointStore[ItemT, ResultT](ABC):
     """A broker or transport that keeps checkpoints. Inheriting from this class opts in."""
 
@@ -86,9 +100,13 @@ class CheckpointStore[ItemT, ResultT](ABC):
           successes, it has, and every copy of the store with that checkpoint has the items.
         """
 
-    def _describe_channel_storage(self) -> str:
-        """Name what an operator deletes to resync all clients; empty if that is not known."""
-        return ""
+    async def list_channels(self, cursor: str) -> ChannelNames:  # noqa: ARG002
+        """Return a page of channels, the first for an empty cursor. A name may be repeated.
+
+        After a restore of its database, a relay stores a gap in each. So the pages must have every
+        channel that has an epoch during the whole listing.
+        """
+        raise BrokerUnavailable(f"{type(self).__name__} does not implement list_channels()")
 
 
 class LogStore(ABC):

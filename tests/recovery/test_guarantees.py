@@ -192,7 +192,7 @@ async def test_a_database_restore_that_loses_one_batch_is_reported(url, gateway,
         await until_reported(bus, "tidegate_outbox_database_rewinds_total")
     async with live_bus(url, LiveTransport(gateway)) as bus:
         await send(bus, 3)
-        await until_history(gateway, [0, 1, 2, 3] if id_reused else [0, 1, 3])
+        await until_history(gateway, [0, 1, 2, "gap", 3] if id_reused else [0, 1, "gap", 3])
     assert caplog.text.count("the database was restored") == 1
 
 

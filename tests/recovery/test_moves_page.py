@@ -17,8 +17,8 @@ from tests.events.outbox.support import until_status
 from tests.support.databases import mariadb_server, postgres_server
 from tests.support.manual import ROOT, fences, run
 from tests.support.nats_servers import nats_server
-from tests.support.redis_servers import redis_cluster, redis_server
-from tests.support.servers import eventually, open_stream, read_until, serve_app, wait_until
+from tests.support.redis_servers import redis_server
+from tests.support.servers import eventually, open_stream, read_until, serve_app
 from tidegate import EventBus, Live, event
 from tidegate.events import RawEvent, Retry
 
@@ -29,8 +29,6 @@ pytestmark = pytest.mark.timeout(600)
     RESTORE_POSTGRES,
     RESTORE_MARIADB,
     RESTORE_SQLITE,
-    DELETE_REDIS_CHANNELS,
-    DELETE_NATS_CHANNELS,
     REPLAY,
     COPY_POSTGRES,
     EMPTY_POSTGRES_COPY,
@@ -140,8 +138,7 @@ class Shop:
             read_until(page, b"\n\n", 90)
             with self._engine.begin() as connection:
                 (number,) = connection.execute(self._orders.insert()).inserted_primary_key
-                # The id becomes part of a Redis key, which the command must quote.
-                self.live.bus.publish_sync(Checkout(buyer), tx=connection, id=f"""'"\\{number}""")
+                self.live.bus.publish_sync(Checkout(buyer), tx=connection, id=f"order:{number}")
             received = read_until(page, buyer.encode(), 90).decode()
         cursors = re.findall(r"^id: ?(\S+)", received, re.MULTILINE)
         return f"Last-Event-ID: {cursors[-1]}"
@@ -228,48 +225,29 @@ def test_restore_of_mariadb(shell, mariadb, write_options):
         shop.sell("next buyer")
 
 
-def test_redis_cli_accepts_a_password_with_the_user_default(shell, sqlite_url):
-    with redis_server("requirepass secret") as broker:
-        password_url = broker.url.replace("://", "://:secret@")
-        cursor = lose_order(shell, sqlite_url, password_url)
-        shell(DELETE_REDIS_CHANNELS, REDIS_URL=password_url.replace("://", "://default"))
-        with Shop(sqlite_url, password_url).serve() as shop:
-            assert RESYNC in shop.resume(cursor)
-
-
-@pytest.mark.parametrize("moment", ["stopped", pytest.param("running", marks=pytest.mark.matrix)])
 @pytest.mark.parametrize(
-    "start_broker",
-    [
-        redis_server,
-        pytest.param(redis_cluster, marks=pytest.mark.backends),
-        pytest.param(nats_server, marks=needs_nats_cli),
-    ],
+    "start_broker", [redis_server, pytest.param(nats_server, marks=pytest.mark.backends)]
 )
-def test_restore_with_a_separate_broker(start_broker, moment, shell, sqlite_url, caplog):
-    def delete_channels():
-        if start_broker is nats_server:
-            shell(DELETE_NATS_CHANNELS, NATS_URL=broker.url)
-        else:
-            for primary in broker.primaries:
-                shell(DELETE_REDIS_CHANNELS, REDIS_URL=primary.url)
-
+def test_restore_with_a_separate_broker(start_broker, shell, sqlite_url):
     with start_broker() as broker:
         asyncio.run(publish_order(create_worker(broker.url), "waiting"))
         cursor = lose_order(shell, sqlite_url, broker.url)
-        if moment == "stopped":
-            delete_channels()
         with Shop(sqlite_url, broker.url).serve() as shop:
-            if moment == "running":
-                with shop.open_page(cursor) as page:
-                    assert RESYNC not in read_until(page, b"replay_complete", 90)
-                    wait_until(lambda: "To resync every page" in caplog.text, 90)
-                    delete_channels()
-                    read_until(page, RESYNC, 90)
+            with shop.open_page(cursor) as page:
+                read_until(page, RESYNC, 90)
             assert RESYNC in shop.resume(cursor)
             shop.sell("next buyer")  # with the id of the lost event
             assert shop.live.gateway.sync.unrevoke(user="mallory")
         assert asyncio.run(work_until("waiting", create_worker(broker.url))) == ["waiting"]
+
+
+def test_a_backup_without_our_rows_needs_another_prefix(shell, sqlite_url, redis_url):
+    with Shop(sqlite_url, redis_url).serve() as shop:
+        cursor = shop.sell("lost buyer")
+    shell("rm app.db*")
+    with Shop(sqlite_url, f"{redis_url}?prefix=restored").serve() as shop:
+        assert RESYNC in shop.resume(cursor)
+        shop.sell("next buyer")
 
 
 def create_outbox_bus(database_url, redis_url, **options):

@@ -18,6 +18,7 @@ from tests.events.outbox.support import (
     item,
     live_bus,
     make_bus,
+    read_history,
     sql,
     sqlite_only,
     to_channels,
@@ -221,8 +222,9 @@ async def test_a_restored_database_is_reported_and_its_ids_can_be_reused(url, ga
             await send(bus, 3)
             backup.backup(database)
             await send(bus, 4, 5)
-            await until_history(gateway, [1, 2, 3, 4, 5])
             assert count(bus, "database_rewinds") == 1
+            # A running relay may notice the restore only when it records the next batch.
+            assert await read_history(gateway) in ([1, 2, 3, 4, 5, "gap"], [1, 2, 3, "gap", 4, 5])
 
 
 @sqlite_only

@@ -6,6 +6,7 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from tidegate.checkpoints import ChannelNames
 from tidegate.client.http import DEADLINE, Poster
 from tidegate.client.target import gateway_url, redact_url
 from tidegate.errors import ClientError, PublishRefused
@@ -61,6 +62,12 @@ class HttpAppender:
             elif not self.absent:
                 raise
             return RelayStatus()
+
+    async def list_channels(self, cursor: str) -> ChannelNames:
+        """See `BrokerAppender.list_channels`. Its refusal says nothing about the other routes."""
+        url = gateway_url(self._url, "relay", "channels")
+        body = {"cursor": cursor}
+        return await self._poster.post(url, body, ChannelNames, DEADLINE, idempotent=True)
 
     async def append(self, source: str, appends: Sequence[Append[RelayedEvent]]) -> Errors:
         """See `BrokerAppender.append`."""

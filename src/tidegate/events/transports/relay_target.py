@@ -19,11 +19,14 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
     Attributes:
         frame: ``None`` for a gap, which makes the channel's clients resync.
         gap_id: the gap's idempotency key.
+        restore: identifies the database's last restore, or is 0. It changes an event's idempotency
+            key, because the restored database may reuse the ids of the events that it has lost.
     """
 
     frame: Frame | None
     channel: str = ""
     gap_id: str = ""
+    restore: int = 0
 
 
 class RelayTarget(CheckpointStore[Entry, BaseException | None]):

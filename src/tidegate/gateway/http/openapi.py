@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from tidegate.channel.names import RESERVED_TYPES
+from tidegate.checkpoints import ChannelNames
 from tidegate.gateway.brokers.base import HISTORY_LIMIT
 from tidegate.gateway.cluster.base import PresencePage
 from tidegate.gateway.http.admin_payloads import (
@@ -33,7 +34,7 @@ from tidegate.gateway.http.payloads import (
     TicketAnswer,
     TicketBody,
 )
-from tidegate.gateway.http.relay_routes import AppendBody, RelayBody
+from tidegate.gateway.http.relay_routes import AppendBody, ListingBody, RelayBody
 from tidegate.gateway.publish.appending import RelayStatus
 from tidegate.gateway.streams.listings import ChannelList, ChannelState, StreamList
 
@@ -44,12 +45,14 @@ if TYPE_CHECKING:
 _SHAPES: Final = (
     AppendBody,
     ChannelList,
+    ChannelNames,
     ChannelState,
     DisconnectedAnswer,
     ErrorAnswer,
     EventStreamList,
     HistoryAnswer,
     LiftedAnswer,
+    ListingBody,
     NodeList,
     PresencePage,
     PublishAnswer,
@@ -269,6 +272,15 @@ def _paths() -> dict[str, Any]:
                 "Read an outbox relay's checkpoints.",
                 _json_response("A checkpoint for each partition.", "RelayStatus"),
                 body=_ref("RelayBody"),
+                errors=(400, 408, 413),
+            )
+        },
+        "/v1/relay/channels": {
+            "post": _operation(
+                "relayChannels",
+                "List the broker's channels, for a relay whose database was restored.",
+                _json_response("A page of names.", "ChannelNames"),
+                body=_ref("ListingBody"),
                 errors=(400, 408, 413),
             )
         },

@@ -41,6 +41,13 @@ class AppendBody(RelayBody):
     appends: list[Append[RelayedEvent]]
 
 
+class ListingBody(msgspec.Struct):
+    """Names a page of the broker's channels."""
+
+    cursor: Annotated[str, msgspec.Meta(pattern=r"^[ -~]{0,512}$(?!\n)")] = ""
+
+
+_listing: Final = msgspec.json.Decoder(ListingBody)
 _status: Final = msgspec.json.Decoder(RelayBody)
 _append: Final = msgspec.json.Decoder(AppendBody)
 
@@ -59,6 +66,13 @@ class RelayRoutes:
         _check_grant(await self._policy.grant(request))
         body = decoded(_status, await read_body(request, _FRAMING_BYTES, drain=self._gateway.drain))
         return json_response(await self._gateway.appender.read_status(body.source))
+
+    async def list_channels(self, request: Request) -> Response:
+        """Respond with `ChannelNames`. A name can be a secret, so only an admin may ask."""
+        self._policy.check_admin(await self._policy.grant(request))
+        received = await read_body(request, _FRAMING_BYTES, drain=self._gateway.drain)
+        cursor = decoded(_listing, received).cursor
+        return json_response(await self._gateway.appender.list_channels(cursor))
 
     async def append(self, request: Request) -> Response:
         """Respond with an error or null for each item of each append."""

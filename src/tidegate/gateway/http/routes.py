@@ -143,6 +143,7 @@ class GatewayRoutes:
             "/v1/stream": {"GET": self._stream, "POST": self._post_stream},
             "/v1/publish": {"POST": self._publish},
             "/v1/relay/status": {"POST": relay.read_status},
+            "/v1/relay/channels": {"POST": relay.list_channels},
             "/v1/relay/append": {"POST": relay.append},
             "/v1/channels": {"GET": self._channels},
             f"{channel}/history": {"GET": self._history, "DELETE": self._remove_history},

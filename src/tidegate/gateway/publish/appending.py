@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
-from tidegate.checkpoints import Append, Checkpoint, CheckpointStore, partition_of
-from tidegate.errors import InvalidChannelName, InvalidEvent, UnknownNamespace
+from tidegate.checkpoints import Append, ChannelNames, Checkpoint, CheckpointStore, partition_of
+from tidegate.errors import BrokerUnavailable, InvalidChannelName, InvalidEvent, UnknownNamespace
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishError, PublishRequest, PublishResult
 from tidegate.gateway.brokers.features import supports
 from tidegate.gateway.brokers.memory import MemoryBroker, keep_seconds
@@ -74,7 +74,6 @@ class RelayStatus(msgspec.Struct, frozen=True, rename="camel"):
     checkpoints: list[Checkpoint | None] = []
     identity: str | None = ""
     cursor_lifetime: float = 0.0
-    channel_storage: str = ""  # for the relay's advice after a restore of its database
 
 
 class BrokerAppender:
@@ -135,10 +134,18 @@ class BrokerAppender:
             identity = self._nonce
         elif found:
             identity = None if found[0] is None else found[0].store
-        lifetime = cursor_lifetime(self._namespaces)
+        checkpoints = [] if self.store is None else found
+        return RelayStatus(checkpoints, identity, cursor_lifetime(self._namespaces))
+
+    async def list_channels(self, cursor: str) -> ChannelNames:
+        """Return a page of the channels that a relay can append to; see `CheckpointStore`."""
         if (store := self.store) is None:
-            return RelayStatus([], identity, lifetime)
-        return RelayStatus(found, identity, lifetime, store._describe_channel_storage())  # noqa: SLF001
+            raise BrokerUnavailable("this gateway's broker keeps no checkpoints")
+        page = await store.list_channels(cursor)
+        # A gap in another application's namespace would trim that history to the default size.
+        unknown = set(self._namespaces.unknown(page.names))
+        names = [name for name in page.names if is_channel_name(name) and name not in unknown]
+        return ChannelNames(names, page.cursor)
 
     async def append(
         self,

@@ -25,6 +25,7 @@ Module             Part
 ``lane.py``        The three steps, and the pauses between them
 ``lookahead.py``   Lets the rows of quiet channels overtake a backlog
 ``partitions.py``  Appends to a target's partitions, and tracks their checkpoints
+``restores.py``    Makes all clients resync after a restore of the database
 ``staging.py``     Moves rows to a history in the same database with one commit
 ``log_page.py``    One read of SQLite's log
 ``log_relays.py``  What the log's reader has to know about relays

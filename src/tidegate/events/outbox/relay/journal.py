@@ -73,6 +73,9 @@ class RecordedPartition(msgspec.Struct, array_like=True):
             took this store's place, until the gaps for that time are stored.
         count: in the first partition, how many partitions the broker had at the last comparison
             that included this one; 0 if unknown.
+        restore: a random number from the database's last restore; see `Entry`. Every partition has
+            it, because any of them can be emptied.
+        lacks_gaps: the gaps for that restore are not all stored yet.
     """
 
     store: str
@@ -81,6 +84,8 @@ class RecordedPartition(msgspec.Struct, array_like=True):
     digest: int = 0
     absence: int = 0
     count: int = 0
+    restore: int = 0
+    lacks_gaps: bool = False
 
 
 class Progress(msgspec.Struct):

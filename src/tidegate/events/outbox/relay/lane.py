@@ -399,7 +399,7 @@ class Lane:
             limit = self._sizer.pending_limit
         pending = ahead or await self._read_pending(limit)
         if not due and not pending.rows:
-            self._note_empty()
+            await self._note_empty()
         result = await self._send_pending(pending, limit)
 
         if not result.made_progress and not retries_progressed:
@@ -410,7 +410,7 @@ class Lane:
         if not self._is_notified() and not self._store.rest:
             return "busy"  # only another read can show whether rows came during this step
         if not self._holds.waiting:
-            self._sender.drained()
+            await self._sender.drained()
         return "drained"
 
     def _adopt_claim(self) -> bool:
@@ -437,10 +437,10 @@ class Lane:
             return _Read([], limit)  # there is no room to remember further blocked rows
         return _Read(await self._store.read_pending(limit), limit)
 
-    def _note_empty(self) -> None:
+    async def _note_empty(self) -> None:
         self._crash_candidates = 0
         if not self._holds.waiting:
-            self._sender.drained()
+            await self._sender.drained()
             self._report_recovery()
 
     async def _send_pending(self, pending: _Read, next_limit: int) -> _PendingResult:

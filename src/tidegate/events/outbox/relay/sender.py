@@ -151,7 +151,7 @@ class Sender:
     def recorded(self) -> None:
         """Note that the effect has committed."""
 
-    def drained(self) -> None:
+    async def drained(self) -> None:
         """Note that no row is waiting."""
 
     async def _publish(

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 from tidegate.backends.nats.connection import Connection, NatsUrl
 from tidegate.backends.nats.jetstream import escape, map_concurrently
-from tidegate.checkpoints import CheckpointStore
+from tidegate.checkpoints import ChannelNames, CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
@@ -55,6 +55,9 @@ _CONCURRENT_LOOKUPS: Final = 8
 """Further turns for short reads, so that the lookup of a run need not wait for a wave's pages."""
 _LOOKUP_EVENTS: Final = 16
 """The largest ``limit`` of such a read."""
+_LISTED_CHANNELS: Final = 20_000
+_LISTED_AGAIN: Final = 2000
+"""Pages overlap, because channels that expire during a listing shift the later offsets."""
 
 
 class _Running(NamedTuple):
@@ -157,8 +160,16 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
         """Read the checkpoint of the only partition."""
         return [(await self._running.store.checkpoints.read(source)).checkpoint]
 
-    def _describe_channel_storage(self) -> str:
-        return f"the NATS stream {self.url.prefix}_channels"
+    async def list_channels(self, cursor: str) -> ChannelNames:
+        """List the logs' subjects from an offset; see `CheckpointStore.list_channels`."""
+        stream = self._running.store.stream
+        offset = int(cursor) if cursor.isdecimal() else 0
+        pattern = f"{stream.root}.log.*"
+        info = await stream.api("STREAM.INFO", subjects_filter=pattern, offset=offset)
+        subjects = sorted(info["state"].get("subjects", ()))[: _LISTED_CHANNELS + _LISTED_AGAIN]
+        names = [unquote(subject.rpartition(".")[2]) for subject in subjects]
+        is_last = offset + len(names) >= info["total"]
+        return ChannelNames(names, "" if is_last else str(offset + _LISTED_CHANNELS))
 
     async def append(
         self, source: str, appends: Sequence[Append[PublishRequest]]

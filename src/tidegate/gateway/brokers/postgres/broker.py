@@ -20,7 +20,7 @@ from tidegate.backends.postgres.shared import SharedPostgres
 from tidegate.backends.postgres.staging import Stage, StagedCall, StagingStore
 from tidegate.backends.sql.database import Database
 from tidegate.backends.sql.missing_tables import BrokerTablesMissing
-from tidegate.checkpoints import Append, Checkpoint, CheckpointStore
+from tidegate.checkpoints import Append, ChannelNames, Checkpoint, CheckpointStore
 from tidegate.errors import BrokerUnavailable, ConfigError, DatabaseUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
@@ -421,6 +421,12 @@ class PostgresBroker(
     async def has_channel(self, channel: str) -> bool:
         """Return whether a channel exists, without creating it."""
         return await self._running.reader.has_channel(channel)
+
+    async def list_channels(self, cursor: str) -> ChannelNames:
+        """List the channels after a name; see `CheckpointStore.list_channels`."""
+        statement = "SELECT name FROM @channel WHERE name > $1 ORDER BY name LIMIT 1000"
+        rows = await self._running.pool.fetch(statement, cursor)
+        return ChannelNames.from_sorted([name for (name,) in rows])
 
     async def remove_history(self, channel: str) -> Head:
         """Start a new epoch and notify all nodes; see `Broker.remove_history`."""

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
+    from tidegate.checkpoints import ChannelNames
     from tidegate.gateway.brokers.base import BrokerSink
     from tidegate.gateway.brokers.redis.layout import Partition
     from tidegate.gateway.cluster.base import ClusterStores
@@ -205,9 +206,9 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
             raise failure
         return checkpoints
 
-    def _describe_channel_storage(self) -> str:
-        # Only partitions have numeric hash tags, so revocations and the bus's keys do not match.
-        return f"the keys that match '{self.url.prefix}{{[0-9]*' on each Redis primary"
+    async def list_channels(self, cursor: str) -> ChannelNames:
+        """Scan one primary after the other; see `CheckpointStore.list_channels`."""
+        return await self._running.router.scan_channels(cursor)
 
     async def append(
         self, source: str, appends: Sequence[Append[PublishRequest]]

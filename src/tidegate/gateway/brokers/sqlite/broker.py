@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from tidegate.checkpoints import CheckpointStore
+from tidegate.checkpoints import ChannelNames, CheckpointStore
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import (
     HISTORY_LIMIT,
@@ -316,6 +316,14 @@ class SqliteBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]
     async def has_channel(self, channel: str) -> bool:
         """Return whether a channel exists, without creating it."""
         return bool(await self._read(lambda connection, _: read_heads(connection, [channel], None)))
+
+    async def list_channels(self, cursor: str) -> ChannelNames:
+        """List the channels after a name; see `CheckpointStore.list_channels`."""
+        query = "SELECT name FROM channels WHERE name > ? ORDER BY name LIMIT 1000"
+        rows = await self._read(
+            lambda connection, _: connection.execute(query, [cursor]).fetchall()
+        )
+        return ChannelNames.from_sorted([name for (name,) in rows])
 
     async def remove_history(self, channel: str) -> Head:
         """Drop a channel's events and snapshot; see `Broker.remove_history`."""
