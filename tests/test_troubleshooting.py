@@ -68,7 +68,6 @@ SELF_EXPLANATORY = {
     CLIENT: ["Found no block", "New hx- attributes do nothing"],
     "_internal/forking.py": ["This process forked while Tidegate was using"],
     "_internal/private_names.py": ["no longer uses"],
-    "_internal/server_processes.py": ["is local to one process"],
     "backends/cleanup/flask_contexts.py": ["gets its own db.session for each call"],
     "backends/cleanup/handlers.py": ["returned with a SQLAlchemy transaction open"],
     "backends/postgres/listener.py": ["A test notification did not arrive on listen_url"],
