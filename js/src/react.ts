@@ -1,5 +1,5 @@
 import { useCallback, useEffect, useRef, useState } from "react";
-import type { TidegateError } from "./client/errors.js";
+import { ChannelDenied, type TidegateError } from "./client/errors.js";
 import { type Follower, type FollowOptions, follow } from "./client/follow.js";
 import { connect } from "./client/stream.js";
 import type { Options, Outcome, Status } from "./client/types.js";
@@ -100,6 +100,8 @@ export function useFollow<T>(
           const dataError = DATA_ERRORS.includes(error.code) ? error : old.dataError;
           return { ...old, error, dataError };
         });
+        // The next load clears `error`, although the channel is still missing.
+        if (error instanceof ChannelDenied && !current().onError) console.error(error);
         current().onError?.(error);
       },
     });

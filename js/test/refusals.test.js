@@ -80,16 +80,19 @@ for (const status of [401, 403]) {
     assert.deepEqual([follower.status, shown], ["open", "ada"]);
   });
 
-  test(`a lasting ${status} causes one renewal, also with outages and reopenings`, async (t) => {
+  test(`a lasting ${status} causes one renewal, and another only after an outage`, async (t) => {
     const renewToken = t.mock.fn();
     const { server, wait, follower, refuse } = await start(t, { renewToken });
     refuse(status);
     await wait(70_000);
+    follower.refresh();
+    await wait(100_000);
+    assert.deepEqual([follower.status, renewToken.mock.callCount()], ["closed", 1]);
     for (server.status of [503, status]) {
       follower.refresh();
       await wait(100_000);
     }
-    assert.deepEqual([follower.status, renewToken.mock.callCount()], ["closed", 1]);
+    assert.deepEqual([follower.status, renewToken.mock.callCount()], ["closed", 2]);
   });
 
   for (const method of ["sync", "refresh"]) {
@@ -130,10 +133,11 @@ for (const [name, renewToken] of [
   ["hangs", () => new Promise(() => {})],
 ]) {
   test(`a renewal that ${name} is reported, and a later token is still used`, async (t) => {
-    const options = { renewToken, stallTimeoutMs: 8000 };
+    const options = { renewToken: t.mock.fn(renewToken), stallTimeoutMs: 8000 };
     const { server, wait, page, follower, refuse } = await start(t, options);
     refuse(401);
     await wait(20_000);
+    assert.equal(options.renewToken.mock.callCount(), 1);
     assert.ok(page.errors.includes(name === "throws" ? "token_failed" : "stalled"));
     server.status = 0;
     await wait(5000);
@@ -270,7 +274,8 @@ for (const [name, open] of Object.entries({ follow, connect })) {
 
 for (const [name, denied, renewals] of [
   ["is lost for good", { a: "access_denied" }, 1],
-  ["was never allowed", { b: "access_denied" }, 0],
+  ["was never allowed", { b: "access_denied" }, 1],
+  ["is misspelt", { b: "unknown_namespace" }, 0],
   ["is full", { a: "subscriber_limit" }, 0],
 ]) {
   test(`a channel that ${name} is reported, and causes no loop`, async (t) => {
@@ -352,3 +357,89 @@ test("a slow renewal does not end the delay after a failed request", async (t) =
   await wait(100);
   assert.equal(server.requests.length, before);
 });
+
+for (const [name, refuse] of [
+  ["a 401", (server) => Object.assign(server, { status: 401 })],
+  ["a denial", (server) => Object.assign(server, { status: 0, denied: { b: "access_denied" } })],
+]) {
+  test(`a token that was renewed after ${name} and expires in an outage is renewed`, async (t) => {
+    const outcomes = [{ status: 503 }, { status: 0, denied: {} }];
+    const renewToken = t.mock.fn(() => Object.assign(server, outcomes.shift()));
+    const { server, wait, page, follower } = await start(t, { renewToken });
+    refuse(server).end();
+    await wait(20_000);
+    refuse(server);
+    await wait(40_000);
+    assert.deepEqual([follower.status, renewToken.mock.callCount()], ["open", 2]);
+    assert.ok(!page.errors.includes("access_denied"));
+  });
+}
+
+test("renewals back off if refusals and failures alternate", async (t) => {
+  const renewToken = t.mock.fn();
+  const { server, wait } = await start(t, { renewToken });
+  let requests = 0;
+  fetch.mock.mockImplementation(async () => {
+    if (requests++ % 2) throw new TypeError("Failed to fetch");
+    return new Response(null, { status: 401 });
+  });
+  server.end();
+  await wait(120_000);
+  assert.ok(renewToken.mock.callCount() < 20, `${renewToken.mock.callCount()} renewals`);
+});
+
+test("a channel that is denied at the first request causes a renewal", async (t) => {
+  const { server, wait } = simulate(t);
+  server.denied = { b: "access_denied" };
+  const onError = t.mock.fn();
+  const renewToken = t.mock.fn(() => (server.denied = {}));
+  t.after(connect(ADDRESS, { onEvent() {}, onError, renewToken }).close);
+  await wait(1000);
+  const counts = [renewToken.mock.callCount(), onError.mock.callCount(), server.requests.length];
+  assert.deepEqual(counts, [1, 0, 2]);
+});
+
+test("a channel that stays denied is renewed after an outage, but not after a break", async (t) => {
+  const renewToken = t.mock.fn();
+  const { server, wait, refuse } = await start(t, { renewToken });
+  deny(server, { a: "access_denied" });
+  await wait(10_000);
+  server.fail();
+  await wait(10_000);
+  assert.equal(renewToken.mock.callCount(), 1);
+  refuse(503);
+  await wait(10_000);
+  server.status = 0;
+  await wait(40_000);
+  assert.equal(renewToken.mock.callCount(), 2);
+});
+
+for (const ms of [0, 5000]) {
+  test(`a renewal of ${ms} ms that trades one channel for another causes no loop`, async (t) => {
+    const renewToken = t.mock.fn(async () => {
+      await new Promise((resolve) => setTimeout(resolve, ms));
+      server.denied = { [server.denied.a ? "b" : "a"]: "access_denied" };
+    });
+    const { server, wait } = await start(t, { renewToken });
+    deny(server, { a: "access_denied" });
+    await wait(30_000);
+    assert.equal(renewToken.mock.callCount(), 1);
+  });
+}
+
+for (const [name, open] of Object.entries({ follow, connect })) {
+  for (const code of ["access_denied", "unknown_namespace", "subscriber_limit"]) {
+    test(`${name} logs ${code} only if there is no onError`, async (t) => {
+      const log = t.mock.method(console, "error", () => {});
+      const { server, wait, page, follower } = await start(t, {}, open);
+      deny(server, { inbox: code });
+      await wait(5000);
+      assert.deepEqual([page.errors, log.mock.callCount()], [[code], 0]);
+      follower.close();
+      t.after(open(ADDRESS, { load() {}, onEvent() {} }).close);
+      await wait(1000);
+      const messages = log.mock.calls.map((call) => call.arguments[0].message);
+      assert.deepEqual(messages, [`Channel inbox was denied: ${code}.`]);
+    });
+  }
+}

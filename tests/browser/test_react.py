@@ -1,5 +1,6 @@
 """`useFollow` in Chromium."""
 
+import json
 import subprocess
 
 import pytest
@@ -54,6 +55,19 @@ async def test_a_revocation_replaces_the_error_of_a_refusal(page, site):  # noqa
     body["code"] = "revoked"
     await page.evaluate("refresh()")
     await expect(page.locator("output")).to_have_text("revoked", timeout=60_000)
+
+
+async def test_a_denied_channel_is_logged_without_on_error(page, site):  # noqa: F811
+    data = {"channels": {}, "denied": {"inbox": "access_denied"}}
+    body = f"data: {json.dumps({'v': 1, 'type': 'stream_open', 'data': data})}\n\n"
+    await page.route(
+        f"{site}/refused?*",
+        lambda route: route.fulfill(body=body, content_type="text/event-stream"),
+    )
+    await page.goto(f"{site}/numbers")
+    async with page.expect_console_message(lambda message: "inbox" in message.text) as logged:
+        await page.add_script_tag(content=bundle(ERROR_COMPONENT))
+    assert (await logged.value).type == "error"
 
 
 async def test_dependencies_and_refresh_skip_the_pause(page, site):  # noqa: F811

@@ -1,4 +1,4 @@
-import { TidegateError } from "./errors.js";
+import { ChannelDenied, TidegateError } from "./errors.js";
 import type { Options, StreamEvent } from "./types.js";
 
 export const RESYNC = "state_resync_required";
@@ -65,7 +65,9 @@ export class Chain {
       this.#heads.set(name, { ...start, position: kept.position });
     }
     for (const [name, code] of Object.entries(denied)) {
-      this.listeners.onError?.(new TidegateError(code, `Channel ${name} was denied: ${code}.`));
+      const error = new ChannelDenied(code, `Channel ${name} was denied: ${code}.`);
+      if (this.listeners.onError) this.listeners.onError(error);
+      else console.error(error);
     }
     return gaps;
   }

@@ -40,7 +40,7 @@ export const MAX_PROXY_RETRIES = 20;
 const RENEWAL_MS = 60_000;
 /** With the jitter and the request itself, rejected tokens are retried within 5 s. */
 const MAX_RENEWAL_DELAY_MS = 3000;
-/** How long a stream that has lost a channel is held, so that a quick renewal causes no error. */
+/** How long a stream that is denied a channel is held, so that a quick renewal causes no error. */
 const HOLD_MS = 3000;
 /** The timeout of that renewal. It blocks nothing after the hold, and may wait for the user. */
 const LOGIN_DIALOG_MS = 86_400_000;
@@ -81,8 +81,14 @@ export class Connection {
   #cached = false;
   /** Set while consecutive requests are unauthorized: their number, duration and latest time. */
   #rejected: { count: number; ms: number; at: number } | undefined;
-  /** The call of `renewToken` for the current series of refusals. An open stream clears it. */
+  /** The call of `renewToken` for this series of refusals. An open stream or an outage clears it. */
   #renewal: Promise<unknown> | undefined;
+  /** Set until the application's `renewToken` ends, even if the client no longer waits for it. */
+  #isRenewing = false;
+  /** How many renewals have been followed by an outage since a stream last opened. */
+  #lostRenewals = 0;
+  /** The channels that the latest stream went on without. They cause no further renewal. */
+  #denied: string[] = [];
   /** The login of the current request, if it is known. */
   #login: string | undefined;
   /** The login and channels of the latest request that opened. A refusal clears it. */
@@ -197,8 +203,7 @@ export class Connection {
           this.#closing.abort();
           throw error;
         }
-        // Other errors reset this, because a refreshed token can expire during a long outage.
-        if (error.status !== 401 && error.status !== 403) this.#rejected = undefined;
+        if (FULL_CLIENT && error.status !== 401 && error.status !== 403) this.#forgetRefusals();
         if (error.code !== "network" || !blameNavigation(cause)) this.#options.onError?.(error);
       }
       if (signal.aborted || this.#resting) continue;
@@ -332,8 +337,7 @@ export class Connection {
             );
             if (denied.length && this.#cached && this.#discardToken()) return;
             // Without its cookie, a stream that has a public channel opens, but loses the others.
-            const hasLostChannel = this.#names.split(",").some((name) => denied.includes(name));
-            if (hasLostChannel && this.#mayRenew()) {
+            if (denied.some((name) => !this.#denied.includes(name)) && this.#mayRenew()) {
               this.#renewal = Promise.race([
                 this.#renewAndReconnect(),
                 sleep(HOLD_MS, this.#closing.signal),
@@ -341,6 +345,7 @@ export class Connection {
               await this.#renewal;
               if (signal.aborted) return;
             }
+            this.#denied = denied;
           }
           if (type === "stream_error") {
             if (data.errorKind === "token_expired" && this.#discardToken()) return;
@@ -453,8 +458,7 @@ export class Connection {
       return this.#request(signal);
     }
     if (FULL_CLIENT && isRefusal({ status, code: body?.code }) && this.#mayRenew()) {
-      const { stallTimeoutMs } = this.#options;
-      this.#renewal = callRenewToken(this.#options, this.#closing.signal, stallTimeoutMs);
+      this.#renewal = this.#callRenewToken(this.#options.stallTimeoutMs);
       this.#discardToken();
       return this.#request(signal);
     }
@@ -469,11 +473,47 @@ export class Connection {
     return FULL_CLIENT && !!this.#options.renewToken && !this.#renewal;
   }
 
-  /** Asks for the lost channels again when `renewToken` ends, even if the stream has gone on. */
+  /** Called after any other failure, because a renewed token can expire during an outage. */
+  #forgetRefusals(): void {
+    if (!FULL_CLIENT) return;
+    this.#rejected = undefined;
+    // The failure may be the timeout of the renewal itself, which may be waiting for the user.
+    if (this.#isRenewing) return;
+    // A new token resets the backoff. If refusals and failures alternate, it must still grow.
+    if (this.#renewal) this.#attempt += this.#lostRenewals++;
+    this.#renewal = undefined;
+    // A proxy may break every stream after a minute. That alone is no outage.
+    if (this.status !== "open") this.#denied = [];
+  }
+
+  /** Never rejects, because the application may get a token in another way. */
+  async #callRenewToken(ms?: number): Promise<void> {
+    if (!FULL_CLIENT) return;
+    const { signal } = this.#closing;
+    const renew = async () => {
+      this.#isRenewing = true;
+      try {
+        await this.#options.renewToken?.();
+      } finally {
+        this.#isRenewing = false;
+      }
+    };
+    try {
+      await withTimeout(renew(), signal, ms);
+    } catch (cause) {
+      if (signal.aborted) return;
+      queueMicrotask(() => this.#options.onError?.(wrapError(cause, "token_failed")));
+    }
+  }
+
+  /** Asks for the denied channels again when `renewToken` ends, even if the stream has gone on. */
   async #renewAndReconnect(): Promise<void> {
     if (!FULL_CLIENT) return;
     this.#identity = undefined;
-    await callRenewToken(this.#options, this.#closing.signal, LOGIN_DIALOG_MS);
+    const renewal = this.#callRenewToken(LOGIN_DIALOG_MS);
+    await renewal;
+    // The stream that follows a renewal must not cause another, whichever channels it is denied.
+    this.#renewal = renewal;
     this.#discardToken();
     if (this.#hasFailed) return;
     this.#resting = false;
@@ -524,6 +564,7 @@ export class Connection {
     this.#rejected = undefined;
     if (FULL_CLIENT) {
       this.#renewal = undefined;
+      this.#lostRenewals = 0;
       this.#options.earlyRetry?.forgetRefusal();
     }
     this.#setStatus("open");
@@ -563,15 +604,6 @@ function buildUrl(base: Address, { channels, tail, from, tags = {} }: Options): 
 /** Returns whether another token could help. A revocation is final. */
 export function isRefusal({ status, code }: Pick<TidegateError, "status" | "code">): boolean {
   return (status === 401 || status === 403) && code !== "revoked";
-}
-
-/** Never rejects, because the application may get a token in another way. */
-async function callRenewToken(options: Options, signal: AbortSignal, ms?: number): Promise<void> {
-  try {
-    await withTimeout(options.renewToken?.(), signal, ms);
-  } catch (cause) {
-    if (!signal.aborted) queueMicrotask(() => options.onError?.(wrapError(cause, "token_failed")));
-  }
 }
 
 function createTokenError(fatal: boolean): TidegateError {

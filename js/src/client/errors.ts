@@ -14,6 +14,9 @@ export class TidegateError extends Error {
   }
 }
 
+/** The stream is open without a channel. Nothing else shows that, so it is never dropped silently. */
+export class ChannelDenied extends TidegateError {}
+
 export function wrapError(cause: unknown, code: string, fatal = false): TidegateError {
   if (cause instanceof TidegateError) return cause;
   return Object.assign(new TidegateError(code, String(cause), fatal), { cause });

@@ -1,5 +1,5 @@
 import { type ConnectionOptions, isRefusal, QUERY_CHANNEL } from "./connection.js";
-import { TidegateError } from "./errors.js";
+import { ChannelDenied, TidegateError } from "./errors.js";
 import { createLoader, type Loader, type LoadOptions, MIN_INTERVAL_MS } from "./loader.js";
 import { createLoopBrake } from "./loops.js";
 import { RedirectGuard } from "./redirects.js";
@@ -62,8 +62,9 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
 
   function report(error: TidegateError): void {
     if (error.fatal) wasRefused = isRefusal(error);
+    const isSerious = error.fatal || error instanceof ChannelDenied || /_failed$/.test(error.code);
     if (options.onError) options.onError(error);
-    else if (error.fatal || /_failed$/.test(error.code)) console.error(error);
+    else if (isSerious) console.error(error);
   }
 
   /** The calls of `sync` in progress. */

@@ -43,7 +43,7 @@ export interface Options {
   getToken?: () => string | null | undefined | Promise<string | null | undefined>;
   /**
    * Renews the token that `getToken` returns, or the cookie. Called and awaited after a 401 or 403,
-   * or when a channel of the previous stream is denied, and not again until the stream has opened.
+   * or when a channel is newly denied. Only an open stream or another failure allows the next call.
    */
   renewToken?: () => unknown;
   /** False also calls `getToken` for each reconnect. Default: true, but false in `follow`. */

@@ -15,4 +15,7 @@ export declare class TidegateError extends Error {
     /** The HTTP status, if a response caused the error. */
     status?: number | undefined);
 }
+/** The stream is open without a channel. Nothing else shows that, so it is never dropped silently. */
+export declare class ChannelDenied extends TidegateError {
+}
 export declare function wrapError(cause: unknown, code: string, fatal?: boolean): TidegateError;
