@@ -224,14 +224,16 @@ START = "p00"
 """Where a scripted channel begins."""
 
 
-def opened(*channels: str, position: str = START, **options: Any) -> bytes:
+def opened(
+    *channels: str, position: str = START, denied: dict[str, str] | None = None, **options: Any
+) -> bytes:
     """The first frame of a stream of channels."""
     start = {"epoch": "e1", "position": position, "recovered": False, "linked": True, **options}
     data = {
         "streamId": "s1",
         "node": "n1",
         "channels": dict.fromkeys(channels, start),
-        "denied": {},
+        "denied": denied or {},
     }
     return moving("stream_open", f"c.{position}", **data)
 

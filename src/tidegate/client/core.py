@@ -26,11 +26,17 @@ from tidegate.client.reconnect import (
     retry_after,
     retry_seconds,
 )
-from tidegate.client.refusal import escape_text, parse_rejection_frame, refusal
+from tidegate.client.refusal import (
+    escape_text,
+    parse_denied_channels,
+    parse_rejection_frame,
+    refusal,
+)
 from tidegate.client.state import EndReason, StreamState, StreamStatistics, report
 from tidegate.client.target import Request, Selection, Target, bearer, redact_url
 from tidegate.errors import (
     ChainBroken,
+    ChannelsDenied,
     NotAnEventStream,
     SseLimitExceeded,
     StreamRefused,
@@ -87,6 +93,7 @@ class StreamCore:
         refreshable: bool = False,
         max_queued: int | None = None,
         selection: Selection | None = None,
+        allow_partial: bool = False,
         headers: Mapping[str, str] | None = None,
         plain: bool = False,
         retry: float = DEFAULT_RETRY,
@@ -129,6 +136,7 @@ class StreamCore:
         self._refreshed = False  # this attempt has replaced a rejected token, which it may do once
 
         # The caller's limits and callbacks, which never change.
+        self._allow_partial = allow_partial
         self._max_attempts = max_attempts
         self._max_event_bytes = max_event_bytes
         self._on_state = on_state
@@ -227,6 +235,7 @@ class StreamCore:
         Raises:
             ChainBroken: there is a gap before the event. Buffered frames are discarded, and the
                 stream reconnects from before the gap.
+            ChannelsDenied: the stream lacks a channel, and is finished.
         """
         self._acknowledge()
         while self._pending:
@@ -235,6 +244,8 @@ class StreamCore:
                 self._needs_tail = False
             cursor = self._read_cursor(frame.id, self._epoch)
             event = self._read(frame, cursor)
+            if event is not None and not self._allow_partial:
+                self._require_all_channels(event)
             new = event is None or self._chains is None or self._linked(self._chains, event)
             self._unacked_cursor = cursor
             if event is not None and new:
@@ -495,6 +506,13 @@ class StreamCore:
         self.step = Step.DONE
         self.end_reason = reason
         report(self._on_state, StreamState("finished", cause=reason))
+
+    def _require_all_channels(self, event: StreamEvent) -> None:
+        denied = parse_denied_channels(event)
+        if denied:
+            self._pending.clear()
+            self.give_up()
+            raise ChannelsDenied(denied)
 
     def _linked(self, chains: Chains, event: StreamEvent) -> bool:
         """Check continuity. Return ``False`` for a duplicate event."""

@@ -10,6 +10,7 @@ from tidegate.client.control import REFUSING_KINDS
 from tidegate.client.events import MalformedFrame, parse_frame
 
 if TYPE_CHECKING:
+    from tidegate.client.events import StreamEvent
     from tidegate.sse import ServerSentEvent
 
 
@@ -63,3 +64,17 @@ def parse_rejection_frame(frame: ServerSentEvent) -> str | None:
     if not isinstance(kind, str) or kind not in REFUSING_KINDS:
         return None
     return escape_text(f"{kind}: {message}" if isinstance(message, str) else kind)
+
+
+def parse_denied_channels(event: StreamEvent) -> dict[str, str]:
+    """Return the escaped code of each channel that a ``stream_open`` frame denies."""
+    if event.type != "stream_open" or event.id is not None:
+        return {}
+    match event.data:
+        case {"denied": dict(denied)}:
+            return {
+                escape_text(name): escape_text(str(code), _MAX_CODE)
+                for name, code in denied.items()
+            }
+        case _:
+            return {}

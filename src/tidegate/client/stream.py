@@ -21,7 +21,7 @@ from tidegate.client.http import (
 )
 from tidegate.client.reconnect import DEFAULT_RETRY, Verdict
 from tidegate.client.target import Selection
-from tidegate.errors import ChainBroken, ConcurrentConsumers
+from tidegate.errors import ChainBroken, ChannelsDenied, ConcurrentConsumers
 from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 
 if TYPE_CHECKING:
@@ -50,6 +50,7 @@ def connect(
     tail: int | None = None,
     from_beginning: bool = False,
     tags: Mapping[str, str] | None = None,
+    allow_partial: bool = False,
     token: str | None = None,
     get_token: Callable[[], str | Awaitable[str]] | None = None,
     last_event_id: int | str | None = None,
@@ -90,6 +91,8 @@ def connect(
 
     Each channel event carries its predecessor's position in ``prev``. An unexpected gap raises
     `ChainBroken` once; iterating again reconnects from before the gap. Duplicates are skipped.
+    If the server denies some of the channels, also at a reconnect, the iteration raises
+    `ChannelsDenied` and the stream ends.
 
     Without `last_event_id`, only live events are received. If the server sends no starting cursor,
     a disconnect before the first event can lose events.
@@ -102,6 +105,8 @@ def connect(
         from_beginning: start with each channel's oldest retained event. Ignored once there is a
             cursor.
         tags: receive only channel events that have all of these tags.
+        allow_partial: continue without the channels that the server denies. Each ``stream_open``
+            frame lists them in ``denied``.
         token: sent as ``Authorization: Bearer``, never in the URL.
         get_token: called when there is no token, and after a 401; may be async. Two 401s in a row
             end the stream. Its exceptions propagate, and the next iteration calls it again.
@@ -134,6 +139,7 @@ def connect(
         refreshable=get_token is not None,
         max_queued=max_queued,
         selection=selection if selection.has_options else None,
+        allow_partial=allow_partial,
         headers=headers,
         plain=plain,
         retry=retry,
@@ -219,7 +225,7 @@ class ClientStream(BaseStream):
                 if self._core.step is Step.DONE:
                     raise StopAsyncIteration
                 await self._advance()
-        except ChainBroken:
+        except ChainBroken, ChannelsDenied:
             # Do not await here: a cancellation would replace the error. The previous step has
             # already finished.
             self._work = asyncio.create_task(self._drop())

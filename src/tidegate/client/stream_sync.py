@@ -23,7 +23,7 @@ from tidegate.client.http import (
 from tidegate.client.reconnect import DEFAULT_RETRY, Verdict
 from tidegate.client.stream import STALL_TIMEOUT
 from tidegate.client.target import Selection
-from tidegate.errors import ChainBroken, ConcurrentConsumers
+from tidegate.errors import ChainBroken, ChannelsDenied, ConcurrentConsumers
 from tidegate.sse.decoder import DEFAULT_MAX_BYTES
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ def connect_sync(
     tail: int | None = None,
     from_beginning: bool = False,
     tags: Mapping[str, str] | None = None,
+    allow_partial: bool = False,
     token: str | None = None,
     get_token: Callable[[], str] | None = None,
     last_event_id: int | str | None = None,
@@ -85,6 +86,7 @@ def connect_sync(
         refreshable=get_token is not None,
         max_queued=max_queued,
         selection=selection if selection.has_options else None,
+        allow_partial=allow_partial,
         headers=headers,
         plain=plain,
         retry=retry,
@@ -155,7 +157,7 @@ class SyncClientStream(BaseStream):
             while not self._closing.is_set():
                 try:
                     event = self._core.take()
-                except ChainBroken:
+                except ChainBroken, ChannelsDenied:
                     self._drop()
                     raise
                 if event is not None:
