@@ -1,3 +1,4 @@
+import { watchAttention } from "./attention.js";
 import { type ConnectionOptions, isRefusal, QUERY_CHANNEL } from "./connection.js";
 import { ChannelDenied, TidegateError } from "./errors.js";
 import { createLoader, type Loader, type LoadOptions, MIN_INTERVAL_MS } from "./loader.js";
@@ -18,6 +19,8 @@ const CURRENT_WAIT_MS = 5000;
 const SIDE_EFFECT = "tidegate-side-effect";
 /** A restarted server counts too few clients until they have all reconnected. */
 const RECONNECT_MS = 5000;
+/** A write may publish no event, so a user who is present gets data of this age loaded again. */
+const MAX_AGE_MS = 300_000;
 const NEEDS_LOAD =
   "follow() needs load, a function that returns the current data, or onData and a route with a query.";
 
@@ -69,15 +72,15 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
 
   /** The calls of `sync` in progress. */
   const syncCalls = new Set<AbortController>();
-  /** Set by `close`. After a refusal, only the stream is closed, and it can reopen. */
-  let isClosed = false;
+  /** Aborted by `close`. After a refusal, only the stream is closed, and it can reopen. */
+  const closing = new AbortController();
 
   function endSyncCalls(): void {
     for (const call of syncCalls) call.abort();
   }
 
   function close(): void {
-    isClosed = true;
+    closing.abort();
     signal?.removeEventListener("abort", close);
     endSyncCalls();
     loader.close();
@@ -116,7 +119,7 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   }
 
   async function sync(): Promise<boolean> {
-    if (isClosed) return false;
+    if (closing.signal.aborted) return false;
     const retries = earlyRetry.request();
     if (!load && !retries && stream.status === "closed") return false;
     const call = new AbortController();
@@ -128,10 +131,22 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     return succeeded;
   }
 
+  /** When the latest load started. */
+  let loadedAt = Date.now();
+
+  function read(context: { signal: AbortSignal }): T | Promise<T> {
+    loadedAt = Date.now();
+    return load ? load(context) : (latest?.result as T);
+  }
+
+  function loadIfOld(): void {
+    const isOld = Date.now() - loadedAt >= MAX_AGE_MS;
+    if (isOld && stream.status !== "closed" && !seemsLoggedOut()) loader.invalidate();
+  }
+
   const querySync = new QuerySync();
   const earlyRetry = new EarlyRetry();
   const { minInterval = load ? MIN_INTERVAL_MS : 0, onEvent = () => {} } = options;
-  const read = load ?? (() => latest?.result as T);
   const loader = createLoader(
     { ...options, load: read, minInterval },
     report,
@@ -148,6 +163,8 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
   const stream = load
     ? watchChanges(url, common, loader)
     : connect(url, { ...DEFAULTS, ...common, onEvent, ...forQuery });
+  // The server evaluates a query again by itself.
+  if (load) watchAttention(loadIfOld, closing.signal);
   signal?.addEventListener("abort", close);
   if (signal?.aborted) close();
 
@@ -157,7 +174,7 @@ export function follow<T>(url: Address, options: FollowOptions<T>): Follower {
     },
     setChannels: stream.setChannels,
     refresh() {
-      if (!isClosed && stream.status === "closed") earlyRetry.request();
+      if (!closing.signal.aborted && stream.status === "closed") earlyRetry.request();
       if (load || latest) loader.refresh();
     },
     sync,
