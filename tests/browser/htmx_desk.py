@@ -34,6 +34,9 @@ PARTIALS = {
     "tagged": '{% live desk %}{% include "rows.html" %}{% endlive %}',
     "panel": "{% live desk %}<p>Panel</p>{% endlive %}",
     "text": "Details",
+    "bodiless": """<!doctype html><title>Desk</title>{% live desk %}{% for row in rows %}
+        <b>{{ row.title }}</b>{% endfor %}{% endlive %}<p>"""
+    + COUNTER,
     "load_more": f"<!doctype html><body>{RECIPES['load_more.html']}",
 }
 PAGES = {
@@ -46,6 +49,12 @@ PAGES = {
     "lazy": """{% live desk %}{% for row in rows %}<b>{{ row.title }}</b>
         {% if row.title == "lazy" %}<i hx-get="/healthz"></i>{% endif %}{% endfor %}
         {% endlive %}""",
+    "likes": """{% live desk %}<ul>{% for row in rows %}
+        <li id="row-{{ row.number }}" class="likes-{{ row.title }}">Post
+        <b title="{{ row.title }}">{{ row.title }}</b><button>Like</button></li>
+        {% endfor %}</ul><p id="next">Page 2</p>{% endlive %}""",
+    "nested": """{% live desk %}<b>{{ rows.0.title }}</b>
+        <p>{% live desk %}</p>{% endlive %}{% endlive %}""",
     "broken": COUNTER + "<p>{% live desk %}</p><p>{% endlive %}</p>",
 }
 COUNT_REFRESHES = "refreshes = 0; document.addEventListener('tidegate:refresh', () => refreshes++)"

@@ -42,6 +42,15 @@ export function onAfterSwap(listener: (request: object) => void): void {
   listen(["htmx:afterSwap", "htmx:after:swap"], listener);
 }
 
+/** Calls `listener` once the swapped elements have the attributes of the response. */
+export function onSettled(listener: (request: object) => void): void {
+  listen(["htmx:afterSettle", "htmx:after:swap"], listener);
+}
+
+export function isGet({ ctx, requestConfig }: SwapDetail): boolean {
+  return /get/i.test(`${ctx?.request.method ?? requestConfig?.verb}`);
+}
+
 /** Returns an element that is still in the page, or else the one that now has its id. */
 export function findAgain(element: Element): Element | null {
   return element.isConnected ? element : document.getElementById(element.id);

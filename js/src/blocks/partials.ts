@@ -4,7 +4,7 @@
 
 import { type Block, findBlocks, isInBlock } from "../merge/blocks.js";
 import { getKey } from "../merge/identity.js";
-import { noteLoadedTexts } from "../merge/morph.js";
+import { noteLoaded } from "../merge/morph.js";
 import { isItem } from "../merge/pairing.js";
 import { contains, IGNORED, readTrees, type Tree, walk } from "../merge/tree.js";
 import { findLastTrees } from "./baseline.js";
@@ -19,10 +19,10 @@ export function listShownTrees(target: Element): Tree[] {
   return walk(baselines).filter(({ live }) => contains(target, live ?? null));
 }
 
-/** A swap has replaced the baseline's `rows` by `list`. Refreshes restore them and correct its texts. */
+/** A swap has replaced the baseline's `rows` by `list`. Refreshes restore and correct them. */
 export function noteReloadedList(rows: Tree[], list?: Element): void {
   for (const row of rows) row.reloaded = true;
-  if (rows.length) noteLoadedTexts(list);
+  if (rows.length) noteLoaded(readTrees(list?.childNodes ?? []));
 }
 
 /** Records the rows of `list` for `removeUnsentRows`. */
@@ -56,6 +56,7 @@ export function watchClosingEditors(): void {
   });
   onAfterSwap((request) => {
     const editor = editors.get(request);
-    if (editor) noteLoadedTexts(findAgain(editor));
+    const row = editor && findAgain(editor);
+    if (row) noteLoaded(readTrees(row === editor ? row.childNodes : [row]));
   });
 }

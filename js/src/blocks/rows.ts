@@ -15,7 +15,7 @@ function describeRow(row: Tree): string {
   return `${getKind(row)} ${keyPrefix} ${(row.source as Element).firstElementChild?.localName}`;
 }
 
-const isRow = (tree: Tree) =>
+export const isRow = (tree: Tree) =>
   tree.name !== "option" && (isItem(tree) || (tree.repeated && tree.attributes.has("class")));
 
 /**

@@ -13,7 +13,7 @@ import { isItem } from "../merge/pairing.js";
 import { dropDigits } from "../merge/successors.js";
 import { contains, readText, readTrees, type Tree } from "../merge/tree.js";
 import { findLastTrees, isFromPage } from "./baseline.js";
-import { findAgain, onAfterSwap, onBeforeSwap, type SwapDetail } from "./htmx.js";
+import { findAgain, isGet, onAfterSwap, onBeforeSwap, type SwapDetail } from "./htmx.js";
 import { forgetLoadedRows, listShownTrees, noteLoadedRows, noteReloadedList } from "./partials.js";
 import { getAddress, stripQuery } from "./swaps.js";
 import { warnOnce } from "./warnings.js";
@@ -129,7 +129,6 @@ function readSwap(target: Element, detail: SwapDetail): Swap | undefined {
   const replacesSender = contains(target, sender);
   // A small element that replaces itself is a "Load more" button, or a panel that loads lazily.
   if (!hasResults && !(replacesSender ? filled : blocks).length) return;
-  const isGet = /get/i.test(`${ctx?.request.method ?? requestConfig?.verb}`);
   const url = (ctx?.response?.raw?.url ?? detail.xhr?.responseURL) as string;
   const outer = blocks.find((block) => !block.nested && isInBlock(block, target));
   const baseline = replacesSender && outer ? findLastTrees(outer) : undefined;
@@ -141,7 +140,7 @@ function readSwap(target: Element, detail: SwapDetail): Swap | undefined {
   return {
     sender,
     isTyped: hasTextInput(sender) && isOutsideRows,
-    url: isGet ? url.split("#")[0] : undefined,
+    url: isGet(detail) ? url.split("#")[0] : undefined,
     address: getAddress(),
     target,
     // The position is the last resort, because a swap can add siblings.

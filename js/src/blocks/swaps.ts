@@ -7,6 +7,7 @@ import { isElement, isTag, readText, readTrees, type Tree } from "../merge/tree.
 import { findComment, findLastTrees } from "./baseline.js";
 import { protectSwappedForms } from "./rejections.js";
 import { removeCopies } from "./rows.js";
+import { noteVersions, watchVersions } from "./versions.js";
 
 /** `history.pushState` fires no event, and need not come with a change of the document. */
 const ADDRESS_CHECK_MS = 500;
@@ -65,12 +66,15 @@ export function watchSwaps(onSwap: () => void): () => void {
   reviveMarkers();
   remember();
   document.addEventListener("htmx:beforeHistorySave", backUpMarkers);
+  watchVersions(onSwap);
   setInterval(() => {
     if (address !== getAddress()) check();
   }, ADDRESS_CHECK_MS);
   new MutationObserver((records) => {
     check();
     const added = records.flatMap(({ addedNodes }) => [...addedNodes].filter(isElement));
+    // Before `protectSwappedForms`, which binds the baseline to the new elements.
+    if (noteVersions(added)) onSwap();
     for (const { block } of seen) {
       const trees = block.nested ? undefined : findLastTrees(block);
       if (!trees) continue;

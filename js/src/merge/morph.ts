@@ -46,16 +46,39 @@ interface Update extends Changes {
   restores: (() => void)[];
 }
 
-/** The texts that htmx has loaded in the place of a list or an editor, as the server sent them. */
-const loadedTexts = new WeakMap<Node, string>();
+/** The nodes that a swap has brought, as it brought them. Each node's next update removes it. */
+const loadedTrees = new WeakMap<Node, Tree>();
+/** Fields that may show a rejected draft. */
+const TYPED = "textarea,select,input:not([type=hidden],[type=checkbox],[type=radio],[type=submit])";
+/** Alpine may have applied these before we see a swap. */
+const BINDING = /^(:|x-(bind|text|show))/;
 
 /**
- * A swap's response can be older or newer than the baseline. So updates correct the texts in
- * `content`, even if the server's have not changed since the last refresh.
+ * A swap's response can be older or newer than the baseline. So the next update corrects the texts
+ * and attributes of `trees`, even if the server's have not changed since the last refresh.
  */
-export function noteLoadedTexts(content?: Node | null): void {
-  for (const { source, value } of walk(readTrees(content ? [content] : [])))
-    loadedTexts.set(source, value);
+export function noteLoaded(trees: Tree[]): void {
+  for (const tree of trees) {
+    const { source, attributes, children } = tree;
+    if (isElement(source) && source.matches(TYPED)) continue;
+    if (![...attributes.keys()].some((name) => BINDING.test(name))) loadedTrees.set(source, tree);
+    noteLoaded(children);
+  }
+}
+
+/** Returns what the server last sent for the node of `old`, in the page or in a swap. */
+function takeLastSent(old: Tree, next: Tree): Tree {
+  const node = next.live as Node;
+  const loaded = loadedTrees.get(node);
+  // A node that a form holds back is its own successor. An icon's <svg> stands for another element.
+  if (old.source === next.source || loaded?.name !== old.name) return old;
+  loadedTrees.delete(node);
+  // A script may have rewritten any text.
+  if (!isElement(node)) return loaded.value === node.nodeValue ? loaded : old;
+  // htmx adds its own attributes, and copies the style that scripts gave to the replaced element.
+  const isSent = ([name]: [string, string]) =>
+    old.attributes.has(name) || !/^style|htmx/.test(name);
+  return { ...loaded, attributes: new Map([...loaded.attributes].filter(isSent)) };
 }
 
 /** Finds the nodes of `trees` in the page. Returns all that it knows. */
@@ -257,11 +280,9 @@ function release({ children }: Tree, { owned }: Update): void {
 
 function updateNode(old: Tree, next: Tree, update: Update): void {
   const node = next.live as ChildNode;
+  const sent = takeLastSent(old, next);
   if (!isElement(node)) {
-    // A text that a form holds back is its own successor. A script may have rewritten any text.
-    const isAsLoaded = old.source !== next.source && loadedTexts.get(node) === node.nodeValue;
-    const before = isAsLoaded ? node.nodeValue : old.value;
-    if (before !== next.value || isMarker(next)) node.nodeValue = next.value;
+    if (sent.value !== next.value || isMarker(next)) node.nodeValue = next.value;
     return;
   }
   if (isIgnored(old) || isIgnored(next)) {
@@ -270,7 +291,7 @@ function updateNode(old: Tree, next: Tree, update: Update): void {
   }
   const restoreInput = trackInput(node);
   if (restoreInput) update.restores.push(restoreInput);
-  const changed = updateAttributes(node, old, next);
+  const changed = updateAttributes(node, sent, next);
   if (changed.some((name) => /hx-|^(href|action)$/.test(name))) update.retargeted.push(node);
   if ((node as HTMLElement).isContentEditable && holdsDraft(node, old)) release(old, update);
   else if (old.children.length || next.children.length) {

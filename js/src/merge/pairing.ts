@@ -51,7 +51,7 @@ export function getKind({ name, attributes }: Tree): string {
   return `${name}.${attributes.get("class")?.trim().split(/\s/)[0] ?? ""}`;
 }
 
-const getShape: (tree: Tree) => string = memoize(
+export const getShape: (tree: Tree) => string = memoize(
   ({ name, children }) => `${name}(${children.filter(isTag).map(getShape)})`,
 );
 

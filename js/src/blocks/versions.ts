@@ -1,0 +1,126 @@
+// A partial's response can arrive after a refresh that showed newer data. Refreshes apply only the
+// difference between two pages, so the old data would stay. This module finds the elements that are
+// another version of a part of the baseline, and has the next refresh correct them.
+//
+// A partial can also show something that the page never has, such as an editor, a row's details or
+// "Sent!". Scripts rewrite elements too. `isVersion` tells those apart, and they stay as they are.
+
+import { findWholeBlocks, isInBlock, listContent } from "../merge/blocks.js";
+import { hasNewFields, LOADS_ITSELF, readHtmx } from "../merge/editors.js";
+import { ERRORS } from "../merge/edits.js";
+import { noteLoaded } from "../merge/morph.js";
+import { getShape, pairElements } from "../merge/pairing.js";
+import {
+  contains,
+  isIgnored,
+  isTag,
+  readText,
+  readTrees,
+  serialize,
+  type Tree,
+} from "../merge/tree.js";
+import { findLastTrees } from "./baseline.js";
+import { findAgain, isGet, onBeforeSwap, onSettled } from "./htmx.js";
+import { isRow } from "./rows.js";
+
+/** Set during the swap of a response to an htmx GET, which usually loads another view. */
+let isLoadingView = false;
+/** Describes the versions that have caused the latest refresh. A click clears it. */
+let corrected = "";
+
+function isVersion(old: Tree, copy: Tree): boolean {
+  const element = copy.source as Element;
+  if (element.querySelector(ERRORS) || hasNewFields(element, [old])) return false;
+  const isAlike = getShape(old) === getShape(copy);
+  if (isRow(old)) return isAlike || !(isLoadingView || old.live === element);
+  const isCounter = [old, copy].every((tree) => /\d/.test(readText(tree)));
+  return isAlike && isCounter && !isLoadingView;
+}
+
+/** Whether it requests its own content, which the page then need not have. */
+function loadsItself(tree: Tree): boolean {
+  const trigger = readHtmx(tree, "hx-trigger");
+  return LOADS_ITSELF.test(trigger) || /tidegate:|every/.test(trigger);
+}
+
+/**
+ * Marks the versions among `added`, the document's new elements, and in `target`, whose content
+ * htmx has changed. Returns whether a refresh is needed.
+ */
+export function noteVersions(added: Element[], target?: Element | null): boolean {
+  const fresh = new Set<Node>(added);
+  /** Each part of a baseline, with its other version. */
+  const versions: [Tree, Tree][] = [];
+  /** "Load more" also replaces its button, which must not go back to the first page. */
+  let hasAppended = false;
+
+  /** `nodes` are in the place of `olds`. With `areFresh`, the swap has brought all of them. */
+  function search(olds: Tree[], nodes: Node[], areFresh: boolean): void {
+    const gone = olds.filter((old) => isTag(old) && !old.live?.isConnected);
+    const bound = new Set(olds.map(({ live }) => live as Node));
+    const isNew = (node: Node) => (areFresh || fresh.has(node)) && !bound.has(node);
+    const copies = readTrees(nodes.filter(isNew)).filter(isTag);
+    const kept = olds.filter((old) => isTag(old) && old.live?.isConnected);
+    hasAppended ||= kept.length > 0 && copies.length > gone.length;
+    if (gone.length && copies.length) {
+      for (const [copy, old] of pairElements(gone, copies)) compare(old, copy.source, true);
+    }
+    for (const old of kept) {
+      const children = old.children.filter(isTag);
+      const isRefilled = children.length > 0 && !children.some(({ live }) => live?.isConnected);
+      const hasNewChild = [...(old.live as Node).childNodes].some((node) => fresh.has(node));
+      compare(old, old.live as Node, old.live === target || (isRefilled && hasNewChild));
+    }
+  }
+
+  function compare(old: Tree, node: Node, isChanged: boolean): void {
+    if (isIgnored(old) || loadsItself(old)) return;
+    const [copy] = isChanged ? readTrees([node]) : [];
+    if (copy && !loadsItself(copy) && isVersion(old, copy)) {
+      if (serialize(old) !== serialize(copy)) versions.push([old, copy]);
+    } else if (!copy || !isRow(old)) search(old.children, [...node.childNodes], isChanged);
+  }
+
+  const changed = target ? [target] : added;
+  for (const block of changed.length ? findWholeBlocks(document) : []) {
+    const isAffected = (node: Node) => isInBlock(block, node) || contains(node, block.start);
+    if (block.nested || !changed.some(isAffected)) continue;
+    const isReplaced = changed.some((node) => contains(node, block.start));
+    search(findLastTrees(block) ?? [], listContent(block), isReplaced);
+  }
+  if (hasAppended || !versions.length) return false;
+  for (const [old, copy] of versions) {
+    // If only an element's content is new, its attributes are still those that scripts have set.
+    const hasStayed = old.live === copy.source && !fresh.has(copy.source);
+    noteLoaded(hasStayed ? copy.children : [copy]);
+  }
+
+  // A script may replace a row after each refresh. That must not cause the next refresh.
+  const previous = corrected;
+  corrected = `${versions.flat().map(serialize)}`;
+  return corrected !== previous;
+}
+
+/** Calls `onVersion` after an htmx swap that a refresh must correct. */
+export function watchVersions(onVersion: () => void): void {
+  // The same response to another click is no loop.
+  const forget = () => {
+    corrected = "";
+  };
+  addEventListener("click", forget, true);
+  const swaps = new WeakMap<object, { target: Element; html: string }>();
+  onBeforeSwap((request, target, detail) => {
+    isLoadingView = isGet(detail);
+    swaps.set(request, { target, html: target.innerHTML });
+  });
+  // A swap may have changed only texts. And htmx gives new elements their classes only now.
+  onSettled((request) => {
+    const { target, html } = swaps.get(request) ?? {};
+    const element = target && findAgain(target);
+    const isReplaced = element !== target;
+    if (element && (isReplaced || element.innerHTML !== html)) {
+      if (noteVersions(isReplaced ? [element] : [], element)) onVersion();
+    }
+    isLoadingView = false;
+  });
+}

@@ -1,0 +1,118 @@
+"""A partial can be older than the last refresh, so a refresh corrects what it has replaced."""
+
+import pytest
+from playwright.async_api import expect
+
+from tests.browser import htmx_desk
+from tests.browser.htmx_desk import TIMEOUT_MS
+
+pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(300)]
+
+desk = htmx_desk.desk
+url = htmx_desk.url
+
+CONTENT = 'Post <b title="{0}">{0}</b><button>Like</button>'
+ROW = f'<li id="row-1" class="likes-{{0}}">{CONTENT}</li>'
+REPLACE = "(element, [property, html]) => element[property] = html"
+
+
+async def open_likes(desk, htmx=2):
+    await desk.change({1: "2"})
+    await desk.visit(f"{desk.url}/likes", htmx)
+
+
+async def swap(desk, target, style, html, *, by):
+    """Swap `html` in, with the page's own script or with a request of htmx."""
+    if by == "script":
+        await desk.page.locator(target).evaluate(REPLACE, [style, html])
+        return
+    await desk.page.route("**/partial*", lambda route: route.fulfill(body=html), times=1)
+    await desk.swap("/partial", target, swap=style, **({"like": 1} if by == "POST" else {}))
+
+
+async def refresh(desk, title="3"):
+    """Wait for a refresh whose response has the first row unchanged."""
+    await desk.change({2: title})
+    await desk.shows(title, selector="#row-2 b")
+
+
+@pytest.mark.parametrize(("by", "htmx"), [("script", None), ("POST", 2), ("POST", 4), ("GET", 2)])
+async def test_a_replaced_row_gets_its_current_text_and_attributes(desk, page, by, htmx):
+    await open_likes(desk, htmx)
+    old = ROW.format(1).replace("<button>", "<button disabled>")
+    await swap(desk, "#row-1", "outerHTML", old, by=by)
+    await page.locator("#row-1").evaluate("row => row.classList.add('open')")
+    await desk.shows("2")
+    await expect(page.locator("#row-1")).to_have_class("open likes-2", timeout=TIMEOUT_MS)
+    assert await page.get_attribute("b", "title") == "2"
+    assert await page.is_enabled("button")
+
+
+@pytest.mark.parametrize(
+    ("target", "style", "html", "by"),
+    [
+        ("#row-1", "innerHTML", CONTENT.format(1), "script"),
+        ("#row-1", "outerHTML", ROW.format(1).replace("</li>", "<i>New</i></li>"), "script"),
+        ("b", "outerHTML", '<b title="1">1</b>', "script"),
+        ("b", "innerHTML", "1", "POST"),
+        ("ul", "innerHTML", ROW.format(1), "script"),
+    ],
+    ids=["a row's content", "another structure", "a counter", "a counter's text", "the list"],
+)
+async def test_other_swaps_are_corrected_too(desk, target, style, html, by):
+    await open_likes(desk)
+    await swap(desk, target, style, html, by=by)
+    await desk.shows("2")
+
+
+@pytest.mark.parametrize(
+    ("target", "style", "html", "by"),
+    [
+        ("b", "textContent", "1", "script"),
+        ("#row-1", "innerHTML", "<mark>Post</mark> <b>1</b>", "script"),
+        ("#row-1", "outerHTML", '<li id="row-1">Details <b>1</b><p>More</p></li>', "GET"),
+        ("#row-1", "outerHTML", '<li id="row-1"><b>1</b><input name="title"></li>', "script"),
+        ("#row-1", "outerHTML", '<li id="row-1"><b class="is-invalid">1</b></li>', "POST"),
+        ("#row-1", "outerHTML", '<li id="row-1" data-tidegate-ignore><b>1</b></li>', "POST"),
+        ("b", "outerHTML", "<b>1</b>", "GET"),
+        ("b", "innerHTML", "Sent!", "POST"),
+    ],
+    ids=["text", "highlight", "details", "editor", "error", "ignored", "a view", "a message"],
+)
+async def test_what_is_no_version_of_the_page_stays(desk, page, target, style, html, by):
+    await open_likes(desk)
+    await swap(desk, target, style, html, by=by)
+    shown = await page.text_content("#row-1")
+    await refresh(desk)
+    assert await page.text_content("#row-1") == shown
+
+
+async def test_the_button_that_loads_more_keeps_its_page(desk, page):
+    await open_likes(desk)
+    html = '<p id="next">Page 3</p><aside>Loaded</aside>'
+    await swap(desk, "#next", "outerHTML", html, by="script")
+    await refresh(desk)
+    assert await page.text_content("#next") == "Page 3"
+
+
+async def test_a_script_that_replaces_a_row_after_each_refresh_causes_no_loop(desk, page):
+    await open_likes(desk)
+    listen = """html => document.addEventListener("tidegate:refresh", () => setTimeout(() => {
+        document.getElementById("row-1").outerHTML = html;
+    }))"""
+    await page.evaluate(listen, ROW.format("two"))
+    await refresh(desk)
+    is_quiet = """async () => {
+        const before = refreshes;
+        await new Promise((resolve) => setTimeout(resolve, 3000));
+        return refreshes === before;
+    }"""
+    assert any([await page.evaluate(is_quiet), await page.evaluate(is_quiet)])
+
+
+async def test_the_same_old_response_is_corrected_after_each_click(desk, page):
+    await open_likes(desk)
+    for _ in range(2):
+        await page.click("button")
+        await swap(desk, "#row-1", "outerHTML", ROW.format(1), by="script")
+        await desk.shows("2")
