@@ -439,6 +439,28 @@ async def test_loaded_rows_stay_in_order_if_each_page_has_the_same_ids(page, lay
         assert await page.locator("li").all_inner_texts() == [*names.split(), "fir", "oak"]
 
 
+@pytest.mark.parametrize("layout", ["<ul>[[ROWS]]</ul>", "[[<ul>ROWS</ul>]]"])
+@pytest.mark.parametrize(
+    ("ids", "loaded"),
+    [
+        (["row-1", "row-2"], "fir oak"),
+        (["row-1", "row-2"], "fir"),
+        (["row-50", "row-60"], "fir oak"),
+    ],
+    ids=["a page", "a page of one row", "no counter"],
+)
+async def test_loaded_rows_with_the_ids_of_new_rows_stay(page, layout, ids, loaded):
+    def render(names):
+        return render_rows(ids[: len(names.split())], names)
+
+    await show(page, layout.replace("ROWS", ""))
+    await update(page, layout.replace("ROWS", render("ash elm")))
+    await insert(page, render(loaded))
+    for names in "ash elm", "ash", "ash yew":
+        await update(page, layout.replace("ROWS", render(names)))
+        assert await page.locator("li").all_inner_texts() == f"{names} {loaded}".split()
+
+
 @pytest.mark.parametrize("first_names", ["", "ash elm"], ids=["new rows", "old rows"])
 async def test_an_editor_stays_if_all_rows_have_the_same_id(page, first_names):
     first_rows = render_rows(["row"] * len(first_names.split()), first_names)

@@ -1,7 +1,7 @@
 // Decides when a page is refreshed, and reports whether it is live.
 
 import { createLoader, type Loader } from "../client/loader.js";
-import { type Block, findBlocks, isLive } from "../merge/blocks.js";
+import { type Block, findBlocks, hasSplitBlock, isLive } from "../merge/blocks.js";
 import { isCovered } from "./baseline.js";
 import type { FetchOptions } from "./fetching.js";
 import { getGuard } from "./guards.js";
@@ -21,7 +21,7 @@ const POSTPONE_MS = 1000;
 /** A longer timer would fire at once. */
 const MAX_TIMER_MS = 2 ** 31 - 1;
 const STOPPED = "data-tidegate-stopped";
-const STATUS = "data-tidegate-status";
+export const STATUS = "data-tidegate-status";
 
 export interface LivePage {
   /** Returns the blocks to keep current. */
@@ -63,6 +63,8 @@ export class Refresher {
   #hasFailedLoad = false;
   #isCached = false;
   #verdict = SAME_RELEASE;
+  /** Of the latest response. A block that was empty may be split only there. */
+  #hasSplitBlock = false;
   /** Whether the latest load failed or was doubtful, as during a maintenance. */
   #wasUnavailable = false;
   /** Set while the address is that of a modal, and lacks the blocks. The next sync() clears it. */
@@ -105,6 +107,7 @@ export class Refresher {
     this.#isPaused = false;
     this.#rechecks.reset();
     this.#verdict = SAME_RELEASE;
+    this.#hasSplitBlock = false;
     this.#signatures.deniedRoutes.clear();
     root.removeAttribute(STOPPED);
     clearTimeout(this.#timer);
@@ -135,14 +138,22 @@ export class Refresher {
     return this.#live.listBlocks().some(isLive);
   }
 
+  /** Whether refreshes cannot reach a live block, because of its markup or as the address lacks it. */
+  #hasUnreachableBlock(): boolean {
+    const countLive = (blocks: Block[]) => blocks.filter(isLive).length;
+    const isAbsent = countLive(this.#live.listBlocks()) < countLive(findBlocks(document));
+    return this.#hasSplitBlock || hasSplitBlock(document) || (isAbsent && !this.#isPaused);
+  }
+
   /** Leaves the attribute as it is while a stream connects for the first time. */
   #showStatus(): void {
     const state = this.#subscriptions.readState();
     const { release, withheld } = this.#verdict;
     const hasOutdatedBlock = release === "other" && withheld.some(isLive);
     const isRetrying = this.#hasFailedLoad || this.#isCached || state === "reconnecting";
-    if (root.hasAttribute(STOPPED) || hasOutdatedBlock || this.#signatures.hasDeniedBlock())
-      root.setAttribute(STATUS, "stopped");
+    const hasStuckBlock =
+      hasOutdatedBlock || this.#signatures.hasDeniedBlock() || this.#hasUnreachableBlock();
+    if (root.hasAttribute(STOPPED) || hasStuckBlock) root.setAttribute(STATUS, "stopped");
     else if (isRetrying) root.setAttribute(STATUS, "reconnecting");
     else if (this.#isPaused || !this.#isLive()) root.removeAttribute(STATUS);
     else if (state === "open") root.setAttribute(STATUS, "live");
@@ -196,6 +207,7 @@ export class Refresher {
     if (this.#wasUnavailable && signed.size) this.#signatures.deniedRoutes.clear();
     this.#wasUnavailable = doubtful;
     this.#isCached = isCached;
+    this.#hasSplitBlock = !!page && hasSplitBlock(page);
     if (isCached)
       warnOnce(
         "A cache has answered a refresh. Exclude requests with the header Tidegate-Refresh.",

@@ -4,9 +4,18 @@
 import { type Block, findBlocks, isInBlock, listContent } from "../merge/blocks.js";
 import { LOADS_ITSELF, readHtmx } from "../merge/editors.js";
 import { getKey } from "../merge/identity.js";
-import { move } from "../merge/morph.js";
+import { move, namesakes } from "../merge/morph.js";
 import { getKind, isItem } from "../merge/pairing.js";
-import { groupBy, IGNORED, isIgnored, isTag, readTrees, type Tree, walk } from "../merge/tree.js";
+import {
+  groupBy,
+  IGNORED,
+  isIgnored,
+  isTag,
+  readText,
+  readTrees,
+  type Tree,
+  walk,
+} from "../merge/tree.js";
 import { warnOnce } from "./warnings.js";
 
 /** Equal for the rows of one loop, but not for a footer or a placeholder that a script adds. */
@@ -57,7 +66,8 @@ export function gatherRows(block: Block, news: Tree[], blocks: Block[]): void {
   // If the block shows an id already, another element with that id is not the server's row.
   for (const node of listContent(block)) ids.delete((node as Element).id);
   for (const row of [...parent.children]) {
-    const isStray = row.id && ids.has(row.id) && !blocks.some((other) => isInBlock(other, row));
+    const isSent = row.id && ids.has(row.id) && !namesakes.has(row);
+    const isStray = isSent && !blocks.some((other) => isInBlock(other, row));
     if (isStray) move(parent, row, end);
   }
 }
@@ -83,6 +93,9 @@ export function noteNewRows(olds: Tree[], added: Element[]): void {
   }
 }
 
+/** Matches the ids that a loop can give to its only row, such as "row-1" and "last". */
+const FIRST_ID = /^\D*$|(^|\D)0*[01](\D|$)/;
+
 /**
  * A refresh can create a row before the response to the user's POST appends the same row. Removes
  * such copies from `elements`. Any other repeated id is the page's own business, as in a carousel.
@@ -96,12 +109,19 @@ export function removeCopies(trees: Tree[], elements: Element[]): void {
     const [tree, namesake] = treesById.get(copy.id) ?? [];
     const original = tree?.live as Element;
     // An id that the server itself repeats identifies no row.
-    if (namesake || owned.has(copy) || !newRows.has(original)) continue;
+    if (namesake || owned.has(copy) || !original?.isConnected) continue;
     // Elsewhere, as in a modal or another block, a partial can show the same record on purpose.
     if (original.parentNode !== copy.parentNode) continue;
     const separates = (block: Block) => isInBlock(block, copy) && !isInBlock(block, original);
     if (findBlocks(document).some(separates)) continue;
-    if (!copy.matches(`${IGNORED}, ${IN_USE}`)) copy.remove();
+    // A POST returns one row, whose text may be older. "Load more" returns other records.
+    const isRepeat = (row: Element) => !owned.has(row) && row.id && treesById.has(row.id);
+    const repeats = [...(copy.parentNode as Element).children].filter(isRepeat);
+    const mayBePage = repeats.length > 1 || FIRST_ID.test(copy.id);
+    const hasOtherText = readText(readTrees([copy])[0] as Tree) !== readText(tree as Tree);
+    if (hasOtherText && mayBePage) namesakes.add(copy);
+    const isCopy = newRows.has(original) && !namesakes.has(copy);
+    if (isCopy && !copy.matches(`${IGNORED}, ${IN_USE}`)) copy.remove();
   }
 }
 

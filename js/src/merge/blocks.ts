@@ -47,6 +47,15 @@ export function findWholeBlocks(page: Document): Block[] {
     .sort((a, b) => (isBefore(a.start, b.start) ? -1 : 1));
 }
 
+/** Whether a live block cannot update, because the parser has separated its markers. */
+export function hasSplitBlock(page: Document): boolean {
+  const whole = findWholeBlocks(page).map(({ start }) => start);
+  // The update of an outer block covers those in it.
+  return findBlocks(page).some(
+    (block) => isLive(block) && !block.nested && !whole.includes(block.start),
+  );
+}
+
 export function getSpan({ start, end }: Block): Span {
   return { parent: start.parentNode as Node, start, end };
 }

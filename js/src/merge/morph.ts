@@ -321,6 +321,9 @@ function dropRewrite(old: Tree, olds: Tree[], span: Span, { owned }: Update): vo
   for (const node of gap) if (node !== old.live && !holdsInput(node)) node.remove();
 }
 
+/** Rows that the application has added with the id of another row, as from a loop's counter. */
+export const namesakes = new WeakSet<Node>();
+
 /**
  * Finds new elements that the application has put into the page itself, such as a row from a POST.
  * Gives each a `previous`, and returns those.
@@ -329,7 +332,8 @@ function adopt(span: Span, news: Tree[], update: Update): Tree[] {
   const adopted: Tree[] = [];
   const missing = news.filter(({ previous }) => !previous || !isBound(previous, span.parent));
   if (!missing.length) return adopted;
-  const foreign = readLiveTrees(listNodes(span).filter((node) => !update.owned.has(node)));
+  const isFree = (node: Node) => !update.owned.has(node) && !namesakes.has(node);
+  const foreign = readLiveTrees(listNodes(span).filter(isFree));
   if (!foreign.length) return adopted;
   const pairs = pairElements(foreign, missing);
   const getContents = (tree: Tree) =>
