@@ -1,5 +1,5 @@
 import { Chat, useChat } from "@ai-sdk/react";
-import { DefaultChatTransport, lastAssistantMessageIsCompleteWithApprovalResponses } from "ai";
+import { APICallError, DefaultChatTransport, lastAssistantMessageIsCompleteWithApprovalResponses } from "ai";
 import { createRoot } from "react-dom/client";
 import { fetchWithTimeout, follow, isTemporary } from "./follow.js";
 
@@ -35,10 +35,15 @@ function Page() {
     refresh();
   }
 
-  // Cancel a pending resume first. Its end would mark the chat as idle during the request.
-  async function send(form) {
-    await chat.stop();
+  function send(form) {
     chat.sendMessage({ text: form.get("text") });
+  }
+
+  // regenerate() replaces the last answer. If only a request has failed, that answer may be fine.
+  function retry() {
+    const hasRequestFailed = isTemporary(chat.error) || APICallError.isInstance(chat.error);
+    if (hasRequestFailed && chat.messages.at(-1).role === "assistant") refresh();
+    else chat.regenerate();
   }
 
   return (
@@ -54,7 +59,7 @@ function Page() {
       ))}
       {chat.error && (
         <p role="alert">
-          {chat.error.message} <button onClick={() => chat.regenerate()}>Retry</button>
+          {chat.error.message} <button onClick={retry}>Retry</button>
         </p>
       )}
       <form action={send}>

@@ -34,28 +34,52 @@ export function isTemporary(error) {
   return /reconnect|retry later|already_answered/.test(error.message);
 }
 
+/** A question that did not reach the server stays, so that the user can retry it. */
+function hasUnsentQuestion(shown, saved) {
+  const last = shown.at(-1);
+  return last?.role === "user" && !saved.some(({ id }) => id === last.id);
+}
+
+/** The chat sends a message's approvals only when the user has responded to all of them. */
+function hasUnsentApproval(shown, saved) {
+  const listApprovals = (messages, wanted) =>
+    (messages.at(-1)?.parts ?? []).filter(({ state }) => state === wanted).map((part) => part.approval.id);
+  const awaited = listApprovals(saved, "approval-requested");
+  return listApprovals(shown, "approval-responded").some((id) => awaited.includes(id));
+}
+
 /** Follow the chat at `url`. Returns a function that brings the chat up to date. */
 export function follow(chat, url) {
   const isBusy = () => chat.status === "submitted" || chat.status === "streaming";
   let outdated = false;
   let refreshing = false;
 
-  // Returns false if the page has something newer than the saved messages.
+  // A pending resumeStream() would reset the status of the user's own request. So `update` opens
+  // the stream outside the chat, and passes it to resumeStream() as metadata.
+  const { transport } = chat;
+  const openStream = transport.reconnectToStream.bind(transport);
+  transport.reconnectToStream = async (options) => options.metadata?.stream ?? openStream(options);
+
   async function load() {
-    const before = chat.messages;
     const response = await fetchWithTimeout(url, { cache: "no-store" });
     if (!response.ok) throw new Error(`Cannot load the chat: ${response.status}`);
-    const saved = await response.json();
+    return response.json();
+  }
+
+  async function update(abortSignal) {
+    const before = chat.messages;
+    // A question is saved before its answer starts, so in this order the answer has its question.
+    const stream = await openStream({ chatId: chat.id, abortSignal });
+    const saved = await load();
     if (isBusy() || chat.messages !== before) {
       outdated = true;
-      return false;
+      return;
     }
-    // Keep a question that did not reach the server, so that the user can retry it.
-    const last = before.at(-1);
-    const isUnsent = last?.role === "user" && !saved.some(({ id }) => id === last.id);
-    if (chat.error && isUnsent) return false;
+    if (chat.error && hasUnsentQuestion(before, saved)) return;
+    if (!chat.error && !stream && hasUnsentApproval(before, saved)) return;
     chat.messages = saved;
-    return true;
+    if (stream) await chat.resumeStream({ metadata: { stream } });
+    else chat.clearError();
   }
 
   async function refresh() {
@@ -65,10 +89,9 @@ export function follow(chat, url) {
     while (outdated) {
       while (isBusy()) await sleep(100); // A newer answer stops the one that is streaming.
       outdated = false;
+      const attempt = new AbortController();
       try {
-        if (!(await load())) continue;
-        await chat.resumeStream();
-        if (!chat.error) await load(); // The answer may have ended before the resume.
+        await update(attempt.signal).finally(() => attempt.abort());
       } catch {
         outdated = true;
         await sleep(RETRY_MS);

@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.server, pytest.mark.browser, pytest.mark.timeout(400)]
 SLOW = {"timeout": 90_000}
 ROOT = Path(__file__).parents[2]
 APP = "tests.agents.conversation_app"
+RESUME = "**/stream?*"
 
 
 @pytest.fixture
@@ -74,21 +75,6 @@ async def send(tab, text):
     await click(tab, "Send")
 
 
-async def wait_for_refreshes(tabs):
-    """Wait until follow.js is idle, because until then another tab's question can show late."""
-    is_idle = """async () => {
-        const list = () => performance.getEntriesByType("resource")
-            .map(({ name }) => new URL(name).pathname)
-            .filter((path) => ["/api/chat/1", "/api/chat/1/stream"].includes(path)).join();
-        const before = list();
-        await new Promise((resolve) => setTimeout(resolve, 500));
-        return before === list() && before.endsWith("/stream,/api/chat/1");
-    }"""
-    async with asyncio.timeout(90):
-        while not all(await asyncio.gather(*(tab.evaluate(is_idle) for tab in tabs))):
-            pass
-
-
 async def expect_texts(tabs, texts):
     for tab in tabs:
         await expect(tab.locator(".user, .assistant")).to_have_text(texts, **SLOW)
@@ -129,7 +115,6 @@ async def test_use_chat_in_two_tabs(page, site, folder):
     texts = ["one", "You said: one"]
     await expect_saved(site, tabs, texts)
 
-    await wait_for_refreshes(tabs)
     await send(b, "hold stop")
     texts += ["hold stop", "Before"]
     await expect_texts(tabs, texts)
@@ -156,7 +141,6 @@ async def test_use_chat_in_two_tabs(page, site, folder):
     texts += ["delete b", 'delete_file({"name":"b"}) The tool says: deleted b']
     await expect_saved(site, tabs, texts)
 
-    await wait_for_refreshes(tabs)
     await send(a, "hold deploy")
     await expect_texts(tabs, [*texts, "hold deploy", "Before"])
     site.process.send_signal(signal.SIGHUP)
@@ -170,34 +154,102 @@ async def test_use_chat_in_two_tabs(page, site, folder):
     assert questions == [200] * 9
 
 
-async def test_a_failed_question_survives_a_pending_resume(page, site):
+async def hold_first(page, pattern):
+    """Hold back the first matching request. Return the list that will contain its route."""
+    held = []
+    await page.route(pattern, lambda route: route.continue_() if held else held.append(route))
+    return held
+
+
+async def ask_and_leave(page, site, question, answer):
     await page.goto(f"{site}/?chat=1")
-    await send(page, "one")
-    texts = ["one", "You said: one"]
-    await expect_saved(site, [page], texts)
-
-    resumes, posts = [], []
-
-    async def hold_first(held, route):
-        if held:
-            await route.continue_()
-        else:
-            held.append(route)
-
+    await send(page, question)
+    await expect(page.locator(".assistant")).to_contain_text(answer, **SLOW)
+    await expect(page.get_by_role("button", name="Send")).to_be_enabled(**SLOW)
     await page.goto("about:blank")
-    await page.route("**/stream?*", lambda route: hold_first(resumes, route))
-    await page.route("**/api/chat", lambda route: hold_first(posts, route))
+
+
+async def open_with_pending_resume(page, site):
+    """Return the route of the resume."""
+    resumes = await hold_first(page, RESUME)
     await page.goto(f"{site}/?chat=1")
     await eventually(lambda: resumes)
+    return resumes[0]
+
+
+async def end_resume(page, resume):
     async with page.expect_response("**/api/chat/1", **SLOW):
-        await send(page, "two")
-        await eventually(lambda: posts)
-        await resumes[0].fulfill(status=204)
+        await resume.fulfill(status=204)
     await asyncio.sleep(0.5)  # The page must not apply what it has loaded.
+
+
+async def test_a_failed_question_survives_a_pending_resume(page, site):
+    await ask_and_leave(page, site, "one", "You said: one")
+    posts = await hold_first(page, "**/api/chat")
+    resume = await open_with_pending_resume(page, site)
+    await send(page, "two")
+    await eventually(lambda: posts)
+    await end_resume(page, resume)
     await posts[0].fulfill(status=502, body="Bad Gateway")
 
     await click(page, "Retry")
-    await expect_saved(site, [page], [*texts, "two", "You said: two"])
+    await expect_saved(site, [page], ["one", "You said: one", "two", "You said: two"])
+
+
+async def test_an_approval_survives_a_pending_resume(page, site):
+    await ask_and_leave(page, site, "delete a", "Approve")
+    posts = await hold_first(page, "**/api/chat")
+    resume = await open_with_pending_resume(page, site)
+    await click(page, "Approve")
+    await eventually(lambda: posts)
+    await end_resume(page, resume)
+    assert await page.get_by_role("button", name="Deny").count() == 0
+    await posts[0].continue_()
+    result = 'delete_file({"name":"a"}) The tool says: deleted a'
+    await expect_saved(site, [page], ["delete a", result])
+
+
+async def test_one_of_two_approvals_survives_a_pending_resume(page, site):
+    call = {"type": "tool-delete", "input": {}, "state": "approval-requested"}
+    parts = [call | {"toolCallId": name, "approval": {"id": name}} for name in "ab"]
+    saved = [{"id": "1", "role": "assistant", "parts": parts}]
+    await page.route("**/api/chat/1", lambda route: route.fulfill(json=saved))
+    resume = await open_with_pending_resume(page, site)
+    await page.get_by_role("button", name="Approve").first.click()
+    await end_resume(page, resume)
+    assert await page.get_by_role("button", name="Approve").count() == 1
+
+
+async def test_the_answer_of_another_tab_appears_with_its_question(page, site):
+    resume = await open_with_pending_resume(page, site)
+    other = await page.context.new_page()
+    await other.goto(f"{site}/?chat=1")
+    await send(other, "hold stop")
+    await expect_texts([other], ["hold stop", "Before"])
+    await resume.continue_()
+    await expect_texts([page], ["hold stop", "Before"])
+    await click(page, "Stop")
+    await expect_saved(site, [page, other], ["hold stop", "Before"])
+
+
+async def test_retry_keeps_an_answer_whose_stream_and_resume_have_failed(page, site):
+    posts = []
+
+    async def break_stream(route):
+        posts.append(route)
+        chunks = (await (await route.fetch()).text()).split("\n\n")
+        start = [chunk for chunk in chunks if '"finish' not in chunk and "[DONE]" not in chunk]
+        error = 'data: {"type":"error","errorText":"reconnect"}\n\n'
+        await route.fulfill(body="\n\n".join([*start, error]), content_type="text/event-stream")
+
+    await page.route(RESUME, lambda route: route.fulfill(status=502, body="Bad Gateway"))
+    await page.route("**/api/chat", break_stream)
+    await page.goto(f"{site}/?chat=1")
+    await send(page, "one")
+    await click(page, "Retry")
+    await page.unroute(RESUME)
+    await expect_saved(site, [page], ["one", "You said: one"])
+    assert len(posts) == 1
 
 
 async def test_ag_ui_in_two_tabs(site, folder):
@@ -249,7 +301,6 @@ async def test_a_following_tab_shows_the_answers_of_celery_tasks(page, folder, r
             texts = ["queued", "You said: queued"]
             await expect_saved(site, tabs, texts)
 
-            await wait_for_refreshes(tabs)
             await send(a, "hold killed")
             await expect_texts(tabs, [*texts, "hold killed", "Before"])
             os.kill(find_producer(), signal.SIGKILL)
@@ -257,7 +308,6 @@ async def test_a_following_tab_shows_the_answers_of_celery_tasks(page, folder, r
             texts += ["hold killed", "Before and after"]
             await expect_saved(site, tabs, texts)
 
-            await wait_for_refreshes(tabs)
             await send(b, "hold terminated")
             await expect_texts(tabs, [*texts, "hold terminated", "Before"])
             producer = find_producer()
