@@ -19,14 +19,14 @@ const INTERNAL_PROPERTIES = `
   followed forgetClosed frames getToken groups guard hasDeadEnd hasDeniedBlock hasList hasShifted
   hold html inPanel invalidate isCached isChecking isCurrent isEditor isFree isPinned isSideEffect
   isTyped item items judgeRelease keepEditor keepOpen lifetimeMs list listBlocks listed listeners
-  listSigned live loader loadMs marker maxEventLength mayFollow minInterval nested newest news
+  listSigned live loader loadMs marker maxEventLength mayFollow minInterval needsCheck nested newest news
   noteDeadEnd noteSuccess old olds onAudiences onComment onControl onData onError onEvent onRestart
   onStatus openAll original outcome owned packed page pair pairInOrder pairs pairUnique parent
   pauseEndsAt pinned planNext postpone previous proxyRetries rank readState release reloaded renew
   renumbered reopen repeated requestLoad rest restores retain retargeted reviver reworded rows save
   score sender serverMs setAudience setChannels shared showStatus signature signatures slot source
   staleBlocks stallTimeoutMs stamp start swapped swappedAt sync tag taken tree trees versions visit
-  waitForRenewal wasEditor withheld workingTarget`;
+  waitForRenewal wasChecked wasEditor withheld workingTarget`;
 const COMPRESSION = {
   passes: 3,
   // The script reads no property for its side effect, and calls no plain function with `new`.

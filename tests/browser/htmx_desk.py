@@ -35,7 +35,7 @@ PARTIALS = {
     "panel": "{% live desk %}<p>Panel</p>{% endlive %}",
     "text": "Details",
     "bodiless": """<!doctype html><title>Desk</title>{% live desk %}{% for row in rows %}
-        <b>{{ row.title }}</b>{% endfor %}{% endlive %}<p>"""
+        <b>{{ row.title }}</b>{% endfor %}{% endlive %}<hr>"""
     + COUNTER,
     "load_more": f"<!doctype html><body>{RECIPES['load_more.html']}",
 }

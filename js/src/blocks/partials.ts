@@ -4,7 +4,7 @@
 
 import { type Block, findBlocks, isInBlock } from "../merge/blocks.js";
 import { getKey } from "../merge/identity.js";
-import { noteLoaded } from "../merge/morph.js";
+import { noteLoaded } from "../merge/loaded.js";
 import { isItem } from "../merge/pairing.js";
 import { contains, IGNORED, readTrees, type Tree, walk } from "../merge/tree.js";
 import { findLastTrees } from "./baseline.js";

@@ -8,7 +8,7 @@
 import { findWholeBlocks, isInBlock, listContent } from "../merge/blocks.js";
 import { hasNewFields, LOADS_ITSELF, readHtmx } from "../merge/editors.js";
 import { ERRORS } from "../merge/edits.js";
-import { noteLoaded } from "../merge/morph.js";
+import { noteLoaded } from "../merge/loaded.js";
 import { getShape, pairElements } from "../merge/pairing.js";
 import {
   contains,
@@ -63,7 +63,7 @@ export function noteVersions(added: Element[], target?: Element | null): boolean
     const kept = olds.filter((old) => isTag(old) && old.live?.isConnected);
     hasAppended ||= kept.length > 0 && copies.length > gone.length;
     if (gone.length && copies.length) {
-      for (const [copy, old] of pairElements(gone, copies)) compare(old, copy.source, true);
+      for (const [copy, old] of pairElements(gone, copies, {})) compare(old, copy.source, true);
     }
     for (const old of kept) {
       const children = old.children.filter(isTag);

@@ -1,6 +1,7 @@
 // Finds the nodes of the page that stand for the server's, after scripts may have changed,
 // added, wrapped, cloned or removed some.
 import { compareClues, getClues, getKey, getType, outweighs } from "./identity.js";
+import { loadedTrees } from "./loaded.js";
 import { isItem, pairElements } from "./pairing.js";
 import {
   getContent,
@@ -139,8 +140,8 @@ function rate(tree: Tree, copy: Tree): number {
   const hasOutline = outline(copy).includes(outline(tree));
   const added = Math.max(0, copy.attributes.size - tree.attributes.size);
   // Once a script has removed a node, only a clear likeness shows that another has its place.
-  const isAlike =
-    getKey(tree) || shared.length || (text && hasText) || (kept && !lost && !isItem(tree));
+  const isPart = !isItem(tree) && ((kept && !lost) || loadedTrees.has(copy.source));
+  const isAlike = getKey(tree) || shared.length || (text && hasText) || isPart;
   if (tree.live && !isAlike && (lost || added || isItem(tree))) return -1;
   return (
     (kept + 1) / (kept + lost + 1) +

@@ -4,6 +4,7 @@ import { trackInput, updateAttributes } from "./attributes.js";
 import { bind, isBound, listGap } from "./binding.js";
 import { type Editor, findEditors } from "./editors.js";
 import { compareClues, getClues, getKey, getTitle, hasNumber } from "./identity.js";
+import { takeLastSent } from "./loaded.js";
 import { isItem, pairElements, pairTexts } from "./pairing.js";
 import {
   contains,
@@ -44,41 +45,6 @@ interface Update extends Changes {
   owned: Set<Node>;
   /** Set the values of controls. They run last, when a <select> has lost its old options. */
   restores: (() => void)[];
-}
-
-/** The nodes that a swap has brought, as it brought them. Each node's next update removes it. */
-const loadedTrees = new WeakMap<Node, Tree>();
-/** Fields that may show a rejected draft. */
-const TYPED = "textarea,select,input:not([type=hidden],[type=checkbox],[type=radio],[type=submit])";
-/** Alpine may have applied these before we see a swap. */
-const BINDING = /^(:|x-(bind|text|show))/;
-
-/**
- * A swap's response can be older or newer than the baseline. So the next update corrects the texts
- * and attributes of `trees`, even if the server's have not changed since the last refresh.
- */
-export function noteLoaded(trees: Tree[]): void {
-  for (const tree of trees) {
-    const { source, attributes, children } = tree;
-    if (isElement(source) && source.matches(TYPED)) continue;
-    if (![...attributes.keys()].some((name) => BINDING.test(name))) loadedTrees.set(source, tree);
-    noteLoaded(children);
-  }
-}
-
-/** Returns what the server last sent for the node of `old`, in the page or in a swap. */
-function takeLastSent(old: Tree, next: Tree): Tree {
-  const node = next.live as Node;
-  const loaded = loadedTrees.get(node);
-  // A node that a form holds back is its own successor. An icon's <svg> stands for another element.
-  if (old.source === next.source || loaded?.name !== old.name) return old;
-  loadedTrees.delete(node);
-  // A script may have rewritten any text.
-  if (!isElement(node)) return loaded.value === node.nodeValue ? loaded : old;
-  // htmx adds its own attributes, and copies the style that scripts gave to the replaced element.
-  const isSent = ([name]: [string, string]) =>
-    old.attributes.has(name) || !/^style|htmx/.test(name);
-  return { ...loaded, attributes: new Map([...loaded.attributes].filter(isSent)) };
 }
 
 /** Finds the nodes of `trees` in the page. Returns all that it knows. */

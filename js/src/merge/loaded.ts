@@ -1,0 +1,37 @@
+// Records what a swap has brought, so that the next update can correct it.
+import { isElement, type Tree } from "./tree.js";
+
+/** The nodes that a swap has brought, as it brought them. Each node's next update removes it. */
+export const loadedTrees = new WeakMap<Node, Tree>();
+/** Fields that may show a rejected draft. */
+const TYPED = "textarea,select,input:not([type=hidden],[type=checkbox],[type=radio],[type=submit])";
+/** Alpine may have applied these before we see a swap. */
+const BINDING = /^(:|x-(bind|text|show))/;
+
+/**
+ * A swap's response can be older or newer than the baseline. So the next update corrects the texts
+ * and attributes of `trees`, even if the server's have not changed since the last refresh.
+ */
+export function noteLoaded(trees: Tree[]): void {
+  for (const tree of trees) {
+    const { source, attributes, children } = tree;
+    if (isElement(source) && source.matches(TYPED)) continue;
+    if (![...attributes.keys()].some((name) => BINDING.test(name))) loadedTrees.set(source, tree);
+    noteLoaded(children);
+  }
+}
+
+/** Returns what the server last sent for the node of `old`, in the page or in a swap. */
+export function takeLastSent(old: Tree, next: Tree): Tree {
+  const node = next.live as Node;
+  const loaded = loadedTrees.get(node);
+  // A node that a form holds back is its own successor. An icon's <svg> stands for another element.
+  if (old.source === next.source || loaded?.name !== old.name) return old;
+  loadedTrees.delete(node);
+  // A script may have rewritten any text.
+  if (!isElement(node)) return loaded.value === node.nodeValue ? loaded : old;
+  // htmx adds its own attributes, and copies the style that scripts gave to the replaced element.
+  const isSent = ([name]: [string, string]) =>
+    old.attributes.has(name) || !/^style|htmx/.test(name);
+  return { ...loaded, attributes: new Map([...loaded.attributes].filter(isSent)) };
+}
