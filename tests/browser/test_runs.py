@@ -5,12 +5,14 @@ import threading
 from contextlib import asynccontextmanager
 
 import pytest
+from playwright.async_api import expect
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Route
 
 from tests.browser.support import wait_for
 from tests.integration.proxy import proxy_to
+from tests.support.manual import ROOT, fences
 from tests.support.servers import eventually, serve_app
 from tests.web.support import PACKAGE
 from tidegate import Gateway
@@ -120,3 +122,31 @@ async def test_use_run_follows_its_url_in_strict_mode(page, site, bundle):
         await page.evaluate("(url) => show(url)", url)
         await wait_for(page, condition)
         assert await page.evaluate("state.text") == expected
+
+
+@pytest.mark.parametrize(
+    ("last_event", "shown"),
+    [
+        (None, "Hello [The answer is incomplete.]"),
+        ("run_failed", "Hello [The answer is incomplete.]"),
+        ("run_finished", "Hello"),
+        ("run_stopped", "Hello"),
+        ("no answer", ""),
+    ],
+)
+async def test_the_guides_page_marks_an_incomplete_answer(page, site, last_event, shown):
+    guide = fences(ROOT / "docs/guides/runs.md")
+    (script,) = [fence.text for fence in guide if "new EventSource" in fence.text]
+    html = f'<p id="output"></p><button id="askButton"></button><script>key = 1; {script}</script>'
+    stream = "retry: 10\ndata: Hello\n\n"
+    if last_event:
+        stream += f"event: {last_event}\ndata: {{}}\n\n"
+    responses = [{"body": stream, "content_type": "text/event-stream"}, {"status": 502}]
+    if last_event == "no answer":
+        responses = [{"status": 404}]
+
+    await page.route("**/chat", lambda route: route.fulfill(body=html, content_type="text/html"))
+    await page.route("**/answers/1", lambda route: route.fulfill(**responses.pop(0)))
+    await page.goto(f"{site.url}/chat")
+    await page.wait_for_function("source.readyState === EventSource.CLOSED")
+    await expect(page.locator("#output")).to_have_text(shown)
