@@ -53,7 +53,7 @@ function Page() {
       {chat.messages.map((message) => (
         <p key={message.id} className={message.role}>
           {message.parts.map((part, index) => (
-            <Part key={index} part={part} respond={chat.addToolApprovalResponse} />
+            <Part key={index} part={part} busy={busy} respond={chat.addToolApprovalResponse} />
           ))}
         </p>
       ))}
@@ -73,7 +73,8 @@ function Page() {
   );
 }
 
-function Part({ part, respond }) {
+// A replay builds its message anew, and would undo an approval. So the buttons wait for its end.
+function Part({ part, busy, respond }) {
   if (part.type === "text") return part.text;
   if (!part.toolCallId) return null;
   const answer = (approved) => () => respond({ id: part.approval.id, approved });
@@ -82,8 +83,8 @@ function Part({ part, respond }) {
       <code>{`${part.type.slice(5)}(${JSON.stringify(part.input)})`}</code>{" "}
       {part.state === "approval-requested" && (
         <>
-          <button onClick={answer(true)}>Approve</button>{" "}
-          <button onClick={answer(false)}>Deny</button>
+          <button disabled={busy} onClick={answer(true)}>Approve</button>{" "}
+          <button disabled={busy} onClick={answer(false)}>Deny</button>
         </>
       )}
     </>
