@@ -277,6 +277,14 @@ CASES = [
         ),
         {"channel": "room:1", "expected": "p1", "got": "p2", "event": {"id": "p3"}},
     ),
+    (
+        errors.ChannelsDenied({"room:1": "access_denied"}),
+        (
+            "the server denied room:1 (access_denied); check the channel names and the token's "
+            "permissions, or pass allow_partial=True to read the other channels"
+        ),
+        {"denied": {"room:1": "access_denied"}},
+    ),
     (errors.LoadFailed("no state"), "no state", {}),
     (
         errors.PublishRefused(413, "body_too_large", "too large"),

@@ -315,6 +315,7 @@ async def follow_channels(
         tail=settings.newest,
         from_beginning=settings.from_start,
         tags=settings.tags or None,
+        allow_partial=True,  # the printer reports the denied channels
     )
     left = settings.count
     done = settings.last_event_id
