@@ -9,6 +9,7 @@ Module               Part
 ``registry.py``      Creates, finds, replaces and expires sessions
 ``session.py``       One session: its channel, runs, snapshot and idle time
 ``run.py``           The task that publishes a generator's items, or awaits a task's work
+``lost_writes.py``   Fails work whose writes the close of a request's database session discarded
 ``routes.py``        The HTTP API and an own route's stream. ``payloads.py`` validates input
 ``permissions.py``   What a grant allows on the routes
 ``shutdown.py``      Lets the answers on an application's own routes finish after a signal

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from tidegate.channel import lifecycle
 from tidegate.errors import RunCancelled
+from tidegate.sessions.lost_writes import Work, current_work, listen
 from tidegate.stream.signals import reraise_forced_exit
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ class Run:
         self._channel = channel
         self._source = source
         self._started = self._cancelled = False
-        self.task = asyncio.get_running_loop().create_task(self._drive())
+        self.task = asyncio.get_running_loop().create_task(self._drive(Work()))
 
     @property
     def done(self) -> bool:
@@ -74,8 +75,9 @@ class Run:
         if self.error is not None:
             raise self.error
 
-    async def _drive(self) -> None:
+    async def _drive(self, work: Work) -> None:
         self._started = True
+        current_work.set(work)
         try:
             try:
                 if self._cancelled:
@@ -86,6 +88,7 @@ class Run:
                 close = getattr(self._source, "aclose", None)
                 if close is not None:
                     await close()
+            work.check_committed()
         except asyncio.CancelledError as error:
             if self.task.cancelling():
                 raise
@@ -126,6 +129,7 @@ class RunTasks:
 
     async def __aenter__(self) -> Self:
         self._open = True
+        listen()  # before a request begins the transaction that its work may use
         return self
 
     async def __aexit__(self, *_: object) -> None:
