@@ -39,7 +39,7 @@ async def test_deletions_and_shutdowns_drop_silently(caplog, is_deleted, has_fin
         if is_deleted:
             sessions.delete("chat")
     assert session.publish("question") is None
-    assert caplog.messages == []
+    assert all("the shutdown cut off" in message for message in caplog.messages)
 
 
 async def test_a_refused_request_causes_no_warning(caplog):

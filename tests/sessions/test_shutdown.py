@@ -34,8 +34,13 @@ class Answer:
     def __init__(self, sessions, close=True):
         self.may_end = asyncio.Event()
         self.is_saved = False
-        sessions.start("chat", self.generate(), close=close)
-        self.session = sessions.get("chat")
+        self.session = sessions.create("chat")
+
+        async def route():
+            sessions.start("chat", self.generate(), close=close)
+
+        # In a task of its own, because the test's task is the lifespan.
+        asyncio.Task(route(), loop=asyncio.get_running_loop(), eager_start=True).result()
 
     async def generate(self):
         await self.may_end.wait()
@@ -116,6 +121,44 @@ async def test_an_answer_is_saved_after_its_client_has_left(terminate):
     assert answer.is_saved
 
 
+async def test_a_job_without_a_client_finishes(terminate):
+    async with Sessions() as sessions:
+        answer = Answer(sessions)
+        sessions.start("chat", publish_prices())  # a feed beside it changes nothing
+        await terminate()
+        asyncio.get_running_loop().call_later(0.1, answer.may_end.set)
+    assert answer.is_saved
+
+
+async def test_the_cut_of_a_job_without_a_client_is_logged(terminate, caplog):
+    async with Sessions(shutdown_timeout=0.1) as sessions:
+        Answer(sessions)
+        await terminate()
+    (message,) = caplog.messages
+    assert "cut off 'chat', so its answer may be incomplete" in message
+
+
+async def publish_prices():
+    yield "price", 1
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("had_client", [False, True])
+@pytest.mark.parametrize("is_stopped", [False, True])
+async def test_a_feed_without_a_client_is_not_awaited(terminate, caplog, had_client, is_stopped):
+    async with asyncio.timeout(20), Sessions() as sessions:
+        feed = sessions.start("prices", publish_prices())
+        if had_client:
+            client = await Client().connect(sessions.get("prices"))
+            client.disconnect()
+            await client.read()
+        await terminate()
+        if is_stopped:
+            feed.cancel()
+    assert len(caplog.messages) == (0 if is_stopped else 1)
+    assert is_stopped or "cut off 'prices', which the lifespan has started" in caplog.text
+
+
 async def test_a_session_without_a_run_closes_at_once(terminate, caplog):
     async with Sessions() as sessions:
         client = await Client().connect(sessions.create())
@@ -126,7 +169,7 @@ async def test_a_session_without_a_run_closes_at_once(terminate, caplog):
 
 
 @pytest.mark.parametrize("place", ["sessions", "stream", "state", "mounted"])
-async def test_an_explicit_drain_does_not_wait(terminate, place):
+async def test_an_explicit_drain_closes_its_streams_at_once(terminate, caplog, place):
     async with (
         Drain() as drain,
         Sessions(
@@ -143,7 +186,10 @@ async def test_an_explicit_drain_does_not_wait(terminate, place):
             await client.connect(answer.session, drain=drain if place == "stream" else None)
         await terminate()
         assert b"draining" in await client.read()
-    assert not answer.is_saved
+        if place != "sessions":
+            asyncio.get_running_loop().call_later(0.1, answer.may_end.set)
+    assert answer.is_saved == (place != "sessions")
+    assert ("cut off 'chat'" in caplog.text) == (place == "sessions")
 
 
 async def test_an_exit_without_a_signal_does_not_wait(caplog):

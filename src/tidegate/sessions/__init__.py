@@ -12,7 +12,7 @@ Module               Part
 ``lost_writes.py``   Fails work whose writes the close of a request's database session discarded
 ``routes.py``        The HTTP API and an own route's stream. ``payloads.py`` validates input
 ``permissions.py``   What a grant allows on the routes
-``shutdown.py``      Lets the answers on an application's own routes finish after a signal
+``shutdown.py``      Lets runs, and the streams of an application's own routes, finish
 ===================  ========================================================================
 """
 

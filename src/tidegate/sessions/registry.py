@@ -113,6 +113,8 @@ class SessionRegistry:
             add_fallback_drain(self.drain)
             if self._owns_drain:
                 await stack.enter_async_context(self.drain)
+            else:
+                stack.callback(self._log_cuts)
             if self._idle_seconds is not None:
                 pause = min(self._idle_seconds / 4, _MAX_PAUSE)
                 jobs = Jobs(_log)
@@ -131,6 +133,15 @@ class SessionRegistry:
             await self._stack.aclose()
         finally:
             self._stack = None
+
+    def _log_cuts(self) -> None:
+        for session in self._sessions.values():
+            if any(not run.task.cancelling() for run in session.runs):
+                _log.warning(
+                    "the shutdown cut off %r, because Sessions(drain=) waits for no work. Remove "
+                    "that option, or await the work before you leave 'async with sessions'.",
+                    session.id,
+                )
 
     def _expect_drops(self) -> None:
         for session in self._sessions.values():
@@ -321,6 +332,8 @@ class SessionRegistry:
     def _start_run(self, session: Session, source: AsyncIterator[Any], *, close: bool) -> Run:
         run = self._runs.start(session.id, session.channel, source)
         session.add_run(run, close=close)
+        if isinstance(self.drain, SessionsDrain):
+            self.drain.add_run(run)
         run.task.add_done_callback(lambda _: self.touch(session))
         return run
 

@@ -1,8 +1,11 @@
-"""Lets the answers on an application's own routes finish at a shutdown.
+"""Lets sessions' runs, and the answers on an application's own routes, finish at a shutdown.
 
 No other process can resume them. Their streams therefore leave the drain for a limited time, while
 the signal goes on to the server, which stops listening. The server waits neither for a detached
-stream nor for a run whose client has left, so the end of the lifespan waits for those.
+stream nor for a run without a client, so the end of the lifespan waits for those.
+
+A run that the lifespan itself has started is a feed, and every other run is a job. A feed may end
+only when the lifespan stops it, so it delays the shutdown only through its open streams.
 """
 
 from __future__ import annotations
@@ -57,9 +60,10 @@ class SessionsDrain(Drain):
         super().__init__(**options)
         self._timeout = timeout  # replaces both default limits
         self._runs: WeakKeyDictionary[Channel, set[Run]] = WeakKeyDictionary()  # of each session
-        # The channels that an own route has streamed, until a cut is logged, and the open streams.
-        self._own_channels: WeakSet[Channel] = WeakSet()
-        self._own_streams: dict[DrainableStream, Channel] = {}
+        self._lifespan: asyncio.Task[Any] | None = None  # the task that has entered this drain
+        self._feeds: WeakSet[Run] = WeakSet()
+        self._own_streams: dict[DrainableStream, Channel] = {}  # the open streams of own routes
+        self._logged_cuts: WeakSet[Channel] = WeakSet()
         # The streams that have left the drain, each with the time at which its shutdown began.
         self._finishing: dict[DrainableStream, float] = {}
         self._timer: asyncio.TimerHandle | None = None  # the next `_check_finishing`
@@ -77,8 +81,15 @@ class SessionsDrain(Drain):
         """Let a session's runs decide how long its streams may continue."""
         self._runs[session.channel] = session.runs
 
+    def add_run(self, run: Run) -> None:
+        """Note a run, in the task that starts it."""
+        if asyncio.current_task() is self._lifespan:
+            self._feeds.add(run)
+
     async def __aenter__(self) -> Self:
         await super().__aenter__()
+        self._lifespan = asyncio.current_task()
+        self._logged_cuts.clear()
         self._has_logged_wait = False
         self._logs_cuts = True
         chain_of_loop().add_background(self)
@@ -87,7 +98,9 @@ class SessionsDrain(Drain):
     async def __aexit__(self, *_: object) -> None:
         try:
             await self._wait_for_answers()
+            self._log_cut_feeds()
         finally:
+            self._lifespan = None
             self._stop_waiting()
             chain_of_loop().remove_background(self)
             await super().__aexit__()
@@ -104,6 +117,7 @@ class SessionsDrain(Drain):
         """See `Background`."""
         if handler is signal.SIG_DFL:  # the signal will kill the process
             await self._wait_for_answers()
+            self._log_cut_feeds()
             await self.drain()
         elif self._timeout is None and is_reloading_server(handler):
             # Each saved file stops this server, and would otherwise wait for every open tab.
@@ -125,19 +139,23 @@ class SessionsDrain(Drain):
         while self._find_awaited():  # until the time limit at most
             self._log_long_wait()
             await asyncio.sleep(_CHECK_SECONDS)
-        for channel in self._list_answering():
+        for channel in self._list_with_jobs():
             self._log_cut(channel)
 
     def _find_awaited(self) -> dict[Channel, float]:
         """Return the channels that delay the shutdown, each with the time its wait began."""
         awaited = {self._own_streams[stream]: since for stream, since in self._finishing.items()}
         if self._signalled_at is not None:
-            for channel in filter(self._lets_finish, self._list_answering()):
+            for channel in filter(self._lets_finish, self._list_with_jobs()):
                 awaited.setdefault(channel, self._signalled_at)
         return awaited
 
-    def _list_answering(self) -> list[Channel]:
-        return [channel for channel in self._own_channels if self._runs.get(channel)]
+    def _list_with_jobs(self) -> list[Channel]:
+        return [
+            channel
+            for channel, runs in self._runs.items()
+            if any(run not in self._feeds for run in runs)
+        ]
 
     def _stop_waiting(self) -> None:
         self._signalled_at = None
@@ -154,7 +172,6 @@ class SessionsDrain(Drain):
     ) -> None:
         super()._note_channel(stream, channel, is_implicit=is_implicit)
         if is_implicit and stream in self._streams:  # its first write may have ended it
-            self._own_channels.add(channel)
             self._own_streams[stream] = channel
             if self._signalled_at is not None:
                 self._let_finish(stream, self._signalled_at)
@@ -241,14 +258,25 @@ class SessionsDrain(Drain):
         )
 
     def _log_cut(self, channel: Channel) -> None:
-        if self._logs_cuts and channel in self._own_channels:
-            self._own_channels.remove(channel)
+        if self._logs_cuts and channel not in self._logged_cuts:
+            self._logged_cuts.add(channel)
             _log.warning(
                 "the shutdown cut off %r, so its answer may be incomplete. It gets %g s after a "
                 "signal. Set Sessions(shutdown_timeout=) higher, or to 0 if it never ends.",
                 channel.name,
                 self._get_limit(channel),
             )
+
+    def _log_cut_feeds(self) -> None:
+        for channel, runs in self._runs.items():
+            is_running = any(not run.task.cancelling() for run in runs)
+            if is_running and self._logs_cuts and channel not in self._logged_cuts:
+                self._logged_cuts.add(channel)
+                _log.warning(
+                    "the shutdown cut off %r, which the lifespan has started. Await or cancel "
+                    "that work before the lifespan leaves 'async with sessions'.",
+                    channel.name,
+                )
 
 
 def _is_delivering(stream: DrainableStream, channel: Channel) -> bool:
