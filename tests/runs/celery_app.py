@@ -1,13 +1,15 @@
-"""A Celery task that produces a run, as in docs/guides/runs.md."""
+"""Celery tasks that produce runs. The first is that of docs/guides/runs.md."""
 
 import asyncio
 import os
+import threading
 import time
 from contextvars import copy_context
+from pathlib import Path
 
-from celery import Celery
+from celery import Celery, signals
 
-from tidegate import Gateway
+from tidegate import Gateway, StandaloneRuns
 from tidegate.runs import Runs
 
 BROKER = os.environ["RUNS_BROKER"]
@@ -30,3 +32,22 @@ def generate(key, endless):
             return await run.wait()
 
     return runner.run(produce(), context=copy_context())
+
+
+standalone = StandaloneRuns(BROKER, framework="flask")
+is_exiting = threading.Event()
+signals.worker_process_shutdown.connect(lambda **_: is_exiting.set(), weak=False)
+
+
+@celery.task(name="start")
+def start(path):
+    def outlast_worker():
+        yield "one"
+        is_exiting.wait(60)
+        time.sleep(0.5)
+        yield "two"
+
+    def save(status, output):
+        Path(path).write_text(" ".join([status, *output]))
+
+    standalone.sync.start("chat", outlast_worker(), user=1, on_end=save)

@@ -5,7 +5,7 @@ import json
 import os
 import subprocess
 import sys
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import httpx
@@ -62,37 +62,53 @@ def test_django_views_serve_runs(setup, protocol, tmp_path):
     assert "Traceback" not in url.output
 
 
-@pytest.mark.backends
-async def test_a_celery_task_produces_a_run_that_another_process_reads_and_stops():
+@contextmanager
+def run_celery_worker():
+    """Yield the broker's URL and a client. The worker gets a warm shutdown."""
     command = "-m celery -A tests.runs.celery_app worker -c 1 --without-mingle --without-gossip"
     with (
         redis_server() as server,
         Celery(broker=server.url, backend=server.url, set_as_current=False) as celery,
-        subprocess.Popen(  # noqa: ASYNC220
+        subprocess.Popen(
             [sys.executable, *command.split()],
             cwd=Path(__file__).parents[2],
             env=os.environ | {"RUNS_BROKER": server.url},
         ) as worker,
     ):
         try:
-            async with node(server.url) as runs:
-                for status in "finished", "stopped":
-                    result = celery.send_task("generate", (status, status == "stopped"))
-                    while not (run := await runs.get(status, user=1)):  # noqa: ASYNC110
-                        await asyncio.sleep(0.05)
-                    assert (await first_event(run)).data == "one"
-                    if status == "stopped":
-                        await run.stop()
-                    else:
-                        assert await read(run) == (["one"], None)
-                    assert await run.wait() == result.get(60) == status
-                    result.backend = None  # Its finalizer would connect after Redis has stopped.
+            yield server.url, celery
         finally:
             worker.terminate()
             try:
                 worker.wait(60)
             finally:
                 worker.kill()
+
+
+@pytest.mark.backends
+async def test_a_celery_task_produces_a_run_that_another_process_reads_and_stops():
+    with run_celery_worker() as (url, celery):
+        async with node(url) as runs:
+            for status in "finished", "stopped":
+                result = celery.send_task("generate", (status, status == "stopped"))
+                while not (run := await runs.get(status, user=1)):  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+                assert (await first_event(run)).data == "one"
+                if status == "stopped":
+                    await run.stop()
+                else:
+                    assert await read(run) == (["one"], None)
+                assert await run.wait() == result.get(60) == status
+                result.backend = None  # Its finalizer would connect after Redis has stopped.
+
+
+@pytest.mark.backends
+def test_a_warm_shutdown_of_celery_saves_a_synchronous_run(tmp_path):
+    with run_celery_worker() as (_, celery):
+        result = celery.send_task("start", (str(tmp_path / "answer"),))
+        result.get(60)
+        result.backend = None
+    assert (tmp_path / "answer").read_text() == "finished one two"
 
 
 def test_a_repeated_post_attaches_to_its_run():
