@@ -1,10 +1,17 @@
-"""Recognizes raw SQL that writes a watched table, which neither ORM can describe."""
+"""Recognizes raw SQL that writes a watched table, which neither ORM can describe.
+
+Its rows are unknown, so only a channel without placeholders gets an event, ``NAME.changed``. That
+event must never fail the write. Wherever an event is missing, the commit logs a warning.
+"""
 
 from __future__ import annotations
 
 import logging
 import re
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from tidegate.capture.database import Database
 
 _LOG: Final = logging.getLogger("tidegate.live")
 _VERB: Final = re.compile(r"(?i)\b(?:INSERT|REPLACE|UPDATE|DELETE|TRUNCATE|MERGE|COPY)\b")
@@ -22,6 +29,14 @@ _WRITE: Final = re.compile(
     )""",
     re.IGNORECASE | re.VERBOSE,
 )
+_COUNTED: Final = re.compile(r"(?i)\s*(?:INSERT|UPDATE|DELETE)\b")
+_NEXT_STATEMENT: Final = re.compile(r";\s*[^\s;]")
+_POSTGRES_MAY_INSERT: Final = """
+SELECT bool_or(has_table_privilege(oid, 'INSERT') AND has_schema_privilege(relnamespace, 'USAGE'))
+FROM pg_catalog.pg_class WHERE relname = 'tidegate_outbox' AND relkind IN ('r', 'p')
+    AND current_setting('transaction_read_only') = 'off'"""
+_MYSQL_REFUSALS: Final = frozenset({1044, 1046, 1100, 1142, 1143, 1146})
+"""The errors for a table that is forbidden, missing or left out of ``LOCK TABLES``."""
 
 
 def find_written_tables(sql: str) -> set[str]:
@@ -35,6 +50,37 @@ def find_written_tables(sql: str) -> set[str]:
     }
 
 
+def count_rows(sql: str, cursor: Any) -> int | None:
+    """Return how many rows a statement has written, if its cursor certainly knows that."""
+    code = _NOT_CODE.sub(" ", sql)
+    if cursor is None or not _COUNTED.match(code) or _NEXT_STATEMENT.search(code):
+        return None
+    if cursor.description is not None:  # some drivers count a returned row when it is fetched
+        return None
+    return cursor.rowcount if cursor.rowcount >= 0 else None
+
+
+def can_insert_events(database: Database, sql: str) -> bool:
+    """Return whether the connection that has just run `sql` can write to the outbox.
+
+    The application's raw SQL may run before Tidegate's migration, or with fewer permissions.
+    """
+    if database.vendor == "postgresql":  # where a failed statement aborts the transaction
+        return bool(database.fetch_unlogged(_POSTGRES_MAY_INSERT)[0][0])
+    if database.vendor == "sqlite":
+        return database.catalog.has_outbox(database, None)
+    if _NEXT_STATEMENT.search(_NOT_CODE.sub(" ", sql)):
+        return False  # MySQL takes no statement until the caller has read all their results
+    table = ".".join(map(database.quote, filter(None, [database.main_schema, "tidegate_outbox"])))
+    try:
+        database.fetch_unlogged(f"EXPLAIN INSERT INTO {table} (id) VALUES (NULL)")
+    except database.errors as error:
+        if not _MYSQL_REFUSALS.intersection(getattr(error, "orig", error).args[:1]):
+            raise
+        return False
+    return True
+
+
 def publishes_by_hand(sql: str) -> bool:
     """Return whether a statement calls ``tidegate_publish``."""
     return "tidegate_publish" in sql or "TIDEGATE_PUBLISH" in sql
@@ -43,9 +89,10 @@ def publishes_by_hand(sql: str) -> bool:
 def warn_about_raw_write(table: str, publish: str, suppress: str) -> None:
     """Log that a transaction changed a table unseen, with the names of the caller's remedies."""
     _LOG.warning(
-        "Raw SQL wrote the watched table %r, so no page will show that change. Write it through "
-        "the ORM, call %s in the same transaction, or add a trigger that calls tidegate_publish. "
-        "If no event is wanted, use `with %s:`. Logged only once.",
+        "Raw SQL wrote the watched table %r, and a channel got no event, because its name depends "
+        "on the row or this connection has no usable outbox. Write through the ORM, call %s "
+        "in the same transaction, or add a trigger that calls tidegate_publish. If no event is "
+        "wanted, use `with %s:`. Logged only once.",
         table,
         publish,
         suppress,

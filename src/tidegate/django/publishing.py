@@ -70,7 +70,12 @@ def check_reauthorize(channel: str) -> None:
     check_history_keeps_marks(read_settings().options.get("namespaces", ()), channel)
 
 
-def store_captured(database: DjangoDatabase, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
+def store_captured(
+    database: DjangoDatabase,
+    events: Sequence[tuple[LiveEvent, Frame]],
+    *,
+    opens_transaction: bool = True,
+) -> None:
     """Insert the events of watched models, unless a migration precedes the outbox."""
     connection = database.connection
     if database.is_migrating:
@@ -78,7 +83,7 @@ def store_captured(database: DjangoDatabase, events: Sequence[tuple[LiveEvent, F
         if not (is_set_up and database.catalog.has_outbox(database, None)):
             return
     _check_database(connection.alias)
-    _insert(connection, events)
+    _insert(connection, events, opens_transaction=opens_transaction)
 
 
 def write_frames(alias: str, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
@@ -103,11 +108,14 @@ def _check_database(alias: str) -> None:
         )
 
 
-def _insert(connection: Any, events: Sequence[tuple[LiveEvent, Frame]]) -> None:
+def _insert(
+    connection: Any, events: Sequence[tuple[LiveEvent, Frame]], *, opens_transaction: bool = True
+) -> None:
     """Insert in the current transaction, without a savepoint, or else in a new one."""
     from tidegate.django.outbox import get_outbox  # noqa: PLC0415
 
-    joined = nullcontext() if connection.in_atomic_block else open_transaction(connection)
+    needs_block = opens_transaction and not connection.in_atomic_block
+    joined = open_transaction(connection) if needs_block else nullcontext()
     with hide_statements(connection), joined:
         get_outbox(connection).write(connection, [frame for _, frame in events])
         if is_capturing():

@@ -1,14 +1,15 @@
-"""Writes that cannot publish: raw SQL, undeclared cascades, and migrations on older schemas."""
+"""Writes whose rows are unknown: raw SQL, undeclared cascades, and migrations on older schemas."""
 
 import pytest
 import sqlalchemy as sa
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from psycopg import sql as psycopg_sql
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 from starlette.applications import Starlette
 
-from tests.live.helpers import item, on_postgres, on_sqlite, take_events
+from tests.live.helpers import async_url, item, on_postgres, on_sqlite, take_events
 from tidegate import Live
 from tidegate.capture.raw_sql import find_written_tables
 
@@ -50,6 +51,101 @@ def test_raw_sql_warns_once_unless_handled(live, engine, caplog):
             session.commit()
     (record,) = caplog.records
     assert all(word in record.message for word in ("'items'", "live.publish", "live.suppress()"))
+
+
+INSERT = "INSERT INTO items (id, title) VALUES (1, ''), (2, '')"
+
+
+def changed(count):
+    return "items", "item.changed", {"count": count}
+
+
+@pytest.fixture
+def fixed(engine, models):
+    live = Live(engine)
+    live.watch(models.Item, "items")
+    models.Base.metadata.create_all(engine)
+    return live
+
+
+def count_items(engine):
+    with engine.connect() as connection:
+        return connection.scalar(sa.text("SELECT count(*) FROM items"))
+
+
+def test_raw_sql_publishes_on_a_fixed_channel(fixed, engine, caplog):
+    with Session(engine) as session:
+        session.execute(sa.text(INSERT))
+        session.rollback()
+        assert session.execute(sa.text(INSERT)).rowcount == 2
+        session.execute(sa.text("UPDATE items SET title = 'none' WHERE id = 9"))
+        with fixed.suppress():
+            session.execute(sa.text("UPDATE items SET title = 'quiet'"))
+        with session.begin_nested() as savepoint:
+            session.execute(sa.text("DELETE FROM items"))
+            savepoint.rollback()
+        session.execute(sa.table("items").delete().where(sa.text("id = 1")))
+        session.commit()
+    assert take_events(engine) == [changed(2), changed(1)]
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE"])
+def test_raw_sql_keeps_its_results(fixed, engine, level):
+    with engine.execution_options(isolation_level=level).begin() as connection:
+        connection.exec_driver_sql(INSERT)
+        if engine.name == "sqlite":
+            assert connection.scalar(sa.text("SELECT last_insert_rowid()")) == 2
+        if engine.dialect.delete_returning:
+            deleted = connection.scalars(sa.text("DELETE FROM items RETURNING id"))
+            assert sorted(deleted) == [1, 2]
+    expected = [changed(2), changed(None)] if engine.dialect.delete_returning else [changed(2)]
+    assert take_events(engine) == expected
+
+
+async def test_raw_sql_of_an_async_engine_publishes(fixed, engine):
+    async_engine = create_async_engine(async_url(engine.url))
+    async with async_engine.begin() as connection:
+        await connection.execute(sa.text(INSERT))
+    await async_engine.dispose()
+    assert take_events(engine) == [changed(2)]
+
+
+@on_sqlite
+def test_a_raw_batch_that_fails_midway_publishes(fixed, engine):
+    statement = sa.text("INSERT INTO items (id, title) VALUES (:id, '')")
+    with engine.begin() as connection, pytest.raises(sa.exc.IntegrityError):
+        connection.execute(statement, [{"id": 1}, {"id": 1}])
+    assert (count_items(engine), take_events(engine)) == (1, [changed(None)])
+
+
+@on_sqlite
+def test_raw_sql_warns_about_the_other_channels(engine, models, caplog):
+    Live(engine).watch(models.Item, ["items", "user:{owner_id}"])
+    models.Base.metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.execute(sa.text(INSERT))
+    assert take_events(engine) == [changed(2)]
+    assert "watched table 'items'" in caplog.text
+
+
+def test_raw_sql_succeeds_without_the_outbox(engine, models, caplog):
+    models.Base.metadata.create_all(engine)
+    Live(engine).watch(models.Item, "items")
+    with engine.begin() as connection:
+        connection.execute(sa.text(INSERT))
+    assert count_items(engine) == 2
+    assert "watched table 'items'" in caplog.text
+
+
+@on_postgres
+def test_raw_sql_succeeds_without_the_permission_to_publish(fixed, engine, caplog):
+    with engine.begin() as connection:
+        connection.exec_driver_sql("GRANT INSERT ON items TO pg_monitor")
+        connection.exec_driver_sql("SET LOCAL ROLE pg_monitor")
+        connection.execute(sa.text(INSERT))
+    assert (count_items(engine), take_events(engine)) == (2, [])
+    assert "watched table 'items'" in caplog.text
 
 
 @on_postgres

@@ -64,7 +64,8 @@ class _NoticingCursor:
         method = self._find_method("stream")
 
         def stream(query: Any, *args: Any, **options: Any) -> Iterator[Any]:
-            notice_raw_sql(self.db, query)  # first, because the caller may not read to the end
+            # First, because the caller may not read to the end.
+            notice_raw_sql(self.db, query, has_run=False)
             yield from method(query, *args, **options)
 
         return stream

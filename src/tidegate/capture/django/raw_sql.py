@@ -1,25 +1,35 @@
-"""Warns about raw SQL that writes a watched table, unless its transaction publishes by hand."""
+"""Publishes for raw SQL that writes a watched table, and warns about the events that it lacks."""
 
 from __future__ import annotations
 
 import weakref
-from contextvars import ContextVar
-from typing import Any, Final
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, Final
+
+from django.core.exceptions import ImproperlyConfigured
 
 from tidegate.backends.sql.statement_text import read_text
-from tidegate.capture.django.database import get_catalog
+from tidegate.capture.django.database import DjangoDatabase, get_catalog
 from tidegate.capture.django.graph import get_graph
 from tidegate.capture.django.internals import find_origin
 from tidegate.capture.django.recording import AfterCommit
+from tidegate.capture.django.transactions import enclose_statement, in_orm, needs_own_transaction
 from tidegate.capture.django.unwatched import DjangoModels
 from tidegate.capture.graph import Link, Role
 from tidegate.capture.misses import Cause, count_miss
-from tidegate.capture.raw_sql import find_written_tables, publishes_by_hand, warn_about_raw_write
+from tidegate.capture.raw_sql import (
+    can_insert_events,
+    count_rows,
+    find_written_tables,
+    publishes_by_hand,
+    warn_about_raw_write,
+)
 from tidegate.capture.reads import record_query, recorders
 from tidegate.capture.suppression import is_suppressed
 
-in_orm: Final = ContextVar("tidegate in ORM", default=False)
-"""Set while the ORM's writes, and the events that they cause, are executed."""
+if TYPE_CHECKING:
+    from tidegate.capture.graph import Watch
+
 
 _warned: Final[set[str]] = set()
 
@@ -45,8 +55,8 @@ class _Transaction(AfterCommit):
                 )
 
 
-def notice_raw_sql(connection: Any, sql: Any) -> None:
-    """Inspect a statement that has run, and that was not one of the ORM's writes."""
+def notice_raw_sql(connection: Any, sql: Any, cursor: Any = None, *, has_run: bool = True) -> None:
+    """Inspect a statement that is not one of the ORM's writes. `cursor` is that of the driver."""
     sql = read_text(sql, connection.connection)
     if recorders:
         record_query(sql, DjangoModels)
@@ -59,20 +69,60 @@ def notice_raw_sql(connection: Any, sql: Any) -> None:
         if get_graph().tables:
             _note(connection, set(), published=True)
     elif not (is_query or is_suppressed()):
-        tables = _find_watched(sql)
-        if tables and not find_origin().is_migrating:
-            _note(connection, tables, published=False)
+        links = _find_links(sql)
+        if links and not find_origin().is_migrating:
+            # A parent's row matters only to a template with a path.
+            watches = [link.watch for link in links if link.role is not Role.PATH]
+            is_published = has_run and _publish(connection, watches, sql, cursor)
+            missed = {
+                table
+                for link, table in links.items()
+                if link.watch.events.has_placeholders or not is_published
+            }
+            if missed:
+                _note(connection, missed, published=False)
 
 
-def _find_watched(sql: str) -> set[str]:
+def _find_links(sql: str) -> dict[Link, str]:
+    """Return the links that a statement may affect, each with its table."""
     if not (written := find_written_tables(sql)):
-        return set()
+        return {}
     return {
-        name
+        link: name
         for name, table in get_graph().tables.items()
         if table.name.lower() in written
-        if any(link.watch.bulk and _may_affect(sql.lower(), link) for link in table.links)
+        for link in table.links
+        if link.watch.bulk and _may_affect(sql.lower(), link)
     }
+
+
+def _publish(connection: Any, watches: list[Watch], sql: str, cursor: Any) -> bool:
+    """Publish on the watches' fixed channels. Return false if that is impossible."""
+    watches = [watch for watch in dict.fromkeys(watches) if watch.events.fixed_channels]
+    if not watches or (count := count_rows(sql, cursor)) == 0:
+        return True
+    events = [event for watch in watches for event in watch.events.build_changed(count)]
+    database = DjangoDatabase(connection, is_migrating=False)
+    has_committed = needs_own_transaction(connection)
+    # SQLite can neither commit nor set a savepoint until the statement's rows have been read.
+    # The events then commit with that statement.
+    is_unfinished = connection.vendor == "sqlite" and cursor is not None and cursor.description
+    token = in_orm.set(True)
+    try:
+        if not can_insert_events(database, sql):
+            return False
+        transaction = nullcontext() if is_unfinished else enclose_statement(connection)
+        with transaction, database.keep_last_insert_id():
+            connection.tidegate_store(database, events, opens_transaction=not is_unfinished)
+    except ImproperlyConfigured:  # no relay reads this database
+        return False
+    except database.errors:
+        if not has_committed:  # as after a deadlock, the database may have undone the write
+            raise
+        return False
+    finally:
+        in_orm.reset(token)
+    return True
 
 
 def _may_affect(sql: str, link: Link) -> bool:

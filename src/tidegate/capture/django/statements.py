@@ -18,12 +18,13 @@ from tidegate.capture.django.internals import (
     find_origin,
     find_update_compiler,
 )
-from tidegate.capture.django.raw_sql import in_orm, notice_raw_sql
+from tidegate.capture.django.raw_sql import notice_raw_sql
 from tidegate.capture.django.retries import FirstAttempt, Replay, RolledBack
 from tidegate.capture.django.transactions import (
     Batch,
     choose_batch,
     enclose_statement,
+    in_orm,
     is_autocommit,
     needs_own_transaction,
 )
@@ -37,20 +38,15 @@ from tidegate.capture.suppression import is_suppressed
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from tidegate.capture.django.database import DjangoDatabase
-    from tidegate.capture.frames import LiveEvent
     from tidegate.capture.graph import Table
     from tidegate.capture.writes import Verb
-    from tidegate.events.transports.base import Frame
 
 
-def install_compilers(
-    store: Callable[[DjangoDatabase, list[tuple[LiveEvent, Frame]]], None],
-) -> None:
+def install_compilers(store: Callable[..., None]) -> None:
     """Cover this thread's connections, and those that any thread creates later.
 
     Args:
-        store: inserts events into the outbox.
+        store: inserts events into the outbox, as `tidegate.django.publishing.store_captured`.
     """
     if "create_connection" in vars(connections):
         return
@@ -111,7 +107,7 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
             return _observe_foreign_update(other, execute, sql, params, many=many, context=context)
         result = execute(sql, params, many, context)
         if not in_orm.get():
-            notice_raw_sql(connection, sql)
+            notice_raw_sql(connection, sql, wrapper.cursor)
         return result
     is_write = run.is_write(sql)
     if is_write and run.appended:

@@ -11,7 +11,6 @@ from django.db import transaction
 from tidegate.capture.changes import Changes
 from tidegate.capture.django.database import DjangoDatabase
 from tidegate.capture.django.query_log import hide_transaction
-from tidegate.capture.django.raw_sql import in_orm
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,6 +20,9 @@ if TYPE_CHECKING:
     from tidegate.capture.django.internals import Origin
     from tidegate.capture.graph import Key, Table, Watch
 
+
+in_orm: Final = ContextVar("tidegate in ORM", default=False)
+"""Set while the ORM's writes, and the events that they cause, are executed."""
 
 _shared: Final[ContextVar[Batch | None]] = ContextVar("tidegate batch", default=None)
 

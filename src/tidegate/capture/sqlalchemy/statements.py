@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import suppress
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -14,11 +15,11 @@ from tidegate.backends.sql.statement_text import read_sent_text
 from tidegate.capture.catalog import may_change_search_path
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
-from tidegate.capture.raw_sql import find_written_tables, publishes_by_hand
+from tidegate.capture.raw_sql import count_rows, find_written_tables, publishes_by_hand
 from tidegate.capture.reads import record_query, recorders
 from tidegate.capture.returning import build_returning
 from tidegate.capture.sqlalchemy import internals, sessions, transactions
-from tidegate.capture.sqlalchemy.database import OWN_QUERY, get_catalog
+from tidegate.capture.sqlalchemy.database import OWN_QUERY, get_catalog, is_autocommit
 from tidegate.capture.sqlalchemy.graph import declarations_by_table, find_table
 from tidegate.capture.sqlalchemy.unwatched import find_models
 from tidegate.capture.sqlalchemy.writes import SqlalchemyWrite, list_targets, remove_alias
@@ -30,7 +31,7 @@ from tidegate.events.outbox.sessions import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from tidegate.capture.changes import Changes
     from tidegate.capture.graph import Table
@@ -160,7 +161,7 @@ def _find_targets(context: Any) -> list[_Target]:
                 found.append(_Target(target, table))
             elif (name := getattr(stored, "name", "")).lower() in declarations_by_table:
                 # Such as a reflected copy.
-                transactions.note_unseen_write(context.root_connection, [name])
+                _expect_unseen_write(context, [name])
     except Exception:  # noqa: BLE001 - the write must run
         report_miss("unknown", Cause.ERROR, _reported)
     return found
@@ -194,6 +195,11 @@ def _on_error(error: sa.engine.ExceptionContext) -> None:
             _finish(context)
             if context.own_changes is not None:
                 sessions.publish_after_error(changes)
+    elif (watches := getattr(context, "tidegate_unseen", None)) and context.executemany:
+        connection = context.root_connection
+        if error.dialect.name != "postgresql" or is_autocommit(connection):
+            with suppress(sa.exc.SQLAlchemyError):  # the application must get its own error
+                transactions.publish_unseen_write(connection, watches, "", None)
 
 
 def _before_cursor_execute(
@@ -206,7 +212,7 @@ def _before_cursor_execute(
         record_query(sql, partial(find_models, connection, context))
     _notice_schema_change(connection, sql, context)
     _keep_event_order(connection, sql, context)
-    _notice_unseen_writes(connection, sql, context)
+    _notice_unseen_writes(sql, context)
     return sent, parameters
 
 
@@ -240,15 +246,39 @@ def _keep_event_order(connection: sa.Connection, sql: str, context: Any) -> None
         write_if_flushed(connection)  # earlier events must precede the trigger's
 
 
-def _notice_unseen_writes(connection: sa.Connection, sql: str, context: Any) -> None:
+def _notice_unseen_writes(sql: str, context: Any) -> None:
     """Note the tables that raw SQL or a CTE writes. No observation covers those."""
     if _is_raw(context):
-        transactions.note_unseen_write(connection, find_written_tables(sql))
+        if tables := find_written_tables(sql):
+            _expect_unseen_write(context, tables)
     elif ctes := getattr(context.compiled, "ctes", None):
         written = [cte.element.table for cte in ctes if cte.element.is_dml]
-        transactions.note_unseen_write(
-            connection, {getattr(table, "name", "") for table in written}
-        )
+        _expect_unseen_write(context, {getattr(table, "name", "") for table in written})
+
+
+def _expect_unseen_write(context: Any, tables: Iterable[str]) -> None:
+    """Arrange the events of a statement that is about to run, or else the warning."""
+    connection = context.root_connection
+    # MySQL takes no other statement while it streams a result.
+    is_streamed = context.execution_options.get("stream_results")
+    blocks_connection = is_streamed and connection.dialect.name in ("mysql", "mariadb")
+    for watch, table in transactions.find_watches(connection, tables).items():
+        if watch.events.has_placeholders or blocks_connection:
+            transactions.note_unseen_write(connection, {watch: table})
+        if watch.events.fixed_channels and not blocks_connection:
+            vars(context).setdefault("tidegate_unseen", {})[watch] = table
+            # Only on this connection, so that the statements of the others cost no further call.
+            if _after_unseen_write not in connection.dispatch.after_cursor_execute:
+                sa.event.listen(connection, "after_cursor_execute", _after_unseen_write)
+
+
+def _after_unseen_write(
+    connection: sa.Connection, cursor: Any, sent: Any, _parameters: Any, context: Any, _: object
+) -> None:
+    if watches := getattr(context, "tidegate_unseen", None):
+        sql = read_sent_text(sent, connection)
+        if (count := count_rows(sql, cursor)) != 0:
+            transactions.publish_unseen_write(connection, watches, sql, count)
 
 
 def _may_fire_trigger(context: Any) -> bool:

@@ -46,6 +46,7 @@ from writes.models import (
     Probe,
     Region,
     Seat,
+    Shelf,
     Site,
     Step,
     Sticker,
@@ -458,6 +459,47 @@ class Commits(TransactionTestCase):
                     execute("UPDATE writes_card SET points = 1")
         assert len(logs.output) == 1
         assert "'writes_card'" in logs.output[0]
+
+    def test_raw_sql_publishes_on_a_fixed_channel(self):
+        insert = "INSERT INTO writes_shelf (id) VALUES (1), (2)"
+        with self.assertNoLogs("tidegate.live"), capture_published() as events:
+            with transaction.atomic():
+                execute(insert)
+                transaction.set_rollback(True)
+            execute(insert)
+            execute("DELETE FROM writes_shelf WHERE id = 9")
+            with suppress():
+                execute("INSERT INTO writes_shelf (id) VALUES (3)")
+            with transaction.atomic():
+                execute("DELETE FROM writes_shelf WHERE id = 1")
+        assert [(event.channel, event.type, event.data) for event in events] == [
+            ("shelves", "shelf.changed", {"count": count}) for count in (2, 1)
+        ]
+
+    def test_raw_sql_joins_a_transaction_that_django_did_not_begin(self):
+        for end, count in ("ROLLBACK", 0), ("COMMIT", 1):
+            execute("DELETE FROM tidegate_outbox")
+            execute("BEGIN")
+            execute("INSERT INTO writes_shelf (id) VALUES (1)")
+            execute(end)
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT count(*) FROM tidegate_outbox")
+                assert (Shelf.objects.count(), *cursor.fetchone()) == (count, count)
+
+    @tag("sqlite", "postgresql")
+    def test_raw_sql_keeps_its_returned_rows(self):
+        Shelf.objects.bulk_create(Shelf(pk=pk) for pk in (1, 2, 3))
+        with publishes("shelves shelf.changed"), connection.cursor() as cursor:
+            cursor.execute("DELETE FROM writes_shelf RETURNING id")
+            assert sorted(cursor.fetchall()) == [(1,), (2,), (3,)]
+        assert not Shelf.objects.exists()
+
+    def test_raw_sql_succeeds_without_the_outbox(self):
+        execute("ALTER TABLE tidegate_outbox RENAME TO other_outbox")
+        self.addCleanup(execute, "ALTER TABLE other_outbox RENAME TO tidegate_outbox")
+        with self.assertLogs("tidegate.live"), transaction.atomic():
+            execute("INSERT INTO writes_shelf (id) VALUES (1)")
+        assert Shelf.objects.exists()
 
     def test_raw_sql_that_needs_no_warning(self):
         with self.assertNoLogs("tidegate.live"):
