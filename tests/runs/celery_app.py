@@ -44,7 +44,7 @@ def start(path):
     def outlast_worker():
         yield "one"
         is_exiting.wait(60)
-        time.sleep(0.5)
+        time.sleep(3)  # a pool process pauses for a second before it exits
         yield "two"
 
     def save(status, output):
