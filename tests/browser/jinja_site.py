@@ -15,8 +15,9 @@ lists = {}  # the template context of each list
 
 def write(name, context):
     lists[name] = context | {"name": name}
-    with engine.begin() as connection:
-        live.publish(connection, name, "rows.changed")
+    if not context.get("quiet"):
+        with engine.begin() as connection:
+            live.publish(connection, name, "rows.changed")
     return ""
 
 

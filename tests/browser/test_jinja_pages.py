@@ -152,6 +152,14 @@ async def test_the_root_is_marked_while_updates_are_stopped(page, site, cause):
     await site.shows("html:not([data-tidegate-stopped]) h1", "1")
 
 
+async def test_a_write_without_an_event_appears_after_ten_minutes(page, site):
+    await page.clock.install()
+    await site.open("form")
+    await site.write("Jam", quiet=True)
+    await page.clock.fast_forward("10:01")
+    await site.shows("h1", "1")
+
+
 async def test_a_page_follows_each_of_its_routes(page, site):
     await site.write(suffix="-other")
     await site.open("routes")

@@ -18,6 +18,8 @@ import { warnOnce } from "./warnings.js";
 const MAX_DISCARDS = 2;
 /** How soon a response is offered again to a page that has postponed it. */
 const POSTPONE_MS = 1000;
+/** Shows the writes that publish nothing. In Django, the expiry of signatures does that. */
+const ROUTE_REFRESH_MS = 600_000;
 /** A longer timer would fire at once. */
 const MAX_TIMER_MS = 2 ** 31 - 1;
 const STOPPED = "data-tidegate-stopped";
@@ -250,7 +252,9 @@ export class Refresher {
     // During a deploy, the next response may come from this page's release again.
     // A cache may have renewed its copy by then.
     const needsRecheck = isOtherRelease || this.#isCached || (!channels && (doubtful || emptied));
-    const delay = Math.min(clockMs, this.#rechecks.planNext(needsRecheck));
+    const hasRoute = this.#signatures.listSigned().some(([, signature]) => signature === "route");
+    const routeMs = hasRoute ? ROUTE_REFRESH_MS : Infinity;
+    const delay = Math.min(clockMs, routeMs, this.#rechecks.planNext(needsRecheck));
     if (delay < Infinity) this.#timer = setTimeout(() => this.#requestLoad(), delay);
     this.#planRedirectCheck(delay < Infinity);
 
