@@ -33,11 +33,11 @@ INTERNAL_MEMBERS = {
     "MemoryBroker": "combines_publishes",
     "MemoryTransport": "dispatchers put",
     "Namespace": "linked policy",
-    "NatsBroker": "append list_channels read_checkpoints",
+    "NatsBroker": "append read_checkpoints",
     "PostgresBroker": """
-        append limit_connections list_channels open_stage plan_sleep read_checkpoints sleep sweep wake
+        append limit_connections open_stage plan_sleep read_checkpoints sleep sweep wake
     """,
-    "RedisBroker": "append combines_publishes list_channels read_changes read_checkpoints",
+    "RedisBroker": "append combines_publishes read_changes read_checkpoints",
     "Runs": "stream_following",
     "Runs.start": "rules",
     "ServerSettings": "has_channels is_guarded on_loopback",
@@ -49,7 +49,7 @@ INTERNAL_MEMBERS = {
         measure_age plan_sleep pollers read_all_checkpoints read_checkpoints restart_history sleep
         wake
     """,
-    "SqliteBroker": "append list_channels read_checkpoints writable",
+    "SqliteBroker": "append read_checkpoints writable",
     "WireSource": "drain open_wire",
 }
 # The exported classes whose instances only Tidegate creates.

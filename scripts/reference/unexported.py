@@ -106,6 +106,9 @@ UNEXPORTED_TYPES = {
         Unexported("gateway.cluster.presence.Callback"),
         Unexported("gateway.access.grant.Right"),
     ],
+    "tidegate.gateway.brokers": [
+        Unexported("checkpoints.ChannelNames", import_from="tidegate.checkpoints"),
+    ],
     "tidegate.gateway.brokers.sqlite": [
         Unexported("gateway.brokers.sqlite.schema.Synchronous"),
     ],
