@@ -14,7 +14,7 @@ const client = "Tidegate, Apache-2.0";
 // DOM or the wire.
 const INTERNAL_PROPERTIES = `
   accept address applyPage areExpiring assumeDuration attributes avoidsBuffering baseline block
-  cacheToken canRelease clues comment compare confirmVisit conflicts copy current deniedRoutes
+  cacheToken canRelease clues comment compare confirmVisit conflicts copy current cursor deniedRoutes
   describeChannels doubtful drafts durationMs emptied end feed fetched fetchPage findContent finish
   followed forgetClosed frames getToken groups guard hasDeadEnd hasDeniedBlock hasList hasShifted
   hold html inPanel invalidate isCached isChecking isCurrent isEditor isFree isPinned isSideEffect
@@ -22,8 +22,8 @@ const INTERNAL_PROPERTIES = `
   listSigned live loader loadMs marker maxEventLength mayFollow minInterval needsCheck nested newest news
   noteDeadEnd noteSuccess old olds onAudiences onComment onControl onData onError onEvent onRestart
   onStatus openAll original outcome owned packed page pair pairInOrder pairs pairUnique parent
-  pauseEndsAt pinned planNext postpone previous proxyRetries rank readState release reloaded renew
-  renumbered reopen repeated requestLoad rest restores retain retargeted reviver reworded rows save
+  pauseEndsAt pinned planNext postpone previous proxyRetries rank readState refresh release reloaded renew
+  renumbered reopen repeated requestLoad rest restores retain retargeted retry reviver reworded rows save
   score sender serverMs setAudience setChannels shared showStatus signature signatures slot source
   staleBlocks stallTimeoutMs stamp start swapped swappedAt sync tag taken tree trees versions visit
   waitForRenewal wasChecked wasEditor withheld workingTarget`;

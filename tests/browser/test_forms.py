@@ -461,6 +461,16 @@ async def test_loaded_rows_with_the_ids_of_new_rows_stay(page, layout, ids, load
         assert await page.locator("li").all_inner_texts() == f"{names} {loaded}".split()
 
 
+@pytest.mark.parametrize("row_id", ["task-9c1e4b7a-52d3-4f68-a0b7-3e8d2c6f95a4", "list-1-task-7"])
+async def test_an_older_copy_from_a_post_goes(page, row_id):
+    html = f"<ul>[[{render_rows([row_id], 'elm')}]]</ul>"
+    await show(page, "<ul>[[]]</ul>")
+    await update(page, html)
+    await insert(page, render_rows([row_id], "ash"))
+    await update(page, html)
+    assert await page.locator("li").all_inner_texts() == ["elm"]
+
+
 @pytest.mark.parametrize("first_names", ["", "ash elm"], ids=["new rows", "old rows"])
 async def test_an_editor_stays_if_all_rows_have_the_same_id(page, first_names):
     first_rows = render_rows(["row"] * len(first_names.split()), first_names)

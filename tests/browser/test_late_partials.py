@@ -116,3 +116,47 @@ async def test_the_same_old_response_is_corrected_after_each_click(desk, page):
         await page.click("button")
         await swap(desk, "#row-1", "outerHTML", ROW.format(1), by="script")
         await desk.shows("2")
+
+
+@pytest.mark.parametrize(
+    ("content", "by"),
+    [
+        ("Delete? <b>Post</b><button>Yes</button>", "script"),
+        ("Delete? <b>Post</b><button>Yes</button>", "POST"),
+        ("Delete <b>it</b><button>Yes</button><button>No</button>", "script"),
+        ("Post <b>by Ada</b><button>Hide</button>", "GET"),
+    ],
+    ids=["a question", "a question by POST", "two choices", "a toggled view"],
+)
+async def test_a_partial_that_offers_other_actions_stays(desk, page, content, by):
+    await open_likes(desk)
+    await swap(desk, "#row-1", "outerHTML", f'<li id="row-1">{content}</li>', by=by)
+    shown = await page.text_content("#row-1")
+    await refresh(desk)
+    assert await page.text_content("#row-1") == shown
+    await swap(desk, "#row-1", "outerHTML", ROW.format(1), by=by)
+    await desk.shows("2", "3")
+
+
+@pytest.mark.parametrize("by", ["script", "POST"])
+async def test_a_toggled_button_is_corrected(desk, page, by):
+    await open_likes(desk)
+    await swap(desk, "#row-1", "outerHTML", ROW.format(1).replace("Like", "Unlike"), by=by)
+    await desk.shows("2", "Like", selector="b, button")
+
+
+@pytest.mark.parametrize("by", ["script", "POST"])
+async def test_a_row_that_comes_with_a_message_is_corrected(desk, by):
+    await open_likes(desk)
+    await desk.change({2: "3"})
+    await desk.shows("2", "3")
+    await swap(desk, "#row-1", "outerHTML", ROW.format(1) + "<aside>Thanks</aside>", by=by)
+    await desk.shows("2", "Thanks", "3", selector="b, aside")
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+async def test_a_single_row_that_a_get_appends_stays_if_its_text_differs(desk, htmx):
+    await open_likes(desk, htmx)
+    await refresh(desk)
+    await swap(desk, "ul", "beforeend", '<li id="row-2"><b>9</b></li>', by="GET")
+    await desk.shows("2", "3", "9")

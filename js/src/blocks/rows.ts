@@ -93,14 +93,14 @@ export function noteNewRows(olds: Tree[], added: Element[]): void {
   }
 }
 
-/** Matches the ids that a loop can give to its only row, such as "row-1" and "last". */
-const FIRST_ID = /^\D*$|(^|\D)0*[01](\D|$)/;
+/** Matches the ids that a loop can give to its only row, such as "row-1" and "last", but no UUID. */
+const FIRST_ID = /^\D*$|(^\D*|[-_])0*[01]\D*$/;
 
 /**
  * A refresh can create a row before the response to the user's POST appends the same row. Removes
  * such copies from `elements`. Any other repeated id is the page's own business, as in a carousel.
  */
-export function removeCopies(trees: Tree[], elements: Element[]): void {
+export function removeCopies(trees: Tree[], elements: Element[], isFromGet?: boolean): void {
   const candidates = elements.filter(({ id }) => id);
   if (!candidates.length) return;
   const owned = new Set(walk(trees).map(({ live }) => live as Element | undefined));
@@ -117,7 +117,7 @@ export function removeCopies(trees: Tree[], elements: Element[]): void {
     // A POST returns one row, whose text may be older. "Load more" returns other records.
     const isRepeat = (row: Element) => !owned.has(row) && row.id && treesById.has(row.id);
     const repeats = [...(copy.parentNode as Element).children].filter(isRepeat);
-    const mayBePage = repeats.length > 1 || FIRST_ID.test(copy.id);
+    const mayBePage = isFromGet || repeats.length > 1 || FIRST_ID.test(copy.id);
     const hasOtherText = readText(readTrees([copy])[0] as Tree) !== readText(tree as Tree);
     if (hasOtherText && mayBePage) namesakes.add(copy);
     const isCopy = newRows.has(original) && !namesakes.has(copy);

@@ -7,7 +7,7 @@ import { isElement, isTag, readText, readTrees, type Tree } from "../merge/tree.
 import { findComment, findLastTrees } from "./baseline.js";
 import { protectSwappedForms } from "./rejections.js";
 import { removeCopies } from "./rows.js";
-import { noteVersions, watchVersions } from "./versions.js";
+import { isLoadingView, noteVersions, watchVersions } from "./versions.js";
 
 /** `history.pushState` fires no event, and need not come with a change of the document. */
 const ADDRESS_CHECK_MS = 500;
@@ -78,7 +78,7 @@ export function watchSwaps(onSwap: () => void): () => void {
     for (const { block } of seen) {
       const trees = block.nested ? undefined : findLastTrees(block);
       if (!trees) continue;
-      removeCopies(trees, added);
+      removeCopies(trees, added, isLoadingView);
       protectSwappedForms(block, trees, added);
     }
   }).observe(document, {

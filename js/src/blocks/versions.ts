@@ -8,8 +8,10 @@
 import { findWholeBlocks, isInBlock, listContent } from "../merge/blocks.js";
 import { hasNewFields, LOADS_ITSELF, readHtmx } from "../merge/editors.js";
 import { ERRORS } from "../merge/edits.js";
+import { getKey, getTitle } from "../merge/identity.js";
 import { noteLoaded } from "../merge/loaded.js";
 import { getShape, pairElements } from "../merge/pairing.js";
+import { dropDigits } from "../merge/successors.js";
 import {
   contains,
   isIgnored,
@@ -18,19 +20,31 @@ import {
   readTrees,
   serialize,
   type Tree,
+  walk,
 } from "../merge/tree.js";
 import { findLastTrees } from "./baseline.js";
 import { findAgain, isGet, onBeforeSwap, onSettled } from "./htmx.js";
 import { isRow } from "./rows.js";
 
 /** Set during the swap of a response to an htmx GET, which usually loads another view. */
-let isLoadingView = false;
+export let isLoadingView = false;
 /** Describes the versions that have caused the latest refresh. A click clears it. */
 let corrected = "";
+
+/** Lists the labels of buttons and links, and the questions. */
+function listPrompts(tree: Tree): string[] {
+  return walk([tree])
+    .filter(({ name, value }) => /^(a|button)$/.test(name) || value.includes("?"))
+    .map((part) => dropDigits(readText(part)));
+}
 
 function isVersion(old: Tree, copy: Tree): boolean {
   const element = copy.source as Element;
   if (element.querySelector(ERRORS) || hasNewFields(element, [old])) return false;
+  // A write may toggle one label, as from "Like" to "Unlike". "Delete? Yes / No" changes more.
+  const known = listPrompts(old);
+  const prompts = listPrompts(copy).filter((prompt) => !known.includes(prompt));
+  if (prompts.length > (isLoadingView ? 0 : 1)) return false;
   const isAlike = getShape(old) === getShape(copy);
   if (isRow(old)) return isAlike || !(isLoadingView || old.live === element);
   const isCounter = [old, copy].every((tree) => /\d/.test(readText(tree)));
@@ -50,7 +64,7 @@ function loadsItself(tree: Tree): boolean {
 export function noteVersions(added: Element[], target?: Element | null): boolean {
   const fresh = new Set<Node>(added);
   /** Each part of a baseline, with its other version. */
-  const versions: [Tree, Tree][] = [];
+  let versions: [Tree, Tree][] = [];
   /** "Load more" also replaces its button, which must not go back to the first page. */
   let hasAppended = false;
 
@@ -88,7 +102,9 @@ export function noteVersions(added: Element[], target?: Element | null): boolean
     const isReplaced = changed.some((node) => contains(node, block.start));
     search(findLastTrees(block) ?? [], listContent(block), isReplaced);
   }
-  if (hasAppended || !versions.length) return false;
+  const isRecord = (tree: Tree) => /\d/.test(getKey(tree)) && getTitle(tree) && !isLoadingView;
+  if (hasAppended) versions = versions.filter(([old]) => isRecord(old));
+  if (!versions.length) return false;
   for (const [old, copy] of versions) {
     // If only an element's content is new, its attributes are still those that scripts have set.
     const hasStayed = old.live === copy.source && !fresh.has(copy.source);

@@ -1,4 +1,5 @@
 import { ChannelDenied, TidegateError } from "./errors.js";
+import { FULL_CLIENT } from "./features.js";
 import type { Options, StreamEvent } from "./types.js";
 
 export const RESYNC = "state_resync_required";
@@ -65,9 +66,10 @@ export class Chain {
       this.#heads.set(name, { ...start, position: kept.position });
     }
     for (const [name, code] of Object.entries(denied)) {
-      const error = new ChannelDenied(code, `Channel ${name} was denied: ${code}.`);
-      if (this.listeners.onError) this.listeners.onError(error);
-      else console.error(error);
+      const Failure = FULL_CLIENT ? ChannelDenied : TidegateError;
+      const error = new Failure(code, `Channel ${name} was denied: ${code}.`);
+      if (FULL_CLIENT && !this.listeners.onError) console.error(error);
+      this.listeners.onError?.(error);
     }
     return gaps;
   }

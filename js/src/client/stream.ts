@@ -87,6 +87,15 @@ export function connect(url: Address, options: Options = {}): Stream {
     });
   }
 
+  // Blocks need no more than this.
+  if (!FULL_CLIENT) {
+    return {
+      get status() {
+        return connection.status;
+      },
+      close,
+    } as Stream;
+  }
   return {
     get status() {
       return connection.status;
@@ -106,7 +115,7 @@ export function connect(url: Address, options: Options = {}): Stream {
     },
     close,
     [Symbol.asyncIterator]() {
-      if (FULL_CLIENT && onEvent) throw new TypeError("Use either onEvent or iteration, not both.");
+      if (onEvent) throw new TypeError("Use either onEvent or iteration, not both.");
       return events;
     },
   };
