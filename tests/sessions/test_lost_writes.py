@@ -1,6 +1,7 @@
 """Background work that uses the SQLAlchemy session of the request that has started it."""
 
 import asyncio
+import contextvars
 import threading
 from contextlib import asynccontextmanager
 from typing import Annotated
@@ -9,6 +10,8 @@ import httpx
 import pytest
 import sqlalchemy as sa
 from fastapi import Depends, FastAPI
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -175,6 +178,43 @@ def change_copy(db, _):
     db.get(Line, 1).text = "other"
 
 
+def commit_elsewhere(db, _):
+    with Session(db.bind) as own:
+        own.commit()
+
+
+def add_elsewhere(db, line):
+    with Session(db.bind) as own, own.begin():
+        own.add(line)
+
+
+def copy_elsewhere(db, line):
+    with Session(db.bind) as own, own.begin():
+        own.execute(sa.update(Line).values(text=line.text))
+
+
+def call_without_context(function):
+    """As `run_in_executor` does."""
+    return contextvars.Context().run(function)
+
+
+def merge_in_executor(db, line):
+    with Session(db.bind) as own:
+        call_without_context(lambda: (own.merge(line), own.commit()))
+
+
+def commit_in_executor(db, _):
+    call_without_context(db.commit)
+
+
+def change_row_from_executor(db, _):
+    def load():
+        with Session(db.bind) as own:
+            return own.get(Line, 1)
+
+    call_without_context(load).text = "only shown"
+
+
 def flush(db, _):
     db.flush()
 
@@ -215,6 +255,38 @@ async def test_work_that_loses_a_write_fails(engine, caplog, before, after):
     assert not await play(engine, before, [*after, commit])
     assert REFUSAL in caplog.text
     assert "new" not in read(engine)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ([], [change]),
+        ([], [change, commit_elsewhere]),
+        ([], [change, commit_in_executor]),
+        ([update], []),
+        ([update], [commit_in_executor]),
+    ],
+    ids=name_steps,
+)
+async def test_work_that_ends_with_a_lost_write_fails(engine, caplog, before, after):
+    assert not await play(engine, before, after)
+    assert REFUSAL in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("after", "saved"),
+    [
+        ([change, commit_elsewhere, add_elsewhere], "changed"),
+        ([change, copy_elsewhere], "changed"),
+        ([change, merge_in_executor], "changed"),
+        ([assign_same], "old"),
+        ([change_row_from_executor], "old"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else name_steps(value),
+)
+async def test_work_may_save_a_detached_row_in_its_own_session(engine, after, saved):
+    assert await play(engine, [], after)
+    assert read(engine) == [saved]
 
 
 @pytest.mark.parametrize("kind", ["task", "generator", "run", "on_end"])
@@ -342,3 +414,25 @@ def test_the_thread_of_a_synchronous_view_is_checked(engine):
     assert is_done.wait(30)
     runs._runtime.stop()
     assert REFUSAL in str(errors)
+
+
+def test_a_flask_generator_that_changes_the_row_of_its_view_fails(engine, caplog):
+    app = Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = engine.url
+    db = SQLAlchemy(app)
+    runs = StandaloneRuns("memory:", framework="flask")
+    has_ended = threading.Event()
+
+    def answer(line):
+        has_ended.wait(30)
+        yield "item"
+        line.text = "changed"
+        db.session.commit()  # not the view's session
+
+    with app.test_request_context():
+        runs.sync.start("job", answer(db.session.get(Line, 1)), user=7)
+    has_ended.set()
+    runs._runtime.stop()  # waits for the run
+    with app.app_context():
+        db.engine.dispose()
+    assert "nothing has saved the changes to a Line" in caplog.text

@@ -43,9 +43,16 @@ class Work:
         self.rolled_back: WeakSet[Any] = WeakSet()
         # The sessions that it has used after someone else had closed them.
         self.reopened: WeakSet[Any] = WeakSet()
+        # Keeps the rows alive that it has added to `_unsaved`, by their states.
+        self.assigned: dict[Any, object] = {}
 
     def check_committed(self) -> None:
-        """Raise if the work leaves writes to a request whose own commit has already happened."""
+        """Raise if the work ends with writes that are lost, or that no request will commit."""
+        if self.rolled_back:
+            raise _build_error("the work's earlier writes are lost")
+        for state in list(self.assigned):
+            if state in _unsaved and state.detached and _list_changed(state):
+                raise _build_error(f"nothing has saved the changes to a {state.class_.__name__}")
         for session in self.reopened:
             has_flushed = any(
                 self in _writers.get(connection, ())
@@ -70,6 +77,7 @@ class _History:
     """What has happened to one session. It is stored in the session's ``info``."""
 
     def __init__(self) -> None:
+        self.opened = -1  # the tick of its first transaction since it was created or closed
         self.ended: _Moment | None = None  # the end of its last transaction
         self.expired: _Moment | None = None  # the last rollback that undid unflushed changes
         # Both are keyed by the states of rows that have left the session, and the second says
@@ -88,6 +96,15 @@ current_work: Final[ContextVar[Work | None]] = ContextVar("tidegate work", defau
 
 _writers: Final[WeakKeyDictionary[Any, set[Work]]] = WeakKeyDictionary()
 """For each connection, the work that has written in its open transaction."""
+
+_detached: Final[WeakKeyDictionary[Any, tuple[int, _Moment]]] = WeakKeyDictionary()
+"""For a row's state, when its session was opened and when it left. That session may be gone."""
+
+_unsaved: Final[WeakSet[Any]] = WeakSet()
+"""The states of the rows that work has changed after its starter's session had detached them."""
+
+_heard: Final[WeakSet[Any]] = WeakSet()
+"""The mappers whose columns have our listener."""
 
 _losers: Final[ContextVar[frozenset[Work]]] = ContextVar("tidegate losers", default=frozenset())
 """Carries a connection's writers from its rollback to the end of its session's transaction."""
@@ -134,6 +151,9 @@ def _note_statement(connection: Any, _cursor: object, sql: object, *execution: A
     context = execution[1]
     if getattr(context, "is_crud", False) or (isinstance(sql, str) and _WRITE.match(sql)):
         _writers.setdefault(connection, set()).add(work)
+        for state in list(work.assigned):  # the work may save their values without those objects
+            if any(table.name.lower() in str(sql).lower() for table in state.mapper.tables):
+                work.assigned.pop(state, None)
 
 
 def _note_connection_commit(connection: Any) -> None:
@@ -162,6 +182,8 @@ def _note_begin(session: Any, transaction: Any) -> None:
         warn_about_private_name("SQLAlchemy", "Session._deleted", effect)
     was_closed = deletes is not history.deletes
     history.deletes = deletes
+    if was_closed:
+        history.opened = next(_ticks)
     work = current_work.get()
     if work and was_closed and history.ended and history.ended.surprises(work):
         work.reopened.add(session)
@@ -202,12 +224,32 @@ def _note_end(session: Any, transaction: Any) -> None:
 
 def _note_detached(session: Any, state: Any) -> None:
     history = _get_history(session)
-    history.detached[state] = _now()
+    history.detached[state] = moment = _now()
+    _detached[state] = history.opened, moment
+    _listen_to_columns(state.mapper)
     is_undeleted = state in (history.deletes or ())
     if is_undeleted:
         history.undeleted.add(state)
     if is_undeleted or state.modified:
         history.held.append(state.obj())
+
+
+def _listen_to_columns(mapper: Any) -> None:
+    if mapper not in _heard:
+        _heard.add(mapper)
+        for key in mapper.column_attrs.keys():  # noqa: SIM118 - it iterates over its values
+            attribute = getattr(mapper.class_, key)
+            import_module("sqlalchemy.event").listen(attribute, "set", _note_assignment, raw=True)
+
+
+def _note_assignment(state: Any, *_: object) -> None:
+    if (work := current_work.get()) is None or not (state.detached and state in _detached):
+        return
+    opened, moment = _detached[state]
+    # A later session may be the work's own, in a thread that lacks its context.
+    if opened < work.started and moment.surprises(work) and len(work.assigned) < _MAX_HELD_ROWS:
+        work.assigned[state] = state.obj()
+        _unsaved.add(state)
 
 
 def _list_lost_rows(history: _History, work: Work) -> list[Any]:
@@ -229,6 +271,9 @@ def _list_changed(state: Any) -> list[str]:
 
 def _forget_merged(session: Any, *_: object) -> None:
     """``merge`` saves a detached row's changes through a copy, and leaves the row modified."""
+    for state in list(_unsaved):  # in any session and thread
+        if _is_merged(state, session.identity_map.get(state.key)):
+            _unsaved.discard(state)
     if (work := current_work.get()) is None:
         return
     history = _get_history(session)
@@ -236,10 +281,15 @@ def _forget_merged(session: Any, *_: object) -> None:
         copy = session.identity_map.get(state.key)
         if copy is None:
             continue
-        columns = [key for key in _list_changed(state) if key in state.mapper.column_attrs]
-        is_merged = all(vars(copy).get(key) is state.dict.get(key) for key in columns)
-        if copy in session.deleted or (is_merged and state not in history.undeleted):
+        if copy in session.deleted or (_is_merged(state, copy) and state not in history.undeleted):
             del history.detached[state]
+
+
+def _is_merged(state: Any, copy: object) -> bool:
+    if copy is None:
+        return False
+    columns = [key for key in _list_changed(state) if key in state.mapper.column_attrs]
+    return all(vars(copy).get(key) is state.dict.get(key) for key in columns)
 
 
 def _check_commit(session: Any) -> None:
