@@ -31,12 +31,22 @@ _WRITE: Final = re.compile(
 )
 _COUNTED: Final = re.compile(r"(?i)\s*(?:INSERT|UPDATE|DELETE)\b")
 _NEXT_STATEMENT: Final = re.compile(r";\s*[^\s;]")
+# Other schemas may have the outboxes of other services.
 _POSTGRES_MAY_INSERT: Final = """
-SELECT bool_or(has_table_privilege(oid, 'INSERT') AND has_schema_privilege(relnamespace, 'USAGE'))
-FROM pg_catalog.pg_class WHERE relname = 'tidegate_outbox' AND relkind IN ('r', 'p')
-    AND current_setting('transaction_read_only') = 'off'"""
-_MYSQL_REFUSALS: Final = frozenset({1044, 1046, 1100, 1142, 1143, 1146})
-"""The errors for a table that is forbidden, missing or left out of ``LOCK TABLES``."""
+SELECT coalesce(bool_and(may_insert) FILTER (WHERE is_visible), bool_and(may_insert)) FROM (
+    SELECT pg_table_is_visible(c.oid) AS is_visible,
+        has_table_privilege(c.oid, 'INSERT') AND has_schema_privilege(n.oid, 'USAGE')
+        AND (NOT row_security_active(c.oid) OR c.oid IN (SELECT polrelid FROM pg_catalog.pg_policy))
+        AS may_insert
+    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+    WHERE relname = 'tidegate_outbox' AND relkind IN ('r', 'p')
+        AND CAST(%s AS text) IN ('', CAST(nspname AS text))
+        AND current_setting('transaction_read_only') = 'off'
+) AS outboxes"""
+_MYSQL_REFUSALS: Final = frozenset({1044, 1046, 1100, 1142, 1143, 1146, 1290, 1792, 1836})
+"""The errors for a table that is forbidden, missing, read-only or left out of ``LOCK TABLES``."""
+_POSTGRES_ABORTED: Final = "25P02"
+_READS_LAST_WRITE: Final = re.compile(r"(?i)\s*SELECT\s+(lastval|changes|row_count)\s*\(\s*\)")
 
 
 def find_written_tables(sql: str) -> set[str]:
@@ -60,13 +70,20 @@ def count_rows(sql: str, cursor: Any) -> int | None:
     return cursor.rowcount if cursor.rowcount >= 0 else None
 
 
-def can_insert_events(database: Database, sql: str) -> bool:
+def can_insert_events(database: Database, sql: str, schema: str | None = None) -> bool:
     """Return whether the connection that has just run `sql` can write to the outbox.
 
     The application's raw SQL may run before Tidegate's migration, or with fewer permissions.
+    `schema` is the outbox's, if that is configured.
     """
     if database.vendor == "postgresql":  # where a failed statement aborts the transaction
-        return bool(database.fetch_unlogged(_POSTGRES_MAY_INSERT)[0][0])
+        try:
+            return bool(database.fetch_unlogged(_POSTGRES_MAY_INSERT, [schema or ""])[0][0])
+        except database.errors as error:
+            cause = getattr(error, "orig", None)
+            if getattr(cause, "sqlstate", getattr(cause, "pgcode", None)) != _POSTGRES_ABORTED:
+                raise
+            return False  # the commit will roll back
     if database.vendor == "sqlite":
         return database.catalog.has_outbox(database, None)
     if _NEXT_STATEMENT.search(_NOT_CODE.sub(" ", sql)):
@@ -79,6 +96,16 @@ def can_insert_events(database: Database, sql: str) -> bool:
             raise
         return False
     return True
+
+
+def refuse_overwritten_read(sql: str, suppress: str) -> None:
+    """Raise if the statement after the insert of an event would mistake that for its own write."""
+    if found := _READS_LAST_WRITE.match(sql):
+        raise RuntimeError(
+            f"{found[1]}() would describe the event that Tidegate has inserted for your raw SQL on "
+            "a watched table. Use RETURNING, currval() or the cursor's rowcount instead, or write "
+            f"inside `with {suppress}:`."
+        )
 
 
 def publishes_by_hand(sql: str) -> bool:

@@ -12,6 +12,7 @@ from starlette.applications import Starlette
 from tests.live.helpers import async_url, item, on_postgres, on_sqlite, take_events
 from tidegate import Live
 from tidegate.capture.raw_sql import find_written_tables
+from tidegate.testing import capture_published
 
 
 @pytest.mark.parametrize(
@@ -100,7 +101,62 @@ def test_raw_sql_keeps_its_results(fixed, engine, level):
             deleted = connection.scalars(sa.text("DELETE FROM items RETURNING id"))
             assert sorted(deleted) == [1, 2]
     expected = [changed(2), changed(None)] if engine.dialect.delete_returning else [changed(2)]
-    assert take_events(engine) == expected
+    assert take_events(engine) == (expected if level == "AUTOCOMMIT" else expected[-1:])
+
+
+def build_last_read(engine):
+    """Return a query about the connection's last write, which yields 2 after `INSERT_TWO`."""
+    function = {"postgresql": "lastval", "sqlite": "changes"}.get(engine.name, "ROW_COUNT")
+    return sa.text(f"SELECT {function}()")
+
+
+INSERT_TWO = sa.text("INSERT INTO items (title) VALUES (''), ('')")
+
+
+def test_a_transaction_can_ask_about_its_raw_write(fixed, engine):
+    with Session(engine) as session, session.begin():
+        session.execute(INSERT_TWO)
+        assert session.scalar(build_last_read(engine)) == 2
+    assert take_events(engine) == [changed(2)]
+
+
+def test_autocommit_does_not_mistake_the_event_for_the_raw_write(fixed, engine):
+    with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+        connection.execute(INSERT_TWO)
+        with pytest.raises(RuntimeError, match="Use RETURNING"):
+            connection.execute(build_last_read(engine))
+        connection.execute(INSERT_TWO)
+        with fixed.suppress():
+            connection.execute(INSERT_TWO)
+        assert connection.scalar(build_last_read(engine)) == (
+            6 if engine.name == "postgresql" else 2
+        )
+
+
+def test_a_loop_of_raw_sql_publishes_once(fixed, engine):
+    with capture_published() as captured, Session(engine) as session, session.begin():
+        for _ in range(50):
+            session.execute(INSERT_TWO)
+    assert take_events(engine) == [changed(100)]
+    assert [event.data for event in captured] == [{"count": 100}]
+
+
+@on_sqlite
+def test_raw_sql_in_a_leading_savepoint_commits_with_its_event(fixed, engine):
+    plain = sa.create_engine(engine.url)  # without the fixture's BEGIN
+    with plain.connect() as connection, connection.begin_nested():
+        connection.execute(INSERT_TWO)
+    plain.dispose()
+    assert (count_items(engine), take_events(engine)) == (2, [changed(2)])
+
+
+@on_postgres
+def test_the_commit_of_an_aborted_transaction_raises_nothing(fixed, engine):
+    with engine.begin() as connection:
+        connection.execute(INSERT_TWO)
+        with pytest.raises(sa.exc.DataError):
+            connection.execute(sa.text("SELECT 1 / 0"))
+    assert (count_items(engine), take_events(engine)) == (0, [])
 
 
 async def test_raw_sql_of_an_async_engine_publishes(fixed, engine):
@@ -139,8 +195,19 @@ def test_raw_sql_succeeds_without_the_outbox(engine, models, caplog):
 
 
 @on_postgres
-def test_raw_sql_succeeds_without_the_permission_to_publish(fixed, engine, caplog):
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "SELECT 1",
+        """GRANT INSERT ON tidegate_outbox TO pg_monitor;
+        ALTER TABLE tidegate_outbox ENABLE ROW LEVEL SECURITY""",
+        "CREATE SCHEMA other AUTHORIZATION pg_monitor CREATE TABLE tidegate_outbox (id int)",
+    ],
+    ids=["no_grant", "row_security", "another_outbox"],
+)
+def test_raw_sql_succeeds_without_the_permission_to_publish(fixed, engine, caplog, setup):
     with engine.begin() as connection:
+        connection.exec_driver_sql(setup)
         connection.exec_driver_sql("GRANT INSERT ON items TO pg_monitor")
         connection.exec_driver_sql("SET LOCAL ROLE pg_monitor")
         connection.execute(sa.text(INSERT))

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from django.core.exceptions import ImproperlyConfigured
+from django.db import OperationalError
 
 from tidegate.backends.sql.statement_text import read_text
 from tidegate.capture.django.database import DjangoDatabase, get_catalog
@@ -104,16 +105,15 @@ def _publish(connection: Any, watches: list[Watch], sql: str, cursor: Any) -> bo
     events = [event for watch in watches for event in watch.events.build_changed(count)]
     database = DjangoDatabase(connection, is_migrating=False)
     has_committed = needs_own_transaction(connection)
-    # SQLite can neither commit nor set a savepoint until the statement's rows have been read.
-    # The events then commit with that statement.
-    is_unfinished = connection.vendor == "sqlite" and cursor is not None and cursor.description
     token = in_orm.set(True)
     try:
         if not can_insert_events(database, sql):
             return False
-        transaction = nullcontext() if is_unfinished else enclose_statement(connection)
+        opens = _may_open_transaction(database)
+        transaction = enclose_statement(connection) if opens else nullcontext()
         with transaction, database.keep_last_insert_id():
-            connection.tidegate_store(database, events, opens_transaction=not is_unfinished)
+            connection.tidegate_store(database, events, opens_transaction=opens)
+        connection.tidegate_has_inserted = True
     except ImproperlyConfigured:  # no relay reads this database
         return False
     except database.errors:
@@ -122,6 +122,23 @@ def _publish(connection: Any, watches: list[Watch], sql: str, cursor: Any) -> bo
         return False
     finally:
         in_orm.reset(token)
+    return True
+
+
+def _may_open_transaction(database: DjangoDatabase) -> bool:
+    """Return false if ending a transaction of ours could commit or undo the application's."""
+    connection = database.connection
+    if connection.in_atomic_block or connection.vendor == "postgresql":
+        return True
+    if connection.vendor == "mysql":
+        return not connection.get_autocommit()  # mysqlclient hides a raw BEGIN
+    # Until all rows of a RETURNING have been read, on any cursor, SQLite can neither commit nor set
+    # a savepoint. The events then commit with that statement.
+    try:
+        database.fetch_unlogged("SAVEPOINT tidegate_probe")
+    except OperationalError:
+        return False
+    database.fetch_unlogged("RELEASE tidegate_probe")
     return True
 
 

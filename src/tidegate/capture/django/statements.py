@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from django.db import DatabaseError, IntegrityError, connections
+from django.db import DatabaseError, DataError, IntegrityError, connections
 from django.db.backends.signals import connection_created
 
 from tidegate.capture.database import VENDORS
@@ -31,7 +31,7 @@ from tidegate.capture.django.transactions import (
 from tidegate.capture.django.writes import DjangoWrite
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
-from tidegate.capture.raw_sql import find_written_tables
+from tidegate.capture.raw_sql import find_written_tables, refuse_overwritten_read
 from tidegate.capture.returning import build_returning
 from tidegate.capture.suppression import is_suppressed
 
@@ -62,6 +62,7 @@ def install_compilers(store: Callable[..., None]) -> None:
 def _equip(store: object, connection: Any, **_: object) -> Any:
     if connection.vendor in VENDORS and not hasattr(connection, "tidegate_run"):
         connection.tidegate_run = None
+        connection.tidegate_has_inserted = False  # events for the last statement, a raw one
         connection.tidegate_store = store
         connection.execute_wrappers.insert(0, _execute)  # Django pops from the end
         find = connection.ops.compiler
@@ -97,6 +98,9 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
     connection = context["connection"]
     wrapper = context["cursor"]
     run = connection.tidegate_run
+    if connection.tidegate_has_inserted:
+        connection.tidegate_has_inserted = False
+        refuse_overwritten_read(str(sql), "tidegate.django.suppress()")
     if isinstance(sql, str) and sql.startswith("SET ") and in_orm.get():
         # django-tenants sets the search path on each new cursor. In a retry, the write may follow.
         get_catalog(connection).notice_sql(sql)
@@ -105,10 +109,9 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
     if run is None:  # none of our compilers is observing a write
         if not in_orm.get() and (other := find_update_compiler(sql)) is not None:
             return _observe_foreign_update(other, execute, sql, params, many=many, context=context)
-        result = execute(sql, params, many, context)
-        if not in_orm.get():
-            notice_raw_sql(connection, sql, wrapper.cursor)
-        return result
+        if in_orm.get():
+            return execute(sql, params, many, context)
+        return _execute_raw(execute, sql, params, many=many, context=context)
     is_write = run.is_write(sql)
     if is_write and run.appended:
         wrapper.cursor = run.observation.wrap_cursor(wrapper.cursor, run.appended)
@@ -120,6 +123,21 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
     if is_write:
         run.rowcount += wrapper.cursor.rowcount
         run.lastrowid = getattr(wrapper.cursor, "lastrowid", None)
+    return result
+
+
+def _execute_raw(
+    execute: Callable[..., Any], sql: Any, params: Any, *, many: bool, context: Any
+) -> Any:
+    connection = context["connection"]
+    try:
+        result = execute(sql, params, many, context)
+    except DataError, IntegrityError:
+        if many and connection.vendor != "postgresql":  # the earlier parameter sets remain
+            with suppress(DatabaseError):  # the application must get its own error
+                notice_raw_sql(connection, sql)
+        raise
+    notice_raw_sql(connection, sql, context["cursor"].cursor)
     return result
 
 

@@ -15,7 +15,12 @@ from tidegate.backends.sql.statement_text import read_sent_text
 from tidegate.capture.catalog import may_change_search_path
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
-from tidegate.capture.raw_sql import count_rows, find_written_tables, publishes_by_hand
+from tidegate.capture.raw_sql import (
+    count_rows,
+    find_written_tables,
+    publishes_by_hand,
+    refuse_overwritten_read,
+)
 from tidegate.capture.reads import record_query, recorders
 from tidegate.capture.returning import build_returning
 from tidegate.capture.sqlalchemy import internals, sessions, transactions
@@ -25,7 +30,7 @@ from tidegate.capture.sqlalchemy.unwatched import find_models
 from tidegate.capture.sqlalchemy.writes import SqlalchemyWrite, list_targets, remove_alias
 from tidegate.capture.suppression import is_suppressed
 from tidegate.events.outbox.sessions import (
-    has_delayed,
+    has_rows_before_triggers,
     listen_everywhere,
     write_if_flushed,
 )
@@ -36,6 +41,9 @@ if TYPE_CHECKING:
     from tidegate.capture.changes import Changes
     from tidegate.capture.graph import Table
 
+
+_HAS_INSERTED: Final = "tidegate.has_inserted"
+"""A key in a connection's ``info``: events were inserted for its last statement, a raw one."""
 
 _reported: Final[set[str]] = set()
 """The logged causes of misses whose table is unknown."""
@@ -242,7 +250,7 @@ def _keep_event_order(connection: sa.Connection, sql: str, context: Any) -> None
         transactions.note_function_call(connection)
         sessions.flush_earlier_changes(connection)
         write_if_flushed(connection)
-    elif has_delayed(connection) and _may_fire_trigger(context):
+    elif has_rows_before_triggers(connection) and _may_fire_trigger(context):
         write_if_flushed(connection)  # earlier events must precede the trigger's
 
 
@@ -275,10 +283,13 @@ def _expect_unseen_write(context: Any, tables: Iterable[str]) -> None:
 def _after_unseen_write(
     connection: sa.Connection, cursor: Any, sent: Any, _parameters: Any, context: Any, _: object
 ) -> None:
+    if connection.info.pop(_HAS_INSERTED, False):
+        refuse_overwritten_read(read_sent_text(sent, connection), "live.suppress()")
     if watches := getattr(context, "tidegate_unseen", None):
         sql = read_sent_text(sent, connection)
-        if (count := count_rows(sql, cursor)) != 0:
-            transactions.publish_unseen_write(connection, watches, sql, count)
+        count = count_rows(sql, cursor)
+        if count != 0 and transactions.publish_unseen_write(connection, watches, sql, count):
+            connection.info[_HAS_INSERTED] = True
 
 
 def _may_fire_trigger(context: Any) -> bool:

@@ -45,6 +45,7 @@ class Delayed(NamedTuple):
     number: int
     insert: _Insert
     row: Any
+    precedes_triggers: bool = True  # whether a later statement's trigger must wait for it
 
 
 @dataclass(slots=True)
@@ -133,6 +134,21 @@ def has_delayed(connection: sa.Connection) -> bool:
     """Return whether the connection's transaction has rows to insert."""
     queue = _find_queue(connection)
     return queue is not None and bool(queue.rows) and not queue.writing
+
+
+def has_rows_before_triggers(connection: sa.Connection) -> bool:
+    """Return whether rows must be inserted before a statement that may fire a trigger."""
+    queue = _find_queue(connection)
+    return queue is not None and any(row.precedes_triggers for row in queue.rows)
+
+
+def take_delayed(connection: sa.Connection, insert: _Insert) -> Delayed | None:
+    """Remove and return the first waiting row of an insert."""
+    if (queue := _find_queue(connection)) is not None and not queue.writing:
+        for index, row in enumerate(queue.rows):
+            if row.insert == insert:
+                return queue.rows.pop(index)
+    return None
 
 
 def has_published_by_hand(connection: sa.Connection) -> bool:

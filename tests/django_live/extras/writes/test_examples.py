@@ -494,6 +494,43 @@ class Commits(TransactionTestCase):
             assert sorted(cursor.fetchall()) == [(1,), (2,), (3,)]
         assert not Shelf.objects.exists()
 
+    @tag("sqlite", "postgresql")
+    def test_raw_sql_while_another_cursor_returns_rows(self):
+        with connection.cursor() as cursor:
+            cursor.execute("INSERT INTO writes_shelf (id) VALUES (1), (2), (3) RETURNING id")
+            for (pk,) in cursor:
+                execute(f"UPDATE writes_shelf SET id = id + 10 WHERE id = {pk}")
+        assert sorted(Shelf.objects.values_list("pk", flat=True)) == [11, 12, 13]
+
+    @tag("mysql")
+    def test_raw_sql_does_not_commit_a_transaction_that_the_driver_hides(self):
+        with mock.patch("tidegate.capture.django.transactions._has_begun", return_value=False):
+            execute("BEGIN")
+            execute("INSERT INTO writes_shelf (id) VALUES (1)")
+            execute("ROLLBACK")
+        assert not Shelf.objects.exists()
+
+    @tag("sqlite")
+    def test_a_raw_batch_that_fails_midway_publishes(self):
+        with (
+            publishes("shelves shelf.changed"),
+            connection.cursor() as cursor,
+            pytest.raises(IntegrityError),
+        ):
+            cursor.executemany("INSERT INTO writes_shelf (id) VALUES (%s)", [[1], [1]])
+        assert Shelf.objects.count() == 1
+
+    def test_the_event_is_not_mistaken_for_the_raw_write(self):
+        names = {"postgresql": "lastval", "sqlite": "changes", "mysql": "ROW_COUNT"}
+        read = f"SELECT {names[connection.vendor]}()"
+        execute("INSERT INTO writes_shelf (id) VALUES (1)")
+        with self.assertRaisesMessage(RuntimeError, "Use RETURNING"):
+            execute(read)
+        execute("INSERT INTO writes_shelf (id) VALUES (2)")
+        with suppress():
+            execute("INSERT INTO writes_shelf (id) VALUES (3)")
+        execute(read)
+
     def test_raw_sql_succeeds_without_the_outbox(self):
         execute("ALTER TABLE tidegate_outbox RENAME TO other_outbox")
         self.addCleanup(execute, "ALTER TABLE other_outbox RENAME TO tidegate_outbox")
