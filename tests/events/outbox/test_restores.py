@@ -28,6 +28,7 @@ from tidegate.gateway.publish.publishing import Publishable
 
 pytestmark = sqlite_only
 
+SENDER = "tidegate.events.outbox.relay.checkpoint_sender"
 SERVERS = {"redis": redis_server, "cluster": redis_cluster, "nats": nats_server}
 BROKERS = [
     "sqlite",
@@ -134,6 +135,46 @@ async def test_a_second_restore_of_the_same_backup_is_noticed_too(url, broker):
                     await place_orders(bus, number, first_id=2)
                 backup.backup(database)
             assert await read_history(gateway) == [1, 2, "gap", 3, "gap", 4]
+
+
+async def test_an_idle_relay_notices_a_failover_that_keeps_its_lease(url, broker, monkeypatch):
+    monkeypatch.setattr(f"{SENDER}._JOURNAL_INTERVAL", 0.1)
+    monkeypatch.setattr("tidegate.events.outbox.relay.lane._SLOW_POLL", 0.1)
+    database = sqlite3.connect(url.removeprefix("sqlite:///"), timeout=30)
+    with closing(database), closing(sqlite3.connect(":memory:")) as replica:
+        gateway = Gateway(broker, drain_seconds=0)
+        async with gateway, live_bus(url, LiveTransport(gateway)) as bus:
+            await place_orders(bus, 1, first_id=1)
+            database.backup(replica)
+            await place_orders(bus, 2, first_id=2)
+            replica.backup(database)
+            await until_history(gateway, [1, 2, "gap"])
+            await place_orders(bus, 3, first_id=2)
+            assert await read_history(gateway) == [1, 2, "gap", 3]
+            assert count(bus, "database_rewinds") == 1
+
+
+@pytest.mark.parametrize(("pause", "gaps"), [(600, 1), (0.01, 2)])
+async def test_a_copy_pauses_between_resyncs_of_the_original(
+    url, broker, tmp_path, monkeypatch, pause, gaps
+):
+    monkeypatch.setattr(f"{SENDER}._FIRST_RESYNC_PAUSE", pause)
+    gateway = Gateway(broker, drain_seconds=0)
+    async with gateway:
+        async with live_bus(url, LiveTransport(gateway)) as original:
+            await send(original, 1)
+        database = sqlite3.connect(url.removeprefix("sqlite:///"), timeout=30)
+        with closing(database), closing(sqlite3.connect(tmp_path / "copy.db")) as file:
+            database.backup(file)
+        async with (
+            live_bus(url, LiveTransport(gateway)) as original,
+            live_bus(f"sqlite:///{tmp_path}/copy.db", LiveTransport(gateway)) as copy,
+        ):
+            await send(original, 2)
+            await eventually(lambda: count(copy, "database_rewinds") == 1)
+            await send(original, 3)
+            await eventually(lambda: count(copy, "database_rewinds") == 2)
+            await until_history(gateway, [1, 2, "gap", 3, "gap"][: 3 + gaps])
 
 
 class Unlisted(SqliteBroker):

@@ -174,6 +174,13 @@ class Journal:
         return ""
 
     @unit_of_work
+    async def read_last_batch(self) -> int:
+        """Return the number that `load` would give to `Progress.batch`, without a lock."""
+        table = self._tables.target
+        rows = await self._fetch(sa.select(table.c.batch).where(table.c.name == self._name))
+        return rows[0].batch if rows else 0
+
+    @unit_of_work
     async def save(self, lease_id: str, progress: Progress) -> None:
         """Replace the target's row."""
         async with self._lease.fenced(lease_id) as connection:

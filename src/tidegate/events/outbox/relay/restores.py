@@ -31,14 +31,16 @@ _MAX_PAUSE: Final = 60.0
 class RestoreGaps:
     """The progress of one restore's gaps. Another relay starts again, and keys drop its repeats."""
 
-    def __init__(self, name: str, target: RelayTarget, restore: int, timeout: float) -> None:
+    def __init__(
+        self, name: str, target: RelayTarget, restore: int, timeout: float, not_before: float
+    ) -> None:
         self._name = name
         self._target = target
         self._key = f"restore-{restore}"
         self._timeout = timeout
         self._cursor = ""  # of the first page that is not finished
         self._pause = 0.0  # after the last failure
-        self._retry_at = 0.0
+        self._retry_at = not_before
 
     @property
     def is_due(self) -> bool:

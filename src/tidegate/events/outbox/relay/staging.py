@@ -39,6 +39,10 @@ class StagingSender(CheckpointSender):
         self._stage: Stage | None = None  # if the target is in the outbox's database
         self._probed = False  # `verify` has found out whether it is
 
+    @property
+    def _may_outlive_database(self) -> bool:
+        return self._stage is None and super()._may_outlive_database
+
     async def verify(self) -> None:
         """Also find out whether the target is in the outbox's database."""
         await super().verify()
