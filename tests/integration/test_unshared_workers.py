@@ -98,10 +98,15 @@ def test_the_workers_option_of_another_program_is_ignored():
 
 @pytest.mark.backends
 @pytest.mark.parametrize("workers", [1, 2])
-def test_standalone_runs_in_memory_need_one_worker(workers):
+@pytest.mark.parametrize("name", ["gunicorn", "uwsgi"])
+def test_standalone_runs_in_memory_need_one_worker(name, workers):
     port = free_port()
     app = "tests.integration.unshared_runs_app:app"
-    with serve_command(*build_command(f"{GUNICORN} -w {workers}", port, app), port=port) as server:
+    command = build_command(f"{GUNICORN} -w {workers}", port, app)
+    if name == "uwsgi":
+        options = f"--module {app} --http-socket 127.0.0.1:{port} --master --processes {workers}"
+        command = [str(Path(sys.executable).with_name("uwsgi")), *options.split(), "--die-on-term"]
+    with serve_command(*command, port=port) as server:
         response = httpx.get(f"{server}/answer", timeout=60, trust_env=False)
         if workers == 1:
             assert "hello" in response.text

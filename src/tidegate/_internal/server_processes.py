@@ -50,6 +50,8 @@ def refuse_several_workers(subject: str, remedy: str) -> None:
 
 
 def _count_workers() -> int:
+    if count := getattr(sys.modules.get("uwsgi"), "numproc", 0):  # only uWSGI creates that module
+        return int(count)
     # ASGI does not expose the count. The server's own settings are the only source that also
     # covers gunicorn.conf.py and uvicorn.run(workers=...). They are on the main thread's stack.
     top = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
