@@ -250,7 +250,7 @@ async def test_the_advice_for_unclaimed_dead_and_replaced_handlers_works(url, ca
     async with old:
         await until_status(old, dead=1)
         failing.clear()
-        listing = await follow(find_advice(caplog.text, "outbox list --status dead"))
+        listing = await follow(["outbox", "list", "--status", "dead"])
         await follow(["outbox", "requeue", re.search(r"(\d+) +dead", listing)[1]])
         await until_status(old, dead=0, backlog=0)
     after = durable.record(new, name="new")
