@@ -9,8 +9,8 @@ loop
 thread
     `publish_threadsafe` only queues the event in the `Handoff`, so it has no id yet. The loop takes
     that queue in batches: a slice per turn, or all of it in a flush. `_publish_handed_over` passes
-    each event to `publish`, which then goes straight to `_publish_now`. While the channel has no
-    loop, the calling thread does this itself, under a lock.
+    each event to `_publish_now`, through `publish` unless the thread has encoded its data. While
+    the channel has no loop, the calling thread does this itself, under a lock.
 re-entrant
     A signal handler, finalizer or serializer calls `publish` during another call or a batch. Its
     event waits in ``_deferred`` until the outer call, and then the threads' events, are done.
@@ -52,7 +52,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tidegate.channel.backlog import Backlog
 from tidegate.channel.diagnostics import Diagnostics
-from tidegate.channel.event import ChannelEvent, stamped_meta
+from tidegate.channel.event import ChannelEvent, encode_mutable, stamped_meta
 from tidegate.channel.frames import client_evicted, slow_client_warning
 from tidegate.channel.handoff import Handoff
 from tidegate.channel.names import escape_type, is_event_type
@@ -66,6 +66,8 @@ from tidegate.errors import SubscriberLimitExceeded
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from msgspec import Raw
 
     from tidegate.channel.budget import MemoryBudget
     from tidegate.channel.diagnostics import DiagnosticCallback
@@ -273,7 +275,8 @@ class Channel:
             type: 1 to 128 characters from ``A-Z a-z 0-9 . _ : -``, and not ``open``, ``error`` or a
                 reserved name. An invalid type triggers a diagnostic and is sent as
                 ``event_unserializable``.
-            data: any JSON-serializable value. Do not modify it afterwards.
+            data: any JSON-serializable value. HTTP clients receive it as it is now. In-process
+                subscribers receive the object itself.
             meta: copied into the envelope's ``_meta``; ignored unless it is a mapping. A finite
                 numeric ``serverTimestamp`` is preserved.
             originator_client_id: the client that caused the event.
@@ -321,7 +324,11 @@ class Channel:
         if self._closing:
             self._report_drop()
             return
-        reason = self._handoff.put((type, data, meta, originator_client_id))
+        # The thread may change the data before the loop gets to it. But so may an override of
+        # `publish`, for example to redact it, and that change must reach the clients.
+        is_overridden = "publish" in vars(self) or self._overrides("publish")
+        encoded = None if is_overridden else encode_mutable(data)
+        reason = self._handoff.put((type, data, meta, originator_client_id, encoded))
         if reason is not None:
             self._diagnostics.emit_from_thread(
                 "threadsafe_dropped", {"type": escape_type(type), "reason": reason}
@@ -331,10 +338,13 @@ class Channel:
         if self._closed:  # the thread's call coincided with `close`
             self._report_drop()
             return
-        event_type, data, meta, originator_client_id = call
+        event_type, data, meta, originator_client_id, encoded = call
         try:
-            # Through the public method, which a subclass may override to redact or save events.
-            self.publish(event_type, data, meta=meta, originator_client_id=originator_client_id)
+            if encoded is None or self._busy:
+                # Through the public method, which a subclass may override to redact or save events.
+                self.publish(event_type, data, meta=meta, originator_client_id=originator_client_id)
+            else:
+                self._publish_now(event_type, data, meta, originator_client_id, encoded=encoded)
         except Exception:  # noqa: BLE001 - from such an override
             _log_failure("channel %r: an event could not be published", self._name)
 
@@ -404,12 +414,16 @@ class Channel:
         data: Any,
         meta: object,
         originator_client_id: str | None,
+        *,
         reserved: bool = False,
+        encoded: Raw | None = None,
     ) -> ChannelEvent | None:
         self._busy = True
         done = False
         try:
-            event = self._append(type, data, meta, originator_client_id, reserved)
+            event = self._append(
+                type, data, meta, originator_client_id, reserved=reserved, encoded=encoded
+            )
             if event is not None:
                 self._fan_out(event)
             done = True
@@ -440,7 +454,9 @@ class Channel:
         data: Any,
         meta: object,
         originator_client_id: str | None,
+        *,
         reserved: bool,
+        encoded: Raw | None,
     ) -> ChannelEvent | None:
         if self._closed:
             return None
@@ -459,6 +475,7 @@ class Channel:
                 sound=reserved or self._is_valid_type(type),
                 owner=self._weak,
             )
+            event._freeze(encoded)  # noqa: SLF001 - between the event and its channel
             while self._snapshot is None:
                 # Building the tuple can trigger garbage collection, which may remove a subscriber.
                 with contextlib.suppress(RuntimeError):

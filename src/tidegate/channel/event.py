@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
+import msgspec
+
 from tidegate._internal.serialization import dump_json
 from tidegate.channel.names import EVENT_UNSERIALIZABLE, escape_type
 from tidegate.sse.raw import encode_raw
@@ -14,6 +16,7 @@ if TYPE_CHECKING:
 
 
 _MAX_TIME: Final = 1e300
+_IMMUTABLE: Final = frozenset({type(None), str, int, float, bool, bytes})
 
 
 def encode_json(value: object) -> bytes:
@@ -32,6 +35,16 @@ def encode_json(value: object) -> bytes:
         raise ValueError("the value is nested too deeply or contains itself") from None
     except BaseException as error:  # unsupported types, or a panic in a Rust extension
         raise ValueError(str(error) or type(error).__name__) from error
+
+
+def encode_mutable(data: object) -> msgspec.Raw | None:
+    """Return the JSON of `data`, unless it cannot change or cannot be serialized."""
+    if type(data) in _IMMUTABLE:
+        return None
+    try:
+        return msgspec.Raw(encode_json(data))
+    except ValueError:
+        return None
 
 
 class EventOwner(Protocol):
@@ -107,6 +120,15 @@ class ChannelEvent:
                     owner._report(self)  # noqa: SLF001 - between the event and its channel
         return self._json
 
+    def _freeze(self, encoded: msgspec.Raw | None) -> None:
+        """Encode mutable data now, or adopt an earlier `encode_mutable`, before it can change."""
+        if type(self.data) in _IMMUTABLE or self._wire_type == EVENT_UNSERIALIZABLE:
+            return
+        try:
+            self._json = encode_json(self._build_envelope(encoded or self.data))
+        except ValueError:
+            return  # in-process subscribers can use any object, so only `to_json` reports it
+
     def to_raw(self) -> bytes:
         """Return the raw-format SSE frame without its ``id:`` line, encoded at most once."""
         if self._raw is None:
@@ -144,10 +166,7 @@ class ChannelEvent:
     def _encode(self) -> bytes:
         if self._wire_type != EVENT_UNSERIALIZABLE:
             try:
-                envelope = self._envelope(self.type, self.data, self.meta)
-                if self.originator_client_id is not None:
-                    envelope["originatorClientId"] = self.originator_client_id
-                return dump_json(envelope)
+                return dump_json(self._build_envelope(self.data))
             except KeyboardInterrupt, SystemExit:
                 raise
             except BaseException:  # noqa: BLE001 - cycles, depth, unknown objects, a panic in Rust
@@ -161,6 +180,12 @@ class ChannelEvent:
                 {"serverTimestamp": self.meta["serverTimestamp"]},
             )
         )
+
+    def _build_envelope(self, data: object) -> dict[str, object]:
+        envelope = self._envelope(self.type, data, self.meta)
+        if self.originator_client_id is not None:
+            envelope["originatorClientId"] = self.originator_client_id
+        return envelope
 
     def _envelope(self, type_: str, data: object, meta: dict[str, Any]) -> dict[str, object]:
         envelope: dict[str, object] = {} if self.id is None else {"id": self.id}
