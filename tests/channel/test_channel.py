@@ -440,7 +440,9 @@ def test_reentrant_publish_is_deferred():
 
 def test_publish_during_replay_is_deferred():
     channel = Channel()
-    channel.publish("outer", Model(lambda: channel.publish("inner") and None))
+    model = Model(object)  # it cannot be encoded yet, so the replay tries again
+    channel.publish("outer", model)
+    model.act = lambda: channel.publish("inner") and None
     subscription = channel.subscribe(last_event_id=0)
     assert [f.id or f.type for f in subscription.take()] == [1, "replay_complete", 2]
     subscription.abort()
