@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
@@ -20,6 +21,7 @@ from tidegate.events.model.patterns import Pattern
 from tidegate.events.outbox.handlers.batch import JobBatch, NewJobs
 from tidegate.events.outbox.handlers.jobs import JobStore
 from tidegate.events.outbox.handlers.owners import Identity, find_owners
+from tidegate.events.outbox.handlers.shared_jobs import SharedJobs
 from tidegate.events.outbox.handlers.worker import Worker
 from tidegate.events.outbox.notifier import JOBS_CHANNEL
 
@@ -98,6 +100,7 @@ class HandlerQueue:
         self._unregistered: set[Identity] = set()  # `_maintain` has yet to store them
         self._refused: dict[Identity, str] = {}  # they get no further; with the reason
         self._running: dict[Identity, tuple[Worker, asyncio.Task[None]]] = {}
+        self._identities: dict[str, Identity] = {}  # those of `_running`, by id
         self._waiting: dict[Identity, float] = {}  # for an older version; with the time to warn
         self._ended: set[Identity] = set()  # unsubscribed; `poll` has yet to store that
 
@@ -127,7 +130,7 @@ class HandlerQueue:
                 self._ended.add(identity)
                 self.wake()
 
-        store = JobStore(*self._storage, self._registry.statements, identity)
+        store = JobStore(*self._storage, self._shared_jobs, identity)
         worker = Worker(spec, deliver, store, self._isolation, remove)
         self._workers[identity] = worker
         self._registry.local[identity] = spec.is_named
@@ -246,6 +249,7 @@ class HandlerQueue:
         self.close()
         running = list(self._running.values())
         self._running = {}
+        self._identities = {}
         try:
             await finish([worker.dispatcher for worker, _ in running], 0)
             if running:
@@ -254,6 +258,11 @@ class HandlerQueue:
             for worker, task in running:
                 task.cancel()
                 worker.leave()
+
+    @cached_property
+    def _shared_jobs(self) -> SharedJobs:
+        database, _tables, _writer = self._storage
+        return SharedJobs(database, self._registry.statements)
 
     def _choose_pause(self, lease: Lease) -> float:
         is_listening = self._listener is not None and self._listener.serves(self._announcements)
@@ -270,8 +279,10 @@ class HandlerQueue:
     def _wake_owners(self, added: NewJobs) -> None:
         if not added.owners:
             self.wake()
-        for identity, (worker, _task) in self._running.items():
-            if identity.id in added.owners and identity not in self._waiting:
+        for owner in added.owners:
+            identity = self._identities.get(owner)
+            if identity is not None and identity not in self._waiting:
+                worker, _task = self._running[identity]
                 worker.notify(added.revision)
 
     def _choose_identity(self, target: str, spec: SubscriptionSpec) -> Identity:
@@ -350,6 +361,7 @@ class HandlerQueue:
                 task = asyncio.create_task(worker.run(), name=f"tidegate jobs of {identity.name}")
                 task.add_done_callback(lambda _: self.wake())  # for `_remove_ended`
                 self._running[identity] = worker, task
+                self._identities[identity.id] = identity
             # Without a revision it reads no jobs. It has joined, so nobody takes its jobs over.
             worker.notify(None if identity in self._waiting else revisions.get(identity.id))
 
@@ -357,6 +369,7 @@ class HandlerQueue:
         for identity, (worker, task) in list(self._running.items()):
             if task.done():
                 del self._running[identity]
+                del self._identities[identity.id]
                 worker.leave()
         for identity in list(self._ended):
             await self._registry.end(identity.id, lease.id)

@@ -14,6 +14,7 @@ from tidegate.events.outbox.database import LONG_IDLE_LIMIT
 from tidegate.events.outbox.writer import EVENT_COLUMNS
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
     from datetime import datetime
 
     from tidegate.backends.sql.database import Database
@@ -23,6 +24,10 @@ if TYPE_CHECKING:
 HEAD_ROWS: Final = 32
 _SMALL_EVENT_BYTES: Final = 4096
 """A scan includes the events up to this size. Larger events are loaded if the worker has room."""
+
+
+type _Select = Callable[[str], sa.Select[*tuple[Any, ...]]]
+"""Builds a query whose parameters' names have the given suffix."""
 
 
 class HandlerRow(NamedTuple):
@@ -71,16 +76,19 @@ class Statements:
         # A worker runs them.
         self.revisions = sa.select(handler.c.id, handler.c.revision)
         self.now = sa.select(database.now())
-        self.head = self._build_head()
         self.next_retry = self._build_next_retry()
         self.scan = self._build_scan()
         self.update = job.update().where(self._own, job.c.id == sa.bindparam("job_id"))
-        # PostgreSQL may apply a list of ids only after reading all jobs in the index range.
-        in_range = job.c.id.between(sa.bindparam("first"), sa.bindparam("last"))
-        chosen = self._own & in_range & self._is_one_of(job.c.id, "ids")
-        self.load = sa.select(job.c.id, job.c.frame).where(chosen)
+        chosen = self._is_chosen()
+        self.load = self._select_load()
         self.load_events = sa.select(*job.c[("id", *EVENT_COLUMNS)]).where(chosen).with_for_update()
         self.delete = job.delete().where(chosen)
+
+        # `SharedJobs` serves several workers at once.
+        self._unions: dict[tuple[_Select, int], sa.Executable] = {}  # by part and their number
+        self.delete_one = job.delete().where(self._own, job.c.id == sa.bindparam("job_id"))
+        if self._is_postgres:
+            self.delete_unlocked = self._build_delete_unlocked()
 
         # `LongQueue` passes the jobs that wait.
         offset = sa.bindparam("offset", type_=sa.Integer)
@@ -91,6 +99,38 @@ class Statements:
         self.listing = self._build_listing().where(in_page)
         self.retries = self._build_retries()
         self.pick = self._build_pick()
+
+    def bind_heads(self, owners: Collection[str]) -> tuple[sa.Executable, dict[str, Any]]:
+        """Return the query for the first jobs of several subscriptions, and its parameters."""
+        return self._unite(self._select_head, [{"owner": owner} for owner in owners])
+
+    def bind_loads(
+        self, requests: Sequence[dict[str, Any]]
+    ) -> tuple[sa.Executable, dict[str, Any]]:
+        """Return `load` for several sets of its parameters, and the combined parameters."""
+        return self._unite(self._select_load, requests)
+
+    def _unite(
+        self, select: _Select, requests: Sequence[dict[str, Any]]
+    ) -> tuple[sa.Executable, dict[str, Any]]:
+        """Return a UNION ALL with a part for each request, and its parameters.
+
+        The number of parts is a power of two, so that few statements are compiled and prepared.
+        The spare parts name no subscription.
+        """
+        count = 1 << (len(requests) - 1).bit_length()
+        if (select, count) not in self._unions:
+            parts = [select(f"_{index}") for index in range(count)]
+            if self._database.dialect == "sqlite":  # it allows LIMIT only in a part's subquery
+                parts = [sa.select(part.subquery()) for part in parts]
+            self._unions[select, count] = sa.union_all(*parts) if count > 1 else parts[0]
+        spares = [requests[0] | {"owner": ""}] * (count - len(requests))
+        values = {
+            f"{name}_{index}": value
+            for index, request in enumerate([*requests, *spares])
+            for name, value in request.items()
+        }
+        return self._unions[select, count], values
 
     def _build_lock(self) -> sa.Executable:
         lock = sa.select(self._handler.c.id).where(self._is_lock).with_for_update()
@@ -133,9 +173,44 @@ class Statements:
         columns = job.c.id, job.c.slot, job.c.event_key, size, job.c.attempts, job.c.crashes, event
         return sa.select(*columns, job.c.due_at)
 
-    def _build_head(self) -> sa.Executable:
-        """Select the first jobs. With no filter, no backlog slows it down."""
-        return self._select_jobs().where(self._own).order_by(self._job.c.id).limit(HEAD_ROWS)
+    def _select_head(self, suffix: str) -> sa.Select[*tuple[Any, ...]]:
+        """Select the first jobs, after their owner and the time. No backlog slows it down."""
+        job = self._job
+        head = sa.select(job.c.handler, self._database.now(), *self._select_jobs().selected_columns)
+        own = job.c.handler == sa.bindparam(f"owner{suffix}")
+        return head.where(own).order_by(job.c.id).limit(HEAD_ROWS)
+
+    def _select_load(self, suffix: str = "") -> sa.Select[*tuple[Any, ...]]:
+        return sa.select(*self._job.c["handler", "id", "frame"]).where(self._is_chosen(suffix))
+
+    def _is_chosen(self, suffix: str = "") -> sa.ColumnElement[bool]:
+        """Match the jobs ``ids`` of ``owner``, which are between ``first`` and ``last``."""
+        job = self._job
+        own = job.c.handler == sa.bindparam(f"owner{suffix}")
+        # PostgreSQL may apply a list of ids only after reading all jobs in the index range.
+        in_range = job.c.id.between(sa.bindparam(f"first{suffix}"), sa.bindparam(f"last{suffix}"))
+        return own & in_range & self._is_one_of(job.c.id, f"ids{suffix}")
+
+    def _build_delete_unlocked(self) -> sa.Executable:
+        """Delete the jobs that ``owners`` and ``ids`` name in pairs, and return those it deleted.
+
+        A join could read the whole table, so each row is looked up, and deleted by its address.
+        An update moves a row to an address that this statement cannot see. Such a row is left out
+        of the result, like a locked one.
+        """
+        job = self._job
+        arrays = _bind_array("owners", job.c.handler), _bind_array("ids", job.c.id)
+        pairs = sa.func.unnest(*arrays).table_valued("owner", "id").render_derived("pairs")
+        found = job.alias("found")
+        address: sa.Select[Any] = (
+            sa.select(sa.literal_column("found.ctid"))
+            .where(found.c.handler == pairs.c.owner, found.c.id == pairs.c.id)
+            .with_for_update(skip_locked=True)
+            .correlate(pairs)
+        )
+        addresses = sa.select(address.scalar_subquery()).select_from(pairs).scalar_subquery()
+        is_found = sa.column("ctid") == sa.any_(sa.func.array(addresses))
+        return job.delete().where(is_found).returning(job.c.handler, job.c.id)
 
     def _build_next_retry(self) -> sa.Executable:
         """Select the time of the next retry, if any, and the current time."""
