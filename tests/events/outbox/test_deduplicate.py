@@ -12,7 +12,7 @@ import pytest
 from tests.cli.commands import COMMAND, environment
 from tests.events.outbox.durable import make_bus, record
 from tests.events.outbox.support import item, postgres_only, sql, sqlite_only, until_status
-from tests.events.transports.durable.support import until
+from tests.events.transports.durable.support import identity, until
 from tidegate import EventBus
 from tidegate.errors import InboxRetentionTooShort, InvalidConfig
 from tidegate.events import Retry
@@ -152,15 +152,16 @@ async def test_a_lease_is_taken_over_only_after_its_renewals_have_stopped(url):
         await bus.publish(item(1), id="seven")
         await until_status(bus, backlog=0)
         leased_until = "UPDATE tidegate_inbox SET expires_at = datetime('now', '+{} seconds')"
+        of_seven = f" WHERE event_id = '{identity('seven')}'"
         of_another_process = ", status = 'processing', lock_id = substr(lock_id, 1, 8) || 'other'"
-        await sql(url, leased_until.format(900) + of_another_process + " WHERE event_id = 'seven'")
+        await sql(url, leased_until.format(900) + of_another_process + of_seven)
         await bus.publish(item(2), id="seven")
         await bus.publish(item(3))
         await until(lambda: 3 in seen)
         await asyncio.sleep(0.3)
         assert seen == [1, 3]
         # The lease lasts 600 s, so it was last renewed a minute ago.
-        await sql(url, leased_until.format(540) + " WHERE event_id = 'seven'")
+        await sql(url, leased_until.format(540) + of_seven)
         await until_status(bus, backlog=0, dead=0)
     assert seen == [1, 3, 2]
 
