@@ -8,7 +8,7 @@ from tidegate.events import Retry
 ONCE = Retry(attempts=1)
 
 
-def make_bus(url, pattern="item", *, retry=ONCE, **outbox):
+def make_bus(url, pattern="item", *, retry=ONCE, middlewares=(), **outbox):
     errors = []
     events = {
         "database": {"url": url},
@@ -18,7 +18,10 @@ def make_bus(url, pattern="item", *, retry=ONCE, **outbox):
         "routing": [{"pattern": pattern, "transports": ["outbox", "memory"]}],
     }
     bus = EventBus.from_config(
-        {"events": events}, retry=retry, error_sink=lambda e, _: errors.append(e)
+        {"events": events},
+        retry=retry,
+        middlewares=middlewares,
+        error_sink=lambda e, _: errors.append(e),
     )
     bus.admin, bus.errors = bus.transports["outbox"].admin, errors
     return bus

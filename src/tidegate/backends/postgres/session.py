@@ -83,7 +83,7 @@ class Session:
         return not (self.watch.outdated or self.driver.is_closed())
 
     async def configure(self, settings: dict[str, str]) -> None:
-        """Apply settings to all later statements. The session must then end with `discard`."""
+        """Apply settings to all later statements. In a shared pool, `discard` must follow."""
         if self.direct:
             settings = settings | {"default_transaction_isolation": "read committed"}
         statement = _build_settings(settings, local=not self.direct)

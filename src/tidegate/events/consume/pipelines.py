@@ -17,6 +17,7 @@ from tidegate.events.consume.handlers import (
     build_caller,
     takes_tx,
 )
+from tidegate.events.consume.job_receipt import MarkRecorded
 from tidegate.events.consume.retry import OUTBOX_RETRY, Retry
 from tidegate.events.middleware.base import Delivery, handle_through, in_order, overriding
 from tidegate.events.model.correlation import correlation_id
@@ -128,6 +129,7 @@ class Pipelines:
         if url and self.is_transactional(subscription):
             inbox = await self._open_inbox(url, subscription, name)
             call = await inbox.transactional.wrap(subscription, group)
+            middlewares = [*middlewares, MarkRecorded()]
         elif url and subscription.deduplicate and not has_receipts:
             inbox = await self._open_inbox(url, subscription, name)
             middlewares = in_order([*middlewares, inbox.waiting_lease(group)])

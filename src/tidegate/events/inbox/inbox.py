@@ -19,6 +19,7 @@ from tidegate.events.sql.migrations import check_schema
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractAsyncContextManager
 
     from tidegate.config.events import EventsConfig
     from tidegate.events.consume.threads import DaemonThreads
@@ -26,6 +27,22 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _FLUSH_TIMEOUT: Final = 2.0
+_MAX_CONNECTIONS: Final = 10
+
+
+class _InboxDatabase(BackgroundDatabase):
+    """Makes the groups take turns, because one batch of events can wake them all.
+
+    They would use up a server's connections, or time out while they compete for SQLite's lock.
+    """
+
+    def __init__(self, url: str, schema: str | None) -> None:
+        super().__init__(url, schema, max_overflow=-1)
+        self._turns = asyncio.Semaphore(1 if self.dialect == "sqlite" else _MAX_CONNECTIONS)
+
+    def take_turn(self) -> AbstractAsyncContextManager[None]:
+        """See `Database.take_turn`."""
+        return self._turns
 
 
 class Inbox:
@@ -39,7 +56,7 @@ class Inbox:
         threads: DaemonThreads,
     ) -> None:
         self._config = config.inbox
-        self._database = BackgroundDatabase(url, config.database.schema, max_overflow=-1)
+        self._database = _InboxDatabase(url, config.database.schema)
         self._renewal_database = Database(url, config.database.schema, poolclass=sa.NullPool)
         self._store = InboxStore(self._database, config.inbox.processing_lease)
         self.transactional = TransactionalInbox(

@@ -205,16 +205,21 @@ class LeaseInbox(Middleware):
         """Write one batch. ``claimed`` has the bare id by identity."""
         store = self._store
         owner = (self.group, self.lock)
-        # Several ids share the cost of a transaction. One completion and one claim need none.
-        is_small = (
-            len(completed) <= 1 and len(claimed) <= 1 and claimed.keys().isdisjoint(completed)
-        )
-        if is_small and not (released or reclaimed) and self._database.dialect == "postgresql":
-            written = await store.write_few(*owner, completed, claimed)
+        dialect = self._database.dialect
+        acquired: dict[str, Claim] = dict.fromkeys(claimed, "acquired")
+        can_upsert = bool(completed or claimed) and not (released or reclaimed)
+        can_upsert &= claimed.keys().isdisjoint(completed)  # an upsert writes a row only once
+        if can_upsert and dialect == "postgresql":
+            written = await store.upsert_on_postgres(*owner, completed, claimed)
             completed = [event_id for event_id in completed if event_id not in written]
-            if not completed and claimed.keys() <= written:
-                return dict.fromkeys(claimed, "acquired")
+            claimed = {event_id: claimed[event_id] for event_id in claimed.keys() - written}
+            if not (completed or claimed):
+                return acquired
         async with self._database.begin() as connection:
+            if can_upsert and dialect == "sqlite":
+                upsert = store.upsert_on_sqlite
+                if await connection.run_sync(upsert, *owner, completed, claimed):
+                    return acquired
             if released:
                 await connection.run_sync(store.release, *owner, released)
             if completed:
@@ -224,12 +229,12 @@ class LeaseInbox(Middleware):
                 leases = reclaimed | {claimed[event_id] for event_id in reclaimed}
                 await connection.run_sync(store.release_abandoned, self.group, leases)
             if not claimed:
-                return {}
+                return acquired
             found = await connection.run_sync(store.read_bare, self.group, claimed.values())
             claims = {event_id: found[bare] for event_id, bare in claimed.items() if bare in found}
             if others := claimed.keys() - claims.keys():
                 claims |= await connection.run_sync(store.claim, *owner, others)
-            return claims
+            return acquired | claims
 
 
 class WaitingInbox(Middleware):

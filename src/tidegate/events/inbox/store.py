@@ -1,4 +1,4 @@
-"""The SQL statements of the inbox. All but `write_few` run in the caller's transaction.
+"""The SQL statements of the inbox. All but `upsert_on_postgres` run in the caller's transaction.
 
 A row's ``event_id`` is the event's identity. Stored rows may have a bare id instead, which stands
 for every event with that id until the row expires. Such rows are read, but never written.
@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 from uuid import uuid4
+from weakref import WeakSet
 from zlib import crc32
 
 import sqlalchemy as sa
@@ -34,20 +35,44 @@ _CLEANUP_CHUNK: Final = 1000
 _RENEWALS_PER_LEASE: Final = 4
 ABANDONED_AFTER: Final = 20.0
 
-# This statement is prepared. An UPDATE could keep the plan for an empty table, but an upsert always
-# uses the primary key. It locks rows in the order of its arrays. With several rows that this owner
-# has leased, it could deadlock with a renewal.
-_WRITE_FEW: Final = """
+# Both upserts complete this owner's leases, and claim the events that have no row of either kind.
+# On PostgreSQL, a conflict locks even a row that it does not change. So a claim first looks for the
+# row, or it could deadlock with that row's owner. Rows are locked in the order of the arrays.
+_UPSERT_POSTGRES: Final = """
 INSERT INTO {table} AS inbox (event_id, group_name, status, lock_id, expires_at)
 SELECT id, $1::text, status, $2::text, statement_timestamp() + make_interval(secs => seconds)
-FROM unnest($3::text[], $4::text[], $5::float8[]) AS given (id, status, seconds)
-WHERE status = 'completed'
-    OR NOT EXISTS (SELECT FROM {table} WHERE event_id = $6::text AND group_name = $1::text)
+FROM unnest($3::text[], $4::text[], $5::text[], $6::float8[])
+    AS given (id, bare_id, status, seconds)
+WHERE status = 'completed' OR (
+    SELECT true FROM {table} WHERE event_id IN (id, bare_id) AND group_name = $1::text LIMIT 1
+) IS NULL
 ON CONFLICT (event_id, group_name) DO UPDATE
 SET status = excluded.status, expires_at = excluded.expires_at
 WHERE inbox.lock_id = excluded.lock_id AND inbox.status = 'processing'
 RETURNING event_id
 """
+_UPSERT_SQLITE: Final = """
+INSERT INTO tidegate_inbox AS inbox (event_id, group_name, status, lock_id, expires_at)
+SELECT :id, :group, :status, :lock,
+    strftime('%Y-%m-%d %H:%M:%f000', 'now', printf('%.3f seconds', :seconds))
+WHERE :status = 'completed' OR NOT EXISTS (
+    SELECT 1 FROM tidegate_inbox WHERE event_id IN (:id, :bare_id) AND group_name = :group
+)
+ON CONFLICT (event_id, group_name) DO UPDATE
+SET status = excluded.status, expires_at = excluded.expires_at
+WHERE inbox.lock_id = excluded.lock_id AND inbox.status = 'processing'
+"""
+_KEY_LOOKUPS: Final = {"enable_seqscan": "off", "jit": "off"}
+"""A prepared upsert would otherwise keep the plan for a small table, and scan it for each claim."""
+
+
+class _Row(NamedTuple):
+    """A completion or a claim in an upsert. ``seconds`` is the time until it expires."""
+
+    id: str
+    bare_id: str
+    status: str
+    seconds: float
 
 
 def storable(name: str) -> str:
@@ -68,6 +93,7 @@ class InboxStore:
     def __init__(self, database: Database, lease: float) -> None:
         self.database = database
         self.lease = lease
+        self._configured: WeakSet[Session] = WeakSet()  # those that have `_KEY_LOOKUPS`
         self.renewal_interval = min(lease, ABANDONED_AFTER) / _RENEWALS_PER_LEASE
         # An expiry reveals the last renewal only if the owner has the same lease duration.
         self._lock_prefix = f"{crc32(b'%f' % lease):08x}"
@@ -108,6 +134,11 @@ class InboxStore:
         self._read = sa.select(table.c.event_id, table.c.status, table.c.lock_id).where(chosen)
         self._read_valid = self._read.where(~processing | (table.c.expires_at > now))
         self._renew = update.where(owned, processing).values(expires_at=expiry)
+        if database.dialect == "postgresql":
+            # Waiting could deadlock with this owner's upsert, whose rows need no more renewal.
+            unlocked = sa.select(table.c.event_id).where(chosen, owned, processing).correlate(None)
+            unlocked = unlocked.with_for_update(skip_locked=True)
+            self._renew = self._renew.where(table.c.event_id.in_(unlocked))
         self._complete = update.where(owned).values(status="completed", expires_at=now)
         self._release = table.delete().where(chosen, owned, processing)
         # A renewal sets the expiry to its own time plus ``lease``. So this selects the rows whose
@@ -166,27 +197,25 @@ class InboxStore:
         rows = connection.execute(self._read, parameters)
         return set(ids) - {event_id for event_id, _, owner in rows if owner == lock}
 
-    async def write_few(
+    async def upsert_on_postgres(
         self, group: str, lock: str, completed: Collection[str], claimed: Mapping[str, str]
     ) -> set[str]:
-        """On PostgreSQL, commit at most one completion and one claim in one statement.
+        """Commit completions and claims in one statement. The pool must be the inbox's own.
 
         ``claimed`` has the bare id by identity. Return the identities that it wrote. The others
-        have another owner, are already completed, or have a row with their bare id.
+        need `complete`, or `read_bare` and `claim`.
         """
         table = self.database.engine.dialect.identifier_preparer.format_table(self.table)
-        statement = _WRITE_FEW.format(table=table)
-        rows = [(event_id, "completed", 0.0) for event_id in completed]
-        rows += [(event_id, "processing", self.lease) for event_id in claimed]
-        rows.sort()  # one lock order for all consumers
-        ids = [event_id for event_id, _, _ in rows]
-        statuses = [status for _, status, _ in rows]
-        bare_id = next(iter(claimed.values()), "")
-        values = group, lock, ids, statuses, [seconds for _, _, seconds in rows], bare_id
+        statement = _UPSERT_POSTGRES.format(table=table)
+        columns = zip(*self._build_rows(completed, claimed), strict=True)
+        values = group, lock, *columns
         try:
-            async with asyncio.timeout(TIMEOUT):
+            async with asyncio.timeout(TIMEOUT), self.database.take_turn():
                 session = await Session.borrow(self.database)
                 try:
+                    if session.direct and session not in self._configured:
+                        await session.configure(_KEY_LOOKUPS)
+                        self._configured.add(session)
                     written = await session.fetch(statement, values, reuse=True)
                 except BaseException as error:
                     await session.discard(error)
@@ -195,6 +224,25 @@ class InboxStore:
         except Exception as error:
             raise self.database.translate(error) from error
         return {event_id for (event_id,) in written}
+
+    def upsert_on_sqlite(
+        self,
+        connection: sa.Connection,
+        group: str,
+        lock: str,
+        completed: Collection[str],
+        claimed: Mapping[str, str],
+    ) -> bool:
+        """Like `upsert_on_postgres`, but return only whether it wrote them all."""
+        owner = {"group": group, "lock": lock}
+        rows = [row._asdict() | owner for row in self._build_rows(completed, claimed)]
+        return connection.exec_driver_sql(_UPSERT_SQLITE, rows).rowcount == len(rows)
+
+    def _build_rows(self, completed: Collection[str], claimed: Mapping[str, str]) -> list[_Row]:
+        rows = [_Row(event_id, "", "completed", 0.0) for event_id in completed]
+        for event_id, bare_id in claimed.items():
+            rows.append(_Row(event_id, bare_id, "processing", self.lease))
+        return sorted(rows)  # one lock order for all consumers
 
     def complete_locked(
         self, connection: sa.Connection, group: str, lock: str, event_id: str

@@ -1,4 +1,4 @@
-"""On PostgreSQL, the lease inbox writes a lone claim or completion in one statement."""
+"""On PostgreSQL, the lease inbox writes its claims and completions in one statement."""
 
 import asyncio
 import enum

@@ -352,7 +352,7 @@ class Worker:
             self.dispatcher.count_until(recorded)  # or a shutdown would cause a repeat
 
     def _note_recorded(self, job: Job) -> None:
-        """Pass a deduplicated job to `_save`. In a backlog, several are deleted together."""
+        """Pass a job that the inbox has recorded to `_save`. A backlog's are deleted together."""
         self._finished.append(job)
         if not self._can_wait(job):
             self._wakeup.set()
@@ -502,7 +502,7 @@ class Worker:
 
 
 def _get_recorded(frame: Frame) -> asyncio.Future[None] | None:
-    """Return the inbox's write of a call's completion, if the handler deduplicates."""
+    """Return the inbox's write of a call's completion, if the handler uses the inbox."""
     return None if frame.receipt is None else frame.receipt.recorded
 
 
