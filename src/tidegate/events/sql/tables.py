@@ -103,7 +103,7 @@ class Tables:
             sa.Column("relay", sa.String(32), primary_key=True),
             sa.Column("name", sa.String(255), primary_key=True),  # a target or a handler
             sa.Column("slots", sa.String(255), nullable=False),  # separated by spaces
-            sa.Column("role", sa.String(16), nullable=False),  # member, standby or spare
+            sa.Column("role", sa.String(16), nullable=False),  # see `Holder.role`
             sa.Column("destination", sa.String(255), nullable=False),
         )
         self.target = self._table(

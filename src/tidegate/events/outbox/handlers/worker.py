@@ -130,6 +130,7 @@ class Worker:
         self._joined = lease, claim
         claim.busy = self._list_busy_slots
         claim.changed = self._check_slots
+        claim.suspects_jobs = lambda: self._crash_candidates > 0
 
     def leave(self) -> None:
         """Leave the slots to other processes."""
@@ -173,10 +174,15 @@ class Worker:
 
     async def deliver(self, frame: Frame, attempt: int = 1) -> None:
         """Call the handler for a directly published event, within the limits shared with jobs."""
-        async with self._turn(frame.envelope.key):
-            if self._unsubscribed:
-                raise EventBusError(f"handler {self._spec.name} was unsubscribed before delivery")
-            await self._deliver(frame, attempt)
+        try:
+            async with self._turn(frame.envelope.key):
+                if self._unsubscribed:
+                    name = self._spec.name
+                    raise EventBusError(f"handler {name} was unsubscribed before delivery")
+                self._note_load()
+                await self._deliver(frame, attempt)
+        finally:
+            self._note_load()
 
     async def run(self) -> None:
         """Run jobs until `close`."""
@@ -193,9 +199,21 @@ class Worker:
                 self.health.warn(error)
                 await asyncio.sleep(_PAUSE)
                 continue
+            self._note_load()  # only here, because an empty window may just be waiting for a read
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(self._retry_at - monotonic(), 60)):
                     await self._wakeup.wait()
+
+    def _note_load(self) -> None:
+        """Tell the claim whether another job could start now."""
+        if self._joined is None:
+            return
+        lease, claim = self._joined
+        unfinished = (job for job in self._held.values() if job.state in ("queued", "running"))
+        sequences = set(map(_get_sequence, unfinished))
+        has_free_call = len(sequences) < self._spec.concurrency and not self._calls.locked()
+        if claim.note_load(has_free_call=has_free_call):
+            lease.changed()
 
     def _list_busy_slots(self) -> set[int]:
         return {job.slot for job in self._held.copy().values() if self._started(job)}

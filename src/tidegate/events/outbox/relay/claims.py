@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate._internal.clock import monotonic
 
@@ -12,12 +12,28 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
 
+_BUSY_AFTER: Final = 1.0
+"""A worker that has had no free call for this many seconds says so in its claim."""
+
+_PROVEN_FREE: Final = 3.0
+"""A busy worker gives up its share once another worker has been a member for this many seconds.
+
+Without this wait, workers would pass a whole backlog back and forth, and idle during each move.
+"""
+
+RECOVERING: Final = "recovering"
+"""The role of a busy worker whose slots may have a job that has killed a process."""
+
+WORKING_ROLES: Final = ("member", "busy", RECOVERING)
+
+
 class Holder(NamedTuple):
     """A relay's stored claim."""
 
     slots: frozenset[int]
     # "member" offers to do the work. "standby" has another broker than the owner. "spare" is a
-    # fallback or is leaving. These values are stored, and earlier releases read them.
+    # fallback or is leaving. "busy" and `RECOVERING` have no free call. These values are stored,
+    # and earlier releases read them: they divide the free slots among the members.
     role: str
     destination: str  # the id of its broker; empty if unknown
 
@@ -35,6 +51,7 @@ class Claim:
         slots: the slots in which work may start.
         busy: returns the slots with work in flight. They are not released.
         changed: called after ``slots`` has changed.
+        suspects_jobs: returns whether a job in ``slots`` may have caused an earlier crash.
         after_crash: set when slots of a relay that crashed are taken over. The user clears it.
         destinations: the recent ids of this process's broker, the current one last.
         other_broker: the id of another broker that gets the events instead; empty if there is none.
@@ -55,6 +72,7 @@ class Claim:
         self.slots: frozenset[int] = frozenset()
         self.busy: Callable[[], Iterable[int]] = tuple
         self.changed: Callable[[], None] = lambda: None
+        self.suspects_jobs: Callable[[], bool] = lambda: False
         self.after_crash = False
         self.destinations: deque[str] = deque(maxlen=16)
         self.other_broker = self.reader = ""
@@ -62,6 +80,8 @@ class Claim:
         self.shared = False
         self.resigned_until = 0.0
         self.leaving = False
+        self._full_since = math.inf  # since when no call has been free; see `note_load`
+        self._members_since = math.inf  # since when each `plan` has seen another member
 
     @property
     def destination(self) -> str:
@@ -73,6 +93,15 @@ class Claim:
         if slots != self.slots:
             self.slots = slots
             self.changed()
+
+    def note_load(self, *, has_free_call: bool) -> bool:
+        """Follow whether new work could start. Return whether to plan again at once."""
+        if not has_free_call:
+            self._full_since = min(self._full_since, monotonic())
+            return False
+        was_busy = self._is_busy()  # it may have given up its slots
+        self._full_since = math.inf
+        return was_busy
 
     def is_foreign(self, destination: str) -> bool:
         """Return whether an id is known to be that of another broker."""
@@ -99,6 +128,11 @@ class Claim:
         self.other_broker = "" if held else self._find_other_broker(owners or members)
         self.contested = any(self.is_foreign(holder.destination) for holder in others)
 
+        self._members_since = min(self._members_since, monotonic()) if members else math.inf
+        if others and self._is_busy():
+            role = RECOVERING if self.suspects_jobs() else "busy"
+            return Holder(self._choose_while_busy(held, allowed, others), role, self.destination)
+
         if not self.exclusive:
             slots = self._choose_share(held, allowed, owners, len(members) + 1)
         elif owners or self.other_broker or self._defers_to(members):
@@ -113,6 +147,21 @@ class Claim:
         else:
             role = "member"
         return Holder(slots, role, self.destination)
+
+    def _is_busy(self) -> bool:
+        return monotonic() >= self._full_since + _BUSY_AFTER
+
+    def _choose_while_busy(
+        self, held: frozenset[int], allowed: frozenset[int], others: Sequence[Holder]
+    ) -> frozenset[int]:
+        """Return the slots of a worker that has no free call."""
+        if monotonic() >= self._members_since + _PROVEN_FREE:
+            return held.intersection(self.busy())
+        workers = [holder for holder in others if holder.role in WORKING_ROLES]
+        share = self._choose_share(held, allowed, others, len(workers) + 1)
+        if any(holder.role == "member" for holder in workers):
+            return held & share
+        return held | share  # nobody would start a job sooner, but each slot needs an owner
 
     def _find_other_broker(self, holders: Sequence[Holder]) -> str:
         """Return the first holder's broker if none of them can be using ours; otherwise empty."""

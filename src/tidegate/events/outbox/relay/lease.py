@@ -25,7 +25,7 @@ from tidegate._internal.activity import MAX_SLEEP
 from tidegate._internal.clock import monotonic
 from tidegate.errors import DatabaseUnavailable
 from tidegate.events.outbox.notifier import CLAIMS_CHANNEL, WAKE_UP
-from tidegate.events.outbox.relay.claims import Claim, Holder
+from tidegate.events.outbox.relay.claims import RECOVERING, Claim, Holder
 from tidegate.events.outbox.relay.liveness import (
     SleepLock,
     is_running,
@@ -339,7 +339,7 @@ class Lease:
                 dead = {
                     relay: holder for relay, holder in holders.items() if relay not in view.live
                 }
-                follows_crash[name] = any(holder.slots & own.slots for holder in dead.values())
+                follows_crash[name] = self._follows_crash(own, holders, dead)
                 if self.id in holders or dead:
                     replaced = table.c.relay.in_([self.id, *dead])
                     await connection.execute(table.delete().where(table.c.name == name, replaced))
@@ -354,6 +354,17 @@ class Lease:
         if follows_crash:  # it has a key for each stored claim
             await self._announce("")
         return follows_crash
+
+    def _follows_crash(
+        self, own: Holder, holders: dict[str, Holder], dead: dict[str, Holder]
+    ) -> bool:
+        """Return whether a new claim gains slots in which a job may have killed a process."""
+        if any(holder.slots & own.slots for holder in dead.values()):
+            return True
+        # A busy worker may pass on the slots of a dead one before it has tried their jobs.
+        gained = own.slots - holders.get(self.id, _NOTHING).slots
+        roles = {holder.role for relay, holder in holders.items() if relay != self.id}
+        return bool(gained) and RECOVERING in roles
 
     @asynccontextmanager
     async def _transaction(self) -> AsyncIterator[AsyncConnection]:

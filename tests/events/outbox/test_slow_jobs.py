@@ -1,0 +1,138 @@
+"""A worker without a free call passes its other slots to a worker that has one."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from tests.events.outbox.durable import make_bus, record
+from tests.events.outbox.support import by_default_on, item, sql, sqlite_only, until_status
+from tests.events.transports.durable.support import until
+from tidegate import EventBus
+from tidegate.errors import ShutdownTimeout
+from tidegate.events import RawEvent, Route
+from tidegate.events.transports import OutboxTransport
+
+KEYS = [f"user-{number}" for number in range(40)]
+FEW = 4  # more keys than share the slow job's slot
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch):
+    monkeypatch.setattr("tidegate.events.outbox.relay.claims._BUSY_AFTER", 0.2)
+    monkeypatch.setattr("tidegate.events.outbox.relay.claims._PROVEN_FREE", 0.5)
+
+
+class Handler:
+    """Records the calls of all its buses. Those for ``slow`` wait for the gate."""
+
+    def __init__(self, *buses, pattern="item", concurrency=1):
+        self.calls = []
+        self.gate = asyncio.Event()
+        for bus in buses:
+            bus.subscribe(pattern, self.handle, name="work", concurrency=concurrency)
+
+    async def handle(self, data):
+        self.calls.append(data)
+        if data.startswith("slow"):
+            await self.gate.wait()
+
+    def has_most_keys(self):
+        return len(set(self.calls) & set(KEYS)) >= len(KEYS) - FEW
+
+
+async def until_slots(url, *expected):
+    """Wait until the handler's workers hold these numbers of slots."""
+
+    async def have_them():
+        claims = await sql(url, "SELECT name, slots FROM tidegate_outbox_claim")
+        counts = [len(slots.split()) for name, slots in claims if name.startswith("@")]
+        return sorted(counts) == sorted(expected)
+
+    await until(have_them)
+
+
+@by_default_on("postgresql")
+async def test_a_free_worker_runs_the_jobs_behind_a_slow_one(url):
+    first = make_bus(url)
+    second = make_bus(url)
+    handler = Handler(first, second)
+    async with first, second:
+        await until_slots(url, 32, 32)
+        await first.publish(item("slow"), key="large")
+        await first.publish(item("next"), key="large")
+        await until(lambda: handler.calls)
+        for key in KEYS:
+            await first.publish(item(key), key=key)
+        await until(handler.has_most_keys)
+        await until_slots(url, 1, 63)
+        status = await first.admin.status()
+        assert all(status.handlers[0].id in relay.targets for relay in status.relays)
+        assert "next" not in handler.calls
+
+        handler.gate.set()
+        await until_status(first, backlog=0)
+        await until_slots(url, 32, 32)
+    assert sorted(handler.calls) == sorted(["slow", "next", *KEYS])
+
+
+@sqlite_only
+async def test_a_directly_published_event_also_occupies_a_call(url):
+    routes = [Route("item", ["outbox", "memory"]), Route("item.direct", ["memory"])]
+    first, second = (EventBus(transports=[OutboxTransport(url)], routes=routes) for _ in range(2))
+    handler = Handler(first, second, pattern="item*")
+    async with first, second:
+        await until_slots(url, 32, 32)
+        await first.publish(RawEvent("item.direct", "slow"))
+        await until_slots(url, 0, 64)
+        handler.gate.set()
+        await until_slots(url, 32, 32)
+
+
+@sqlite_only
+async def test_a_worker_with_a_second_call_keeps_its_share(url):
+    first = make_bus(url)
+    second = make_bus(url)
+    handler = Handler(first, second, concurrency=2)
+    async with first, second:
+        await until_slots(url, 32, 32)
+        for _ in range(5):
+            await first.publish(item("slow"), key="large")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(until_slots(url, 1, 63), 3)
+        handler.gate.set()
+
+
+@sqlite_only
+async def test_calls_are_still_counted_as_crashes_after_a_busy_worker_has_passed_them_on(url):
+    first = make_bus(url)
+    record(first, name="work", concurrency=1, hang=["slow"])
+    second = make_bus(url)
+    seen = record(second, name="work", concurrency=1, hang=KEYS)
+    operator = make_bus(url, relay=False)
+    async with first:
+        (handler,) = (await until_status(first, lambda status: status.handlers)).handlers
+    async with operator:
+        await operator.publish(item("slow"), key="large")
+        for key in KEYS:
+            await operator.publish(item(key), key=key)
+        slots = " ".join(map(str, range(64)))
+        claim = f"'v1dead', '{handler.id}', '{slots}', 'member', ''"
+        await sql(url, f"INSERT INTO tidegate_outbox_claim VALUES ({claim})")
+
+        async def count_suspects():
+            return len(await sql(url, "SELECT id FROM tidegate_outbox_job WHERE crashes = 1"))
+
+        async with make_bus(url):  # turns the rows into jobs
+            await until_status(operator, queued=len(KEYS) + 1)
+        await first.start()
+        try:
+            await until(count_suspects)
+            await asyncio.sleep(0.2)  # `first` is busy before it sees `second`
+            await second.start()
+            await until(lambda: seen)
+            assert await count_suspects() == 2
+        finally:
+            for bus in first, second:
+                with suppress(ShutdownTimeout):
+                    await bus.stop(0.1)
