@@ -23,7 +23,7 @@ def clock(monkeypatch):
 
 
 @pytest.fixture
-def claim(clock):  # noqa: ARG001
+def claim(clock):
     """The claim of a worker whose last free call has just been taken."""
     claim = Claim("@handler")
     claim.busy = lambda: IN_FLIGHT
