@@ -3,6 +3,7 @@
 import asyncio
 import re
 import shlex
+from collections import Counter
 
 import pytest
 
@@ -17,6 +18,7 @@ from tests.events.transports.durable.support import (
 from tests.support.redis_servers import redis_cluster
 from tidegate.events import RawEvent, Retry
 from tidegate.events.model.patterns import Pattern
+from tidegate.events.transports.redis_stream.store import RedisStreamStore
 
 PREFIX = "tidegate:events:"
 STOPPED = f"{PREFIX}:stopped"
@@ -268,6 +270,25 @@ async def test_a_first_publish_does_not_list_the_groups_for_each_group(redis):
     await publish(redis, "order.sent")
     stats = redis.server.command("INFO", "commandstats")
     assert int(re.search(rb"xinfo\|groups:calls=(\d+)", stats)[1]) < 5
+
+
+async def test_memory_is_checked_after_a_publish_and_not_in_each_idle_round(redis, monkeypatch):
+    monkeypatch.setattr(
+        "tidegate.events.transports.redis_stream.transport._IDLE_MEMORY_INTERVAL", 3600
+    )
+
+    calls = Counter()
+
+    def count(method):
+        return lambda store, name, *rest: calls.update([name]) or method(store, name, *rest)
+
+    monkeypatch.setattr(RedisStreamStore, "call", count(RedisStreamStore.call))
+    monkeypatch.setattr(RedisStreamStore, "run", count(RedisStreamStore.run))
+    async with make_bus(redis) as bus:
+        await until(lambda: calls["streams"] >= 3)
+        assert calls["INFO"] == 1
+        await bus.publish(RawEvent("item", 1))
+        await until(lambda: calls["INFO"] == 2)
 
 
 async def test_a_new_group_skips_the_old_events_of_other_partitions(redis):
