@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from msgspec.structs import asdict
 
 from tidegate._internal.health import Monitored, Problems
-from tidegate._internal.tasks import Jobs, on_the_second
+from tidegate._internal.tasks import Jobs, is_periodic, on_the_second
 from tidegate.backends.sql.database import Database
 from tidegate.backends.sql.sqlite_file import request_read_only
 from tidegate.checkpoints import LogStore
@@ -65,6 +65,9 @@ _LOG: Final = logging.getLogger("tidegate.events")
 _STATUS_INTERVAL: Final = 2.0
 _UNWANTED_COUNT_RATE: Final = 100
 """The rows per second that the status query may count until `readings` is first called."""
+_FEW_ROWS: Final = 1000
+_QUICK_COUNT: Final = 0.1
+"""After a count of `_FEW_ROWS` within these seconds, the next count joins the periodic checks."""
 _FLUSH_POLL: Final = 1.0
 _JOB_POLL: Final = 0.05
 _RESTART_TIMEOUT: Final = 20.0
@@ -135,6 +138,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._counts: Counter[tuple[str, str]] = Counter()  # by metric name and target
         self._status: OutboxStatus | None = None  # `None` until counted, and after a failure
         self._status_at = 0.0  # when it is due again
+        self._is_count_cheap = False  # the last count would not have held up other checks
         self._status_wanted = False  # `readings` has been called
 
     @classmethod
@@ -507,13 +511,16 @@ class OutboxTransport(PreparesRelay, Monitored):
         if unwanted and hosts_gateway and self._status is not None:
             return
         try:
-            self._status = await self.admin.status()
+            with is_periodic.set(self._is_count_cheap):
+                status = self._status = await self.admin._count_rows()  # noqa: SLF001
         except Exception:
             self._status = None
+            self._is_count_cheap = False
             raise
-        pause = 10 * (clock() - started)  # counting is not free
+        seconds = clock() - started
+        counted = status.backlog + status.delayed + status.dead + status.unclaimed
+        self._is_count_cheap = counted <= _FEW_ROWS and seconds <= _QUICK_COUNT
+        pause = 10 * seconds  # counting is not free
         if not (self.standalone or self._status_wanted):
-            status = self._status
-            counted = status.backlog + status.delayed + status.dead + status.unclaimed
             pause = max(pause, counted / _UNWANTED_COUNT_RATE)
         self._status_at = clock() + min(60, pause)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate._internal.clock import monotonic
 from tidegate._internal.health import Health, Problems
-from tidegate._internal.tasks import on_the_second, wait_for_event
+from tidegate._internal.tasks import is_periodic, on_the_second, wait_for_event
 from tidegate._internal.throttle import Throttle
 from tidegate.backends.postgres.listener import NotifySubscription
 from tidegate.errors import DatabaseUnavailable, InvalidConfig
@@ -70,6 +70,7 @@ class HandlerQueue:
 
     Attributes:
         targets: the names of the transports whose subscriptions are added.
+        is_watched: on SQLite, the relay's watcher calls `wake` when a revision changes.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class HandlerQueue:
         on_refusal: Callable[[InvalidConfig], None],
     ) -> None:
         self.targets: set[str] = set()
+        self.is_watched = False
         self.closed = False  # from `close` until `reopen`
         self._storage = database, tables, writer  # what each `JobStore` needs
         self._dialect = database.dialect
@@ -203,16 +205,16 @@ class HandlerQueue:
 
     async def poll(self, lease: Lease) -> None:
         """Start workers and notify them of jobs until `close`. Call it again after an error."""
+        can_wait = False  # the read is only a safety poll
         while not self.closed:
             self._wakeup.clear()
             await self._remove_ended(lease)
             has_routed = len(self._workers) > len(self._unrouted)
             if has_routed and lease.usable:
-                if self._unregistered or monotonic() >= self._maintain_at:
-                    await self._maintain()
-                self._notify(lease, await self._registry.revisions())
+                self._notify(lease, await self._read_revisions(can_wait=can_wait))
             pause = self._choose_pause(lease) if has_routed else _MAINTENANCE_INTERVAL
-            await wait_for_event(self._wakeup, pause)
+            was_woken = await wait_for_event(self._wakeup, pause)
+            can_wait = not was_woken and pause != _POLL
 
     def close(self) -> None:
         """Start no more jobs."""
@@ -264,11 +266,27 @@ class HandlerQueue:
         database, _tables, _writer = self._storage
         return SharedJobs(database, self._registry.statements)
 
+    async def _read_revisions(self, *, can_wait: bool) -> dict[str, str]:
+        """Call `_maintain` first if it has work. Reads that can wait join the periodic checks."""
+        registry = self._registry
+        if not self._unregistered:
+            with is_periodic.set(can_wait):
+                if monotonic() < self._maintain_at:
+                    return await registry.revisions()
+                handlers = await registry.read_handlers()
+            if not self._waiting and registry.is_settled(self._local(), handlers):
+                self._maintain_at = monotonic() + _MAINTENANCE_INTERVAL
+                return {row.id: row.revision for row in handlers.values()}
+        await self._maintain()
+        return await registry.revisions()
+
     def _choose_pause(self, lease: Lease) -> float:
         is_listening = self._listener is not None and self._listener.serves(self._announcements)
         # No notification comes when the lease is usable again.
         if is_listening and lease.all_announce_jobs and lease.usable:
             return on_the_second(_LISTENING_POLL)
+        if self.is_watched and lease.usable:
+            return _MAINTENANCE_INTERVAL
         return _POLL
 
     def _on_announcement(self, payload: str) -> None:

@@ -14,6 +14,7 @@ from uuid import uuid4
 
 import sqlalchemy as sa
 
+from tidegate._internal.tasks import is_periodic
 from tidegate.backends.postgres.session import INDEX_SCANS
 from tidegate.events.outbox.database import OutboxDatabase, bind_fetch
 from tidegate.events.outbox.handlers.missed import match_inherited, match_lacking, match_missed
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection
 
     from tidegate.events.outbox.database import Fetch
+    from tidegate.events.outbox.handlers.owners import Handlers
     from tidegate.events.sql.tables import Tables
 
 
@@ -116,6 +118,11 @@ class Registry:
         """Return a value for each subscription that changes when it gets jobs."""
         return dict(await self._read(self.statements.revisions))
 
+    def is_settled(self, local: Collection[Identity], handlers: Handlers) -> bool:
+        """Return whether neither `register` nor a running bus's `take_over` has anything to do."""
+        has_namesake = any(row.state == "active" for row in _list_namesakes(local, handlers))
+        return not has_namesake and self._are_registered(local, handlers)
+
     @unit_of_work
     async def retry_now(self, *conditions: sa.ColumnElement[bool]) -> int:
         """End the retry delay of jobs, and return their number."""
@@ -138,11 +145,7 @@ class Registry:
     @unit_of_work
     async def register(self, local: Collection[Identity]) -> dict[Identity, str]:
         """Record that this process has these subscriptions. Return the refused ones, and why."""
-        max_age = timedelta(seconds=min(_HEARTBEAT, self._ttl / 4))
-        handlers = (await self.read_handlers()).values()
-        fresh = {row.id: row.state for row in handlers if row.now - row.seen_at < max_age}
-        are_active = all(fresh.get(identity.id) == "active" for identity in local)
-        if are_active and all(mark in fresh for mark in self._list_marks(local)):
+        if self._are_registered(local, await self.read_handlers()):
             return {}
         async with self._database.begin() as connection:
             return await self.register_in(connection, local)
@@ -297,8 +300,7 @@ class Registry:
         handlers = await self.read_handlers()
         ids = {identity.id for identity in local}
         own = [row for row in handlers.values() if row.id in ids]
-        names = {row.name for row in own}
-        others = [row for row in handlers.values() if row.name in names and row.id not in ids]
+        others = _list_namesakes(local, handlers)
         others = [row for row in others if is_start or row.state == "active"]
         if not others:
             return set()
@@ -507,8 +509,17 @@ class Registry:
         return handlers
 
     async def _read(self, statement: sa.Executable) -> Sequence[Any]:
+        if is_periodic.get():  # so it joins the other checks
+            return await self._database.fetch(statement)
         rows = await self._database.fetch_on_listener(statement)
         return await self._database.fetch(statement) if rows is None else rows
+
+    def _are_registered(self, local: Collection[Identity], handlers: Handlers) -> bool:
+        """Return whether these subscriptions are active, and need no heartbeat yet."""
+        max_age = timedelta(seconds=min(_HEARTBEAT, self._ttl / 4))
+        fresh = {row.id: row.state for row in handlers.values() if row.now - row.seen_at < max_age}
+        are_active = all(fresh.get(identity.id) == "active" for identity in local)
+        return are_active and all(mark in fresh for mark in self._list_marks(local))
 
     def _list_marks(self, local: Collection[Identity]) -> list[str]:
         """Return the ids of the rows that mark the explicit names among these."""
@@ -523,6 +534,14 @@ class Registry:
     async def _update(self, connection: AsyncConnection, ids: Collection[str], **new: Any) -> None:
         handler = self._handler
         await connection.execute(handler.update().where(handler.c.id.in_(ids)).values(new))
+
+
+def _list_namesakes(local: Collection[Identity], handlers: Handlers) -> list[HandlerRow]:
+    """Return the other subscriptions that differ from one of these only in their pattern."""
+    ids = {identity.id for identity in local}
+    names = {(identity.target, identity.name, identity.group_name) for identity in local}
+    others = [row for row in handlers.values() if row.id not in ids]
+    return [row for row in others if (row.target, row.name, row.group_name) in names]
 
 
 def _was_taken_over(handler_id: str, handlers: Mapping[str, HandlerRow]) -> bool:

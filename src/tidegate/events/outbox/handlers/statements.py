@@ -44,6 +44,7 @@ class HandlerRow(NamedTuple):
     created_at: datetime
     seen_at: datetime
     newest_peer_at: datetime
+    revision: str
     now: datetime
 
 

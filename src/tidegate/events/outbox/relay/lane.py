@@ -258,6 +258,10 @@ class Lane:
             self._quick_polls.start()
             self._wakeup.set()
 
+    def expect_notifications(self) -> None:
+        """Undo `expect_rows`, because this process has started to listen."""
+        self._quick_polls = _QuickPolls()
+
     def poll(self) -> None:
         """Read once."""
         self._wakeup.set()

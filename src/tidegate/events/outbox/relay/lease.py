@@ -91,6 +91,7 @@ class Lease:
         id: the current registration; empty if there is none.
         changed: called when `rebalance` has new work.
         notifies: whether this process uses the database's notifications.
+        is_alone: whether `rebalance` last saw no other relay.
         all_announce_jobs: whether every relay that `rebalance` last saw notifies workers.
     """
 
@@ -106,6 +107,7 @@ class Lease:
         self.seconds = seconds
         self.changed: Callable[[], None] = lambda: None
         self.notifies = notify and database.dialect == "postgresql"
+        self.is_alone = False
         self.all_announce_jobs = False
         self._database = database
         self._tables = tables
@@ -201,6 +203,7 @@ class Lease:
                 claim.assign(frozenset())
             await self._register()
             view = await self._read()
+        self.is_alone = view.live == {self.id}
         self.all_announce_jobs = all(relay.startswith(_ANNOUNCING_PREFIX) for relay in view.live)
         self._stale_leases.observe(
             lease for lease in view.long_leases if self._waits_behind(lease.relay, view)

@@ -55,7 +55,8 @@ _SELECT_SUMMARY: Final = f"""
 SELECT (SELECT max(id) FROM tidegate_outbox WHERE status = 'pending'),
     (SELECT max(id) FROM tidegate_outbox WHERE status = 'delayed'),
     (SELECT (SELECT max(id) FROM tidegate_outbox_history) {FROM_LOG_ROW}),
-    (SELECT group_concat(relay || name || slots || role || destination) FROM tidegate_outbox_claim)
+    (SELECT group_concat(relay || name || slots || role || destination) FROM tidegate_outbox_claim),
+    (SELECT group_concat(revision) FROM tidegate_outbox_handler)
 """
 
 
@@ -66,6 +67,7 @@ class _Summary(NamedTuple):
     last_delayed: int | None = None
     last_in_log: int | None = None
     claims: str | None = None
+    revisions: str | None = None  # a subscription's changes when it gets jobs
 
 
 class Wakeups:
@@ -80,6 +82,7 @@ class Wakeups:
         on_claims: called when another relay has changed its claims or stopped.
         on_delayed: called when the watcher has seen a new delayed row.
         on_log: called when it has seen a new row in the log.
+        on_jobs: called when it has seen new jobs for durable handlers.
         may_sleep: returns whether the process is unused, and so has to hear of rows in any case.
         asleep: report every local write, because the connection may have been lost unnoticed.
     """
@@ -89,6 +92,7 @@ class Wakeups:
         self.on_claims: Callable[[], None] = lambda: None
         self.on_delayed: Callable[[], None] = lambda: None
         self.on_log: Callable[[], None] = lambda: None
+        self.on_jobs: Callable[[], None] = lambda: None
         self.may_sleep: Callable[[], bool] = lambda: False
         self.asleep = False
         self._database = database
@@ -97,6 +101,7 @@ class Wakeups:
         self._listener = None if database.shared is None else database.shared.listener
         self._rows = NotifySubscription(NOTIFY_CHANNEL, self._on_rows, lambda: None)
         self._claims = NotifySubscription(CLAIMS_CHANNEL, self._on_claims, self._on_lost)
+        self._hears_rows = False  # from a connection's first notification of rows until its loss
         self._write_reported = False  # `_on_local_write` is scheduled
         self._watcher: SqliteWatcher | None = None
         self._summary = _Summary()  # as last read
@@ -204,6 +209,10 @@ class Wakeups:
         return first_stays or floor_moved or is_overdue
 
     def _on_rows(self, payload: str) -> None:
+        if not self._hears_rows:
+            self._hears_rows = True
+            for lane in self._lanes:
+                lane.expect_notifications()
         self.on_write()
         self.wake_lanes(again=payload != SINGLE_COMMIT)
 
@@ -231,8 +240,11 @@ class Wakeups:
             self.on_log()
         if new.claims != old.claims:
             self.on_claims()
+        if new.revisions != old.revisions:
+            self.on_jobs()
 
     def _on_lost(self) -> None:
+        self._hears_rows = False
         self.wake_lanes()  # which makes them notice a restart, and start polling
 
     def _report_write(self) -> None:
