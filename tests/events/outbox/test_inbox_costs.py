@@ -148,6 +148,27 @@ async def test_sqlite_writes_a_completion_and_the_next_claim_in_one_statement(ur
     assert len(statements) < 1.5 * 30
 
 
+@sqlite_only
+async def test_sqlite_is_not_polled_quickly_while_a_backlog_runs(url):
+    bus = make_bus(url)
+    seen = record(bus, deduplicate=True)
+    reads = []
+
+    def note(_connection, _cursor, statement, *_):
+        if statement.startswith("SELECT anon_1.id, anon_1.slot, anon_1.status"):
+            reads.append(statement)
+
+    async with bus:
+        sa.event.listen(sa.Engine, "before_cursor_execute", note)
+        try:
+            await bus.publish_batch(map(item, range(30)))
+            await until(lambda: len(seen) == 30)
+            await asyncio.sleep(3)
+        finally:
+            sa.event.remove(sa.Engine, "before_cursor_execute", note)
+    assert 0 < len(reads) < 25  # a poll every 0.1 s would make 35
+
+
 async def test_one_write_tells_new_events_from_stored_ones(url):
     stored = {
         identity("done"): "completed",

@@ -73,6 +73,9 @@ _MIN_POLL: Final = 0.005
 _ACTIVE_SECONDS: Final = 10.0
 """How long a lane polls quickly after a row that came without a notification."""
 
+_WATCHED_POLL: Final = 2.0
+"""The longest delay between quick polls if SQLite's watcher reports new rows anyway."""
+
 _NOTIFICATION_LAG: Final = 0.1
 """A poll can find a row this long before its notification arrives."""
 
@@ -152,8 +155,8 @@ class _QuickPolls:
 
     def take_delay(self, longest: float) -> float:
         """Return the seconds until the next poll, and double them for the poll after it."""
-        delay = self._delay
-        self._delay = min(delay * 2, longest)
+        delay = min(self._delay, longest)
+        self._delay = delay * 2
         return delay
 
 
@@ -178,6 +181,7 @@ class Lane:
         config: OutboxTransportConfig,
         max_rows: int,
         is_notified: Callable[[], bool],
+        is_watched: bool,
     ) -> None:
         self.problem: str | None = None
         self.is_fallback = claim.is_fallback
@@ -193,6 +197,7 @@ class Lane:
         self._config = config
         self._retry = retry_policy(config)
         self._is_notified = is_notified  # whether the database's notifications arrive
+        self._is_watched = is_watched  # whether SQLite's watcher calls `wake` for each new row
 
         # When the next step starts.
         self._wakeup = asyncio.Event()
@@ -362,10 +367,13 @@ class Lane:
         if not self.has_slots:
             return _NEVER
         unhurried = _FLOOR_POLL + _READ_COST_FACTOR * step_seconds
+        # No notification comes when the lease is usable again, or when a retry is due.
+        must_poll = self._outdated or not self._lease.usable or self._holds.waiting
         if self._quick_polls.is_active(now) and not self.is_fallback:
-            delay = self._quick_polls.take_delay(self._store.active_poll)
-        elif self._outdated or not self._lease.usable or self._holds.waiting:
-            # No notification comes when the lease is usable again, or when a retry is due.
+            can_slow_down = self._is_watched and not must_poll
+            longest = _WATCHED_POLL if can_slow_down else self._store.active_poll
+            delay = self._quick_polls.take_delay(longest)
+        elif must_poll:
             delay = unhurried if self.is_fallback else _RETRY_POLL
         elif self._store.lagging:
             delay = unhurried  # only reads raise the store's floor
