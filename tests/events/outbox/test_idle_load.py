@@ -8,8 +8,10 @@ import sqlalchemy as sa
 from tests.events.outbox.durable import make_bus, record
 from tests.events.outbox.support import item, postgres_only, sql, sqlite_only, until_status
 from tests.events.transports.durable.support import until
+from tidegate import EventBus
 from tidegate.backends.postgres.listener import Listener
 from tidegate.backends.postgres.session import Session
+from tidegate.events.transports import OutboxTransport
 
 QUEUE = "tidegate.events.outbox.handlers.queue"
 
@@ -121,3 +123,14 @@ async def test_an_idle_worker_reads_revisions_less_often_than_it_renews_its_leas
         statements.clear()
         await until(lambda: count("UPDATE tidegate_outbox_relay") >= 3)
         assert count("SELECT tidegate_outbox_handler.id, tidegate_outbox_handler.revision") < 3
+
+
+@sqlite_only
+async def test_a_worker_without_routes_still_polls_at_the_relay_interval(url, monkeypatch):
+    monkeypatch.setattr("tidegate.events.outbox.relay.wakeups._WATCHED_POLL", 3600)
+    worker = EventBus(transports=[OutboxTransport(url, relay_interval=0.1)], routes=[])
+    seen = record(worker)
+    async with make_bus(url, relay=False) as publisher, worker:
+        await asyncio.sleep(1)  # its lanes read by themselves at first
+        await publisher.publish(item(1))
+        await until(lambda: seen)
