@@ -136,3 +136,38 @@ async def test_calls_are_still_counted_as_crashes_after_a_busy_worker_has_passed
             for bus in first, second:
                 with suppress(ShutdownTimeout):
                     await bus.stop(0.1)
+
+
+@sqlite_only
+async def test_a_suspect_that_was_passed_on_keeps_the_crash_count_of_its_new_worker(url):
+    first = make_bus(url)
+    second = make_bus(url)
+    operator = make_bus(url, relay=False)
+    blocker = Handler(first)
+    async with make_bus(url) as earlier:
+        for name in "work", "other":
+            record(earlier, name=name)
+        await until_status(earlier, lambda status: len(status.handlers) == 2)
+    async with operator, make_bus(url):  # turns the row into jobs
+        await operator.publish(item("slow"))
+        await until_status(operator, queued=2)
+    await sql(url, "UPDATE tidegate_outbox_job SET crashes = 1")
+
+    async def list_counts():
+        return [count for (count,) in await sql(url, "SELECT crashes FROM tidegate_outbox_job")]
+
+    other = Handler()
+    second.subscribe("item", other.handle, name="other", concurrency=1)
+    async with first:
+        await until(lambda: blocker.calls)
+        # Suspects take turns, so this handler's job waits behind the running one.
+        first.subscribe("item", other.handle, name="other", concurrency=1)
+        await until_slots(url, 64, 64)
+        async with second:
+            await until(lambda: other.calls)
+            blocker.gate.set()
+            await until_slots(url, 64, 63, 1)  # `first` has dropped its copy of the job
+            counts = await list_counts()
+            other.gate.set()
+    assert counts == [2]
+    assert other.calls == ["slow"]

@@ -113,6 +113,7 @@ class Worker:
         self._isolation = isolation
         self._crash_candidates = 0  # after a crash, how many more jobs may have caused it
         self._counted: set[int] = set()  # jobs whose call is stored as a crash in advance
+        self._suspects: set[int] = set()  # jobs in `_attempt_after_crash`; each occupies a call
 
         # When to read again.
         self._wakeup = asyncio.Event()
@@ -209,8 +210,11 @@ class Worker:
         if self._joined is None:
             return
         lease, claim = self._joined
-        unfinished = (job for job in self._held.values() if job.state in ("queued", "running"))
-        sequences = set(map(_get_sequence, unfinished))
+        sequences = {
+            _get_sequence(job)
+            for job in self._held.values()
+            if job.state in ("queued", "running") or job.id in self._suspects
+        }
         has_free_call = len(sequences) < self._spec.concurrency and not self._calls.locked()
         if claim.note_load(has_free_call=has_free_call):
             lease.changed()
@@ -411,7 +415,11 @@ class Worker:
             self._give_up(job, frame, Permanent("The process died during the last attempts."))
         elif job.crashes or self._crash_candidates:
             self._crash_candidates = max(0, self._crash_candidates - 1)
-            await self._attempt_after_crash(job, frame)
+            self._suspects.add(job.id)
+            try:
+                await self._attempt_after_crash(job, frame)
+            finally:
+                self._suspects.remove(job.id)
         else:
             await self._attempt(job, frame)
         self._finish(frame)
@@ -425,6 +433,8 @@ class Worker:
         # Jobs that have been running during a crash take turns, or they would share the blame.
         isolation = self._isolation if job.crashes else contextlib.nullcontext()
         async with isolation:
+            if not self._may_start(job):
+                return  # its slot has moved during the wait, and the count is the new owner's
             self._counted.add(job.id)
             try:
                 await self._store.set_crashes(job, job.crashes + 1)
