@@ -3,8 +3,9 @@
 The channel has 100 events per second on Redis, and the default history of 1,000. The readers are
 away for three seconds, as an ``EventSource`` is. Each must get every event once and in order.
 
-`Live` ends a stream as it opens if too many events have come since its request to check them for a
-removal. Such a reader tries once more, after the server's ``retry``. No other stream may end.
+`Live` ends a stream as it opens if it cannot check the events between the request and the node's
+subscribe for a removal. Such a reader tries once more, after the server's ``retry``, and misses the
+goal of no retries. No other stream may end.
 """
 
 from __future__ import annotations
@@ -152,6 +153,7 @@ def _measure(options: Options) -> Report:
         before, recovery, after, retries, resyncs = _reconnect(options, flags, report)
         rows.append((server, before, recovery, after, retries, resyncs))
         report.limit(f"until all are current, {server}", recovery, 20)
+        report.limit(f"retries, {server}", retries, 0, "readers")
         report.limit(f"resyncs, {server}", resyncs, 0, "frames")
     columns = ["server", "CPU before, %", "until all are current, s", "CPU after, %"]
     columns += ["retries", "resyncs"]

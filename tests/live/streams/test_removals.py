@@ -9,6 +9,7 @@ import time
 import uuid
 from contextlib import ExitStack, chdir, closing, contextmanager
 from http.client import HTTPConnection
+from itertools import islice
 from unittest import mock
 from urllib.parse import urlencode, urlsplit
 
@@ -130,6 +131,20 @@ def test_a_removal_during_middleware_ends_the_stream(visitor, is_followed):
         visitor.do(user, "save say pause release")
         assert not visitor.receives(stream, user), steps
     assert visitor.receives(visitor.send(user=user), user)
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_many_events_after_the_nodes_subscribe_end_no_stream(visitor):
+    user = create_user(visitor)
+    visitor.do(user, "say pause")
+    stream = visitor.send(user=user, before="hold")
+    visitor.wait_for("held", user)
+    with visitor.send(user=user).getresponse() as first:
+        visitor.do(user, "say " * 260)
+        events = (line for line in first if line.startswith(b"data:") and b'"said"' in line)
+        assert len(list(islice(events, 260))) == 260
+        visitor.do(user, "release")
+        assert visitor.receives(stream, user)
 
 
 @pytest.mark.parametrize("framework", TURNS)

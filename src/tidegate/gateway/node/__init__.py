@@ -11,6 +11,7 @@ use the broker in turn. An event from the broker then takes this way:
 No later event reveals a lost last notification, so `idle` chooses quiet channels whose heads the
 node polls. `losses` detects that the broker has lost an event which this node acknowledged.
 
+`lookback` finds the reauthorizations from before a subscribe, for requests that arrived earlier.
 `snapshots` fetches a channel's state for a client that cannot resume. `metrics` reports counters.
 
 `tidegate.gateway.subscription.follower` defines the terms, such as head, mark and join.
