@@ -1,6 +1,7 @@
 """Requests that arrive before their node subscribes share one search for a removal."""
 
 import asyncio
+import random
 import time
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
@@ -19,6 +20,7 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.events.sql import upgrade
 from tidegate.gateway import Publishable
 from tidegate.gateway.brokers.memory import MemoryBroker
+from tidegate.testing import LossyBroker, MessageFaults
 
 pytestmark = on_sqlite
 
@@ -84,6 +86,9 @@ class Site:
     def publish(self, **options):
         self.gateway.sync.publish(self._channel, "said", **options)
         time.sleep(0.01)  # the event's millisecond ends
+
+    def reset(self):
+        self._url.call(lambda: self.gateway.node.broker.remove_history(self._channel))
 
     def tick(self, count):
         """Publish events, each of which reaches the node before the history drops it."""
@@ -211,7 +216,7 @@ def test_a_failed_search_admits_nobody_and_is_repeated(serve):
     member = site.send(slow=True)
     broker.change = fail
     assert not site.opens(site.send())
-    assert broker.searches == 1
+    assert broker.searches == 2
     del broker.change
     assert site.opens(site.send())
     site.release()
@@ -236,3 +241,116 @@ def test_a_subscribe_after_a_failed_unsubscribe_searches_again(serve):
     site.publish(reauthorize=True)
     site.release()
     assert not site.opens(slow)
+
+
+@pytest.mark.parametrize("has_subscribed", [False, True])
+def test_events_during_a_slow_search_do_not_reach_a_removed_user(serve, has_subscribed):
+    site = serve(broker := SearchedBroker())
+    slow = site.send(slow=True)
+    if not has_subscribed:
+        site.publish(reauthorize=True)
+    site.publish()
+    broker.is_held = True
+    site.release()
+    wait_until(lambda: broker.searches, 60)
+    if has_subscribed:
+        site.publish(reauthorize=True)
+    site.gateway.sync.publish("room:1", "tick")
+    broker.is_held = False
+    assert b"tick" not in slow.getresponse().read()
+
+
+@pytest.mark.parametrize("channel", ["room:1", "three:1"])
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_a_removal_whose_notification_is_lost_precedes_later_events(serve, channel, is_reset):
+    faults = MessageFaults()
+    site = serve(LossyBroker(MemoryBroker(), faults, random.Random(1)), channel)
+    site.publish()
+    slow = site.send(slow=True)
+    assert site.opens(site.send())
+    faults.lose = 1.0
+    site.publish(reauthorize=True)
+    if is_reset:
+        site.reset()
+    for _ in range(4):
+        site.gateway.sync.publish(channel, "tick")
+    site.release()
+    with slow.getresponse() as response:
+        faults.lose = 0.0
+        site.gateway.sync.publish(channel, "tick")
+        assert b"tick" not in response.read()
+
+
+def test_a_reset_during_the_search_hides_no_removal(serve):
+    site = serve(broker := SearchedBroker())
+    slow = site.send(slow=True)
+    site.publish(reauthorize=True)
+    broker.is_held = True
+    site.release()
+    wait_until(lambda: broker.searches, 60)
+    site.reset()
+    site.gateway.sync.publish("room:1", "tick")
+    broker.is_held = False
+    assert b"tick" not in slow.getresponse().read()
+
+
+def test_one_failed_read_refuses_nobody(serve):
+    def fail_once(page):
+        del broker.change
+        raise BrokerUnavailable("the connection was reset")
+
+    site = serve(broker := SearchedBroker())
+    site.publish()
+    broker.change = fail_once
+    broker.is_held = True
+    crowd = [site.send(slow=True) for _ in range(10)]
+    site.release()
+    wait_until(lambda: site.gateway.sync.channel("room:1").subscribers == len(crowd), 60)
+    broker.is_held = False
+    assert [site.opens(stream) for stream in crowd] == [True] * 10
+
+
+def test_the_search_outlasts_the_request_that_began_it(serve):
+    site = serve(broker := SearchedBroker())
+    site.publish()
+    slow = site.send(slow=True)
+    broker.is_held = True
+    with closing(site.send()):
+        wait_until(lambda: broker.searches, 60)
+        site.release()
+        wait_until(lambda: site.gateway.sync.channel("room:1").subscribers == 2, 60)
+    broker.is_held = False
+    assert site.opens(slow)
+    assert broker.searches == 1
+
+
+def test_the_search_stops_at_a_removal(serve):
+    site = serve(broker := SearchedBroker())
+    site.publish()
+    slow = site.send(slow=True)
+    site.publish(reauthorize=True)
+    site.release()
+    assert not site.opens(slow)
+    assert broker.searches == 1
+
+
+def test_a_removal_from_a_fast_clock_hides_no_earlier_removal(serve):
+    def postdate(page):
+        events = [
+            msgspec.structs.replace(
+                event, payload=b'{"publishedAt":%d,' % 2**50 + event.payload[1:]
+            )
+            if event.position == page.head.position
+            else event
+            for event in page.publications
+        ]
+        return msgspec.structs.replace(page, publications=events)
+
+    site = serve(broker := SearchedBroker())
+    broker.change = postdate
+    slow = site.send(slow=True)
+    site.publish(reauthorize=True)
+    site.publish(reauthorize=True)
+    site.release()
+    assert not site.opens(slow)
+    assert broker.searches == 2

@@ -23,7 +23,6 @@ from tidegate.gateway.wire.position import make_position, number_of
 if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import HistoryPage, Publication
     from tidegate.gateway.node.reader import ReaderHost
-    from tidegate.gateway.node.ring import ChannelRing
 
 _MAX_EVENTS: Final = 256
 
@@ -53,11 +52,12 @@ class Lookback:
     """
 
     __slots__ = (
+        "_has_history",
         "_head",
         "_host",
+        "_name",
         "_next",
         "_reading",
-        "_ring",
         "_room",
         "is_complete",
         "is_overtaken",
@@ -65,12 +65,13 @@ class Lookback:
         "oldest_ms",
     )
 
-    def __init__(self, ring: ChannelRing, host: ReaderHost, head: str) -> None:
+    def __init__(self, name: str, host: ReaderHost, head: str, *, has_history: bool) -> None:
         self.marks: tuple[PastMark, ...] = ()
         self.oldest_ms = math.inf
         self.is_complete = not head
         self.is_overtaken = False
-        self._ring = ring
+        self._name = name  # not the channel, which a cycle would keep until a garbage collection
+        self._has_history = has_history
         self._host = host
         self._head = head
         self._next = head  # the position of the newest unread event
@@ -78,18 +79,21 @@ class Lookback:
         self._reading: asyncio.Task[None] | None = None  # `_read` clears it as it ends
 
     async def reach(self, since_ms: int) -> None:
-        """Read back to an event from before this Unix time, or as far as possible.
+        """Read back to an event from before this Unix time, or as far as is possible and useful.
 
         Raises:
-            BrokerUnavailable: a read has failed. The next call repeats it.
+            BrokerUnavailable: two reads have failed. The next call repeats them.
         """
+        has_failed = False  # one failure would otherwise refuse everyone who shares the read
         while self._room and self.oldest_ms >= since_ms:
             room = self._room
             if self._reading is None:  # in a task, because any one request may be cancelled
-                self._reading = self._host.start_task(self._read, f"search of {self._ring.name}")
+                self._reading = self._host.start_task(self._read, f"search of {self._name}")
             await asyncio.wait([self._reading])
             if self._room == room:
-                raise BrokerUnavailable("cannot read the channel's history")
+                if has_failed:
+                    raise BrokerUnavailable("cannot read the channel's history")
+                has_failed = True
 
     async def _read(self) -> None:
         limit = 1 if self._next == self._head else self._room  # the newest is usually old enough
@@ -97,7 +101,7 @@ class Lookback:
         try:
             async with asyncio.timeout(CALL_SECONDS):
                 page = await self._host.broker.history(
-                    self._ring.name, after=bound, limit=limit, newest_first=True
+                    self._name, after=bound, limit=limit, newest_first=True
                 )
         except BrokerUnavailable, TimeoutError:
             return  # `reach` reports it
@@ -110,7 +114,7 @@ class Lookback:
         if not page.publications:
             # Unless later events have pushed the head out, it has expired or was never stored.
             is_empty = self._next == self._head and not self.is_overtaken
-            self.is_complete = is_empty or not self._ring.options.history_size
+            self.is_complete = is_empty or not self._has_history
             self._room = 0
             return
         for event in page.publications:
@@ -118,6 +122,8 @@ class Lookback:
                 self._room = 0
                 return
             self._add_event(event)
+            if not self._room:
+                break
         self.is_complete = not self._next
         if self.is_complete or page.complete:
             self._room = 0
@@ -129,6 +135,13 @@ class Lookback:
             return
         self.oldest_ms = min(self.oldest_ms, published_ms)
         if event.type == GAP:
-            self.marks += (PastMark(published_ms, self.oldest_ms, ""),)
+            self._add_mark(PastMark(published_ms, self.oldest_ms, ""))
         elif reauthorizes(event):
-            self.marks += (PastMark(published_ms, self.oldest_ms, read_request_id(event)),)
+            self._add_mark(PastMark(published_ms, self.oldest_ms, read_request_id(event)))
+
+    def _add_mark(self, mark: PastMark) -> None:
+        self.marks += (mark,)
+        now_ms = self._host.now_ms()
+        owners = {found.request_id for found in self.marks if found.published_ms <= now_ms}
+        if "" in owners or len(owners) > 1:
+            self._room = 0  # no request owns them all, so they end every earlier one
