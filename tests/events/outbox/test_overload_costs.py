@@ -171,7 +171,7 @@ async def test_rows_outside_the_backlog_are_counted_rarely(url, status, monkeypa
         counts.append(found)
         return found
 
-    monkeypatch.setattr(OutboxAdmin, "status", count)
+    monkeypatch.setattr(OutboxAdmin, "_count_rows", count)
     async with make_bus(url):
         await until(lambda: counts)
         await asyncio.sleep(0.3)  # time for further counts
