@@ -11,6 +11,7 @@ from tests.events.outbox.support import by_default_on, item, sql, until_status
 from tests.events.transports.durable.support import until
 from tidegate.errors import InvalidConfig
 from tidegate.events import RawEvent
+from tidegate.events.outbox.handlers.registry import Registry
 
 on_sqlite = by_default_on("sqlite")
 
@@ -145,6 +146,41 @@ async def test_a_late_handler_is_told_to_follow_the_existing_one(url):
             await bus.subscribe("item", second).ready()
         for handler in first, second:
             await bus.subscribe("item", handler).ready()
+
+
+@on_sqlite
+async def test_an_outdated_refusal_spares_the_next_subscription(url, monkeypatch):
+    async def first(data):
+        pass
+
+    async def second(data):
+        pass
+
+    was_refused = asyncio.Event()
+    is_subscribed_again = asyncio.Event()
+    register = Registry.register
+
+    async def delay_the_refusal_in_the_background(self, local):
+        is_background = "handler queue" in asyncio.current_task().get_name()
+        if not is_background:
+            await until(was_refused.is_set)
+            if len(local) == 2:
+                is_subscribed_again.set()
+        refusals = await register(self, local)
+        if refusals and is_background:
+            was_refused.set()
+            await until(is_subscribed_again.is_set)
+        return refusals
+
+    async with make_bus(url) as bus:
+        await bus.subscribe("item", first).ready()
+    monkeypatch.setattr(Registry, "register", delay_the_refusal_in_the_background)
+    async with make_bus(url) as bus:
+        with pytest.raises(InvalidConfig, match="subscribe it first"):
+            await bus.subscribe("item", second).ready()
+        for handler in first, second:
+            await bus.subscribe("item", handler).ready()
+        await until_running(bus, 2)
 
 
 async def test_a_rollback_repeats_nothing_and_gets_its_own_types(url, caplog):

@@ -327,9 +327,11 @@ class HandlerQueue:
 
     async def _register_local(self) -> None:
         """Renew the registrations. A refused subscription must not hold up the others."""
+        workers = self._workers.copy()
         refusals = await self._registry.register(self._local())
         for identity, reason in refusals.items():
-            if identity in self._unregistered:
+            # A handler that has been subscribed again meanwhile gets a decision of its own.
+            if identity in self._unregistered and self._workers[identity] is workers[identity]:
                 self._unregistered.remove(identity)
                 self._refused[identity] = reason
                 _LOG.error("A durable handler was refused, and does not run. %s", reason)
