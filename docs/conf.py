@@ -45,7 +45,7 @@ SUBPAGES = {
     "docs/start/django": '"Example: a shop </examples/django_orders/README>"',
     "docs/operations/brokers": "postgres redis nats history",
     "docs/operations/metrics": "dashboard",
-    "docs/upgrading": "/CHANGELOG advisories",
+    "docs/upgrading": "/CHANGELOG /ADVISORIES",
     "docs/reference/live": "watching live-blocks queries hosting connections footprint",
     "docs/reference/config": "events-config",
     "docs/reference/api": " ".join(API_PAGES),
