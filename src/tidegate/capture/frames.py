@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from tidegate.capture.channels import check_explicit_name, encode_channel
 from tidegate.channel.names import event_type_problem
 from tidegate.errors import InvalidEvent
-from tidegate.events.model.declaration import RawEvent
+from tidegate.events.model.declaration import RawEvent, check_for_clients
 from tidegate.events.outbox.writer import build_row
 from tidegate.events.publish.publisher import Options, Preparer, encode_frame
 from tidegate.gateway.publish.reauthorization import REAUTHORIZE, REQUEST_ID
@@ -33,6 +33,7 @@ class LiveEvent(NamedTuple):
 def build_explicit_frame(event: LiveEvent, *, reauthorize: bool = False) -> Frame:
     """Like `build_frame`, for an event that the application publishes by hand."""
     check_explicit_name(event.channel)
+    check_for_clients(RawEvent(event.type, event.data))
     return build_frame(event, reauthorize=reauthorize)
 
 

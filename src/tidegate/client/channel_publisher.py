@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
+from tidegate._internal.chosen_fields import choose_fields
 from tidegate.client.broker_publisher import MAX_EVENT_BYTES, BrokerPublisher, is_broker_url
 from tidegate.client.http import DEADLINE, Poster, checked_url
 from tidegate.client.items import Published, PublishItem
@@ -224,6 +225,9 @@ class Publisher:
     def _checked(self, item: PublishItem | Mapping[str, Any], seconds: float) -> PublishItem:
         parsed = item if isinstance(item, PublishItem) else PublishItem(**item)
         checked_channel(parsed.channel)
+        data = choose_fields(parsed.data)
+        if data is not parsed.data:
+            parsed = msgspec.structs.replace(parsed, data=data)
         if parsed.idempotency_key is not None:
             return parsed
         key = _make_retry_key(seconds) if self._make_key is None else self._make_key()

@@ -1,0 +1,150 @@
+"""A publish to browsers sends no field that its author has not chosen."""
+
+import json
+from dataclasses import dataclass
+
+import msgspec
+import pytest
+import sqlalchemy as sa
+import sqlmodel
+from sqlalchemy import orm
+
+from tidegate import EventBus, Gateway, Live, event
+from tidegate.client import Publisher
+from tidegate.errors import InvalidEvent, UnknownPayload
+from tidegate.events import RawEvent
+from tidegate.events.transports.live import LiveTransport
+from tidegate.gateway.brokers.memory import MemoryBroker
+
+ANN = {"id": 1, "name": "Ann"}
+REFUSAL = "Member row would be sent to clients with all its columns"
+
+
+class PublicMember(sqlmodel.SQLModel, registry=orm.registry()):
+    id: int = sqlmodel.Field(primary_key=True)
+    name: str
+
+
+class SqlmodelMember(PublicMember, table=True):
+    secret: str
+
+
+class Base(orm.MappedAsDataclass, orm.DeclarativeBase):
+    pass
+
+
+class DataclassMember(Base):
+    __tablename__ = "member"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    name: orm.Mapped[str]
+    secret: orm.Mapped[str]
+
+
+@dataclass
+class Card:
+    id: int
+    name: str
+
+
+@dataclass
+class Account(Card):
+    secret: str
+
+
+@event("member.joined")
+@dataclass
+class Joined:
+    member: Card
+
+
+@dataclass
+class Box:
+    content: object
+
+
+class StructBox(msgspec.Struct):
+    content: object
+
+
+class RecordingBroker(MemoryBroker):
+    def __init__(self):
+        super().__init__()
+        self.sent = []
+
+    async def publish(self, batch):
+        self.sent += [json.loads(request.payload)["data"] for request in batch]
+        return await super().publish(batch)
+
+
+@pytest.fixture(params=[SqlmodelMember, DataclassMember])
+def row(request):
+    return request.param(**ANN, secret="private")
+
+
+@pytest.fixture
+def broker():
+    return RecordingBroker()
+
+
+@pytest.fixture(params=["gateway", "publisher"])
+async def publish(request, broker):
+    async with (
+        Gateway(broker) if request.param == "gateway" else Publisher(broker=broker) as sender
+    ):
+        yield lambda data: sender.publish("news", "joined", data)
+
+
+async def test_a_row_is_refused_wherever_it_is(publish, broker, row):
+    for data in row, [row], {"page": {"items": (row,)}}, Box(row), StructBox([row]):
+        with pytest.raises((InvalidEvent, TypeError), match=REFUSAL):
+            await publish(data)
+    assert not broker.sent
+
+
+async def test_chosen_fields_are_sent(publish, broker, row):
+    for data in ANN, Card(**ANN), PublicMember.model_validate(row):
+        await publish(data)
+    assert broker.sent == [ANN] * 3
+
+
+async def test_an_event_is_reduced_to_its_declared_fields(publish, broker, row):
+    await publish(Joined(Account(**ANN, secret="private")))
+    await publish(Joined(row))
+    assert broker.sent == [{"member": ANN}] * 2
+
+
+async def test_an_event_that_does_not_fit_its_class_is_invalid(broker):
+    async with Gateway(broker) as gateway:
+        with pytest.raises(InvalidEvent, match=r"\$\.member"):
+            await gateway.publish("news", "joined", Joined("Ann"))
+
+
+async def test_data_that_contains_itself_is_invalid(broker):
+    data = []
+    data.append(Box(data))
+    async with Gateway(broker) as gateway:
+        with pytest.raises(InvalidEvent, match="contains itself"):
+            await gateway.publish("news", "joined", data)
+
+
+def test_live_refuses_a_row_before_it_touches_the_transaction(tmp_path, row):
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/app.db")
+    metadata = sa.MetaData()
+    live = Live(engine, metadata=metadata)
+    metadata.create_all(engine)
+    with engine.begin() as connection:
+        with pytest.raises(UnknownPayload, match=REFUSAL):
+            live.publish(connection, "news", "joined", {"member": row})
+        live.publish(connection, "news", "joined", Joined(row))
+    engine.dispose()
+
+
+async def test_the_bus_refuses_a_row_only_on_its_way_to_browsers(broker, row):
+    routes = [{"pattern": "shown.*", "transports": ["live"], "channel": "news"}]
+    async with Gateway(broker) as gateway:
+        bus = EventBus(routes=routes, transports=[LiveTransport(gateway)])
+        async with bus:
+            with pytest.raises(UnknownPayload, match=REFUSAL):
+                await bus.publish(RawEvent("shown.member", row))
+            await bus.publish(RawEvent("internal.member", row))
+    assert not broker.sent
