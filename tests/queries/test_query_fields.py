@@ -493,6 +493,56 @@ def test_a_serializer_may_reduce_a_row_to_a_scalar(site, tables):
     assert site.evaluate(declare(pydantic.PlainSerializer(lambda row: row)), load) == FAILED
 
 
+@pytest.mark.parametrize("tables", ["sqlmodel"], indirect=True)
+def test_a_table_in_an_annotation_chooses_no_columns(site, tables):
+    def load():
+        return tables.load(sa.select(tables.Member))
+
+    member = tables.Member
+    for annotation in member, list[member], dict[str, member | None]:
+        assert "names the table Member" in site.evaluate(annotation, load)
+    assert site.evaluate(list[member], load, response_model=list[Public]) == [ANN]
+
+
+@pytest.mark.parametrize("tables", ["sqlmodel"], indirect=True)
+def test_only_a_response_model_sends_a_whole_table(site, tables):
+    def load():
+        return {"items": tables.load(sa.select(tables.Member))}
+
+    class PublicMember(sqlmodel.SQLModel):
+        id: int
+        name: str
+
+    page = pydantic.create_model("Page", items=list[tables.Member])
+    assert "names the table Member" in site.evaluate(page, load)
+    assert site.evaluate(None, load, response_model=page) == {"items": [ROW | {"team_id": 5}]}
+    assert site.evaluate(dict[str, list[PublicMember]], load) == {"items": [ANN]}
+
+
+def test_a_mapped_as_dataclass_annotation_chooses_no_columns(site):
+    class Base(orm.MappedAsDataclass, orm.DeclarativeBase):
+        pass
+
+    class Key(Base):
+        __tablename__ = "key"
+        secret: orm.Mapped[str] = orm.mapped_column(primary_key=True)
+
+    assert isinstance(site.evaluate(Key, lambda: Key("private")), Refused)
+
+
+def test_a_strict_json_field_reads_its_text_as_json(site):
+    class Shape(pydantic.BaseModel, strict=True):
+        corner: pydantic.Json[tuple[int, int]]
+        tags: pydantic.Json[set[str]]
+
+    def load():
+        return {"corner": "[1, 2]", "tags": '["a"]'}
+
+    expected = {"corner": [1, 2], "tags": ["a"]}
+    assert site.evaluate(None, load, response_model=Shape) == expected
+    assert site.evaluate(Shape, load) == expected
+
+
 def test_a_mapped_dataclass_does_not_choose_its_relationships(site):
     @dataclasses.dataclass
     class Key:

@@ -61,13 +61,19 @@ def walk(part: Any, *, stop_at: tuple[str, ...] = ()) -> Iterator[Node]:
 
 
 def rewrite(part: Any, change: Callable[[Node], Node]) -> Any:
-    """Return a copy of a schema in which each node has passed through ``change``, inner first."""
+    """Return a copy of a schema in which each node has passed through ``change``, inner first.
+
+    The contents of a ``Json`` field stay as they are. A validator there would convert the parsed
+    JSON to Python's types, and a strict tuple would then reject its list.
+    """
     if type(part) in (list, tuple):
         return type(part)(rewrite(inner, change) for inner in part)
     if type(part) is not dict:
         return part
     if not _is_node(part):
         return {key: rewrite(value, change) for key, value in part.items()}
+    if part["type"] == "json":
+        return part
     kept = (*_DATA_KEYS, "serialization", "ref")
     node = {key: value if key in kept else rewrite(value, change) for key, value in part.items()}
     reference = node.pop("ref", None)  # it must stay outermost, so that it names the changed node
