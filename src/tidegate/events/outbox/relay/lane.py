@@ -687,7 +687,8 @@ class Lane:
                 self._outdated = self._unrecorded = True
                 raise
             self._unrecorded = False
-            self._sender.recorded()
+            self._sender.recorded()  # first, so that this process's handlers need not wait
+            await self._store.announce(effect)
 
     def _outage_seconds(self) -> float:
         return 0.0 if self.problem is None else monotonic() - self._failing_since

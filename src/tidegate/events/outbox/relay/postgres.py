@@ -77,7 +77,7 @@ class PostgresStore(OutboxStore):
         effect: Effect | None = None,
         new_rows: Sequence[dict[str, Any]] = (),
     ) -> None:
-        """Use prepared statements if the batch only completes rows. Announce any new jobs."""
+        """Use prepared statements if the batch only completes rows."""
         done, changed = self._split(items)
         only_completes = done and not changed and not new_rows
         if only_completes and isinstance(effect, JournalWrite | None):
@@ -88,6 +88,9 @@ class PostgresStore(OutboxStore):
                 await effect.insert_arrays(fetch)
         else:
             await super().record(items, effect, new_rows)
+
+    async def announce(self, effect: Effect | None) -> None:
+        """Notify the workers of any new jobs."""
         if isinstance(effect, JobBatch) and self._lease.notifies:
             # This follows the commit; see ``../notifier.py``. Workers also poll, so it may fail.
             with suppress(DatabaseUnavailable):

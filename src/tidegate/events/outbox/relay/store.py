@@ -251,6 +251,9 @@ class OutboxStore:
         if self._database.dialect == "sqlite":
             self.rest = min(_REST_FACTOR * (monotonic() - started), _MAX_REST)
 
+    async def announce(self, effect: Effect | None) -> None:
+        """Tell other processes about a recorded effect, if the database can."""
+
     async def _before_commit(self, connection: AsyncConnection, effect: Effect | None) -> None:
         """Run the part of an effect that has to come last."""
 
