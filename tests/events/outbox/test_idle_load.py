@@ -11,6 +11,7 @@ from tests.events.transports.durable.support import until
 from tidegate import EventBus
 from tidegate.backends.postgres.listener import Listener
 from tidegate.backends.postgres.session import Session
+from tidegate.backends.sql.sqlite_watcher import SqliteWatcher
 from tidegate.events.transports import OutboxTransport
 
 QUEUE = "tidegate.events.outbox.handlers.queue"
@@ -134,3 +135,30 @@ async def test_a_worker_without_routes_still_polls_at_the_relay_interval(url, mo
         await asyncio.sleep(1)  # its lanes read by themselves at first
         await publisher.publish(item(1))
         await until(lambda: seen)
+
+
+@sqlite_only
+@pytest.mark.parametrize("has_idle_handler", [False, True])
+async def test_the_watcher_rests_while_every_handler_has_a_backlog(
+    url, monkeypatch, has_idle_handler
+):
+    rests = []
+    monkeypatch.setattr(SqliteWatcher, "rest", lambda _, seconds: rests.append(seconds))
+    gate = asyncio.Event()
+    bus = make_bus(url, "*")
+
+    @bus.on("item", name="slow")
+    async def slow(data):
+        await gate.wait()
+
+    if has_idle_handler:
+        bus.subscribe("other", slow, name="idle")
+    async with bus:
+        try:
+            for number in range(5):
+                await bus.publish_batch([item(number), item(-number - 1)])
+                await until_status(bus, pending=0)
+        finally:
+            gate.set()
+        await until_status(bus, backlog=0)
+    assert bool(rests) != has_idle_handler

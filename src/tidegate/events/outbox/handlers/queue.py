@@ -246,6 +246,12 @@ class HandlerQueue:
         """Whether a handler is running a job."""
         return any(worker.dispatcher.size for worker, _ in self._running.values())
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether every running handler has jobs that wait for a free call."""
+        dispatchers = [worker.dispatcher for worker, _ in self._running.values()]
+        return bool(dispatchers) and all(dispatcher.runnable for dispatcher in dispatchers)
+
     async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
         """Cancel running handlers, and store the outcomes within ``timeout`` seconds."""
         self.close()

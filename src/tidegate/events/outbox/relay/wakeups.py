@@ -48,6 +48,9 @@ _WATCHED_POLL: Final = 5.0
 """The same while a watcher reports SQLite's commits, and no delayed row waits."""
 
 _WATCH: Final = 0.07
+_BACKLOG_REST: Final = 0.4
+"""The watcher's pause while handlers work off a backlog. It would read after all their commits."""
+
 _FALLBACK_TURN: Final = 15
 """Polls between the reads of fallback lanes, if nothing else would show a row of theirs."""
 
@@ -83,6 +86,7 @@ class Wakeups:
         on_delayed: called when the watcher has seen a new delayed row.
         on_log: called when it has seen a new row in the log.
         on_jobs: called when it has seen new jobs for durable handlers.
+        may_rest: returns whether the watcher may pause, because jobs are waiting anyway.
         may_sleep: returns whether the process is unused, and so has to hear of rows in any case.
         asleep: report every local write, because the connection may have been lost unnoticed.
     """
@@ -93,6 +97,7 @@ class Wakeups:
         self.on_delayed: Callable[[], None] = lambda: None
         self.on_log: Callable[[], None] = lambda: None
         self.on_jobs: Callable[[], None] = lambda: None
+        self.may_rest: Callable[[], bool] = lambda: False
         self.may_sleep: Callable[[], bool] = lambda: False
         self.asleep = False
         self._database = database
@@ -225,6 +230,8 @@ class Wakeups:
     async def _read_summary(self) -> None:
         """Ignore errors. The relay's slower polls report them, and find whatever this misses."""
         if self._watcher is not None:
+            if self.may_rest():
+                self._watcher.rest(_BACKLOG_REST)
             with contextlib.suppress(sqlite3.Error):
                 new = _Summary(*await self._watcher.read(_SELECT_SUMMARY, {}))
                 old = self._summary
