@@ -78,7 +78,7 @@ class Link:
 
 
 class Peer:
-    """Another worker of the group, with the protocol of 0.10.0. Its announcements never arrive."""
+    """Another worker of the group. Its announcements never arrive."""
 
     def __init__(self, server, bus):
         self.server = server
@@ -136,13 +136,15 @@ class Peer:
 
     async def _on_survey(self, message):
         instance, survey_id, held = msgspec.msgpack.decode(message.data)
-        if held is None:
-            if survey_id.endswith(".probe"):
-                self.probe_requests += 1
-                if self.ignores_probes:
-                    return
-            else:
-                self.surveys += 1
+        if held is not None:
+            return
+        if survey_id.endswith(".probe"):
+            self.probe_requests += 1
+            if not self.ignores_probes:
+                for copy in self.reported:
+                    await self.connection.send(Outgoing(copy.reply.decode(), b"-NAK 10m"))
+        else:
+            self.surveys += 1
             held = {read_seq(copy): zlib.crc32(copy.subject) for copy in self.reported}
             response = msgspec.msgpack.encode((instance, survey_id, held))
             await self.connection.send(Outgoing(message.subject.decode(), response))
@@ -277,7 +279,7 @@ async def test_a_blocked_copy_does_not_look_like_missing_advisories(
     await peer.publish("retry", "first", "copy", "copy")
     retry, first, earlier = await peer.pull(3)
     peer.reported = [earlier if oldest == "unreported" else retry]
-    # Otherwise the worker also probes "retry" on the peer's behalf, which may precede its check.
+    # Otherwise the peer also probes "retry", which may precede the worker's check.
     peer.ignores_probes = oldest == "acknowledged"
     async with Link(peer.server.port) as link:
         link.trigger = b"-NAK"  # the worker's first probe, of the later "copy"
@@ -338,7 +340,7 @@ async def test_a_copy_that_the_new_consumer_delivers_between_two_surveys(peer):
         await check_second_follows(first, peer, started)
 
 
-async def test_a_copy_in_the_response_of_an_old_worker(peer):
+async def test_a_copy_in_the_response_of_another_worker(peer):
     await peer.publish("retry", "first", "copy", "second")
     retry, first, copy = await peer.pull(3)
     peer.reported = [retry, copy]
@@ -397,7 +399,7 @@ async def test_a_new_consumer_does_not_confirm_the_survey_of_the_deleted_one(pee
     peer.reported = [retry, copy]
     await peer.respond(copy)
     async with Link(peer.server.port) as link, run_worker(link) as started:
-        await link.hold(b".0.0 ")  # the end of a probe's subject
+        await link.hold(b".probe")  # the request that makes each worker probe
         peer.recreate_consumer()
         await peer.pull(4)  # "copy" is pending again
         link.trigger = None
@@ -430,7 +432,7 @@ async def test_a_late_probe_does_not_renew_the_events_of_a_stopped_worker(peer):
         await peer.bus.publish(item("released"), key="retry")
         await other.enter_async_context(run_worker(peer.server))
         await until(lambda: peer.read_consumer()["num_ack_pending"] == 4)
-        link.trigger = b".0.0 "  # the end of a probe's subject
+        link.trigger = b".probe"  # the request that makes each worker probe
         peer.reported = [retry]
         await peer.respond(first)
         await until(lambda: link.is_holding)

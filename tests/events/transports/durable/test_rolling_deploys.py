@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from tests.events.transports.durable.support import drained, item, make_bus, record, until
-from tidegate.backends.nats.connection import Connection, NatsUrl, Outgoing
+from tidegate.backends.nats.connection import Connection, NatsUrl
 
 STREAM = "tidegate:events:item"
 ACK_WAIT = "tidegate.events.transports.jetstream.ack_wait"
@@ -103,31 +103,25 @@ async def test_a_lone_worker_applies_its_claim_idle_at_the_start(nats, monkeypat
 
 
 @pytest.mark.backends
-async def test_a_shorter_claim_idle_waits_for_workers_that_cannot_follow_it(nats, monkeypatch):
-    monkeypatch.setattr(f"{ACK_WAIT}._NOTICE_SECONDS", 1)
+async def test_a_shorter_claim_idle_is_announced_in_three_fields(nats, monkeypatch):
+    monkeypatch.setattr(f"{ACK_WAIT}._NOTICE_SECONDS", 0.1)
     first, second = make_bus(nats, claim_idle=60), make_bus(nats, claim_idle=5)
     record(first)
     record(second)
-    old_worker = Connection(NatsUrl.parse(nats.server.url), 30)
+    observer = Connection(NatsUrl.parse(nats.server.url), 30)
     notices = []
 
-    async def respond(message):
-        instance, survey_id, held = msgspec.msgpack.decode(message.data)
-        if held is None:
-            notices.append(survey_id)
-            response = msgspec.msgpack.encode((instance, survey_id, {}))
-            await old_worker.send(Outgoing(surveys, response))
+    async def note(message):
+        notices.append(msgspec.msgpack.decode(message.data))
 
     async with first:
-        surveys = f"tidegate.held.v1.{read_consumer(nats)['name']}"
-        await old_worker.open()
+        consumer = read_consumer(nats)
+        await observer.open()
         try:
-            await old_worker.subscribe(surveys, respond)
-            await old_worker.ping()
+            await observer.subscribe(f"tidegate.held.v1.{consumer['name']}", note)
+            await observer.ping()
             async with second:
-                await until(lambda: len(notices) == 2)
-                assert read_ack_wait(nats) == 60
-                await old_worker.unsubscribe(surveys)
-                await until(lambda: read_ack_wait(nats) == 5)
+                await until(lambda: notices and read_ack_wait(nats) == 5)
         finally:
-            await old_worker.close()
+            await observer.close()
+    assert notices == [[consumer["config"]["metadata"]["instance"], 5.0, None]]

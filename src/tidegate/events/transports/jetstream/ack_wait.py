@@ -2,9 +2,6 @@
 
 The server applies a new ``ack_wait`` at once, also to the messages that workers hold. A worker
 therefore announces a shorter one first, so that the others renew their messages in time.
-
-Workers of 0.9.0 and earlier cannot follow that `AckWaitNotice`, and respond as to a survey. The
-longer ``ack_wait`` stays until none responds.
 """
 
 from __future__ import annotations
@@ -42,7 +39,6 @@ class AckWait:
         self._notice_until = 0.0  # until then, the server's value may be about to fall
         self._shortened = asyncio.Event()
         self._is_postponed = False  # `apply` has left the change to `lower`
-        self._has_old_worker = False  # one has responded since this worker's last notice
 
     async def apply(self, config: dict[str, Any]) -> None:
         """Update the consumer's ``config`` now, unless that could harm another worker."""
@@ -52,23 +48,21 @@ class AckWait:
             await self._update(config)
 
     async def lower(self) -> None:
-        """Make the change that `apply` has postponed, once every worker can follow it."""
+        """Make the change that `apply` has postponed, after announcing it."""
         store = self._store
         while self._is_postponed:
             try:
                 info = await store.read_consumer(self._consumer)
                 if info is None or info["config"]["ack_wait"] <= self._wanted:
                     return
-                self._has_old_worker = False
                 await self._announce(info["config"]["metadata"].get("instance", ""))
-                if not self._has_old_worker:
-                    # The consumer may have been re-created during the notice.
-                    if info := await store.read_consumer(self._consumer):
-                        await self._update(info["config"])
-                    return
-            except BrokerUnavailable:
-                pass  # the read loop reports the outage
-            await asyncio.sleep(_NOTICE_SECONDS)
+                # The consumer may have been re-created during the notice.
+                if info := await store.read_consumer(self._consumer):
+                    await self._update(info["config"])
+            except BrokerUnavailable:  # the read loop reports the outage
+                await asyncio.sleep(_NOTICE_SECONDS)
+            else:
+                return
 
     def note_server_value(self, seconds: float) -> None:
         """Follow the consumer's current ``ack_wait``."""
@@ -79,12 +73,9 @@ class AckWait:
         self._seconds = seconds
 
     def note_notice(self, notice: AckWaitNotice) -> None:
-        """Follow a worker's notice, or note an old worker's response to it."""
-        if notice.held is not None:
-            self._has_old_worker = True
-        else:
-            self._notice_until = monotonic() + _NOTICE_LIFETIME
-            self.note_server_value(notice.seconds)
+        """Follow a worker's notice."""
+        self._notice_until = monotonic() + _NOTICE_LIFETIME
+        self.note_server_value(notice.seconds)
 
     async def wait_for_renewal(self) -> None:
         """Return when the held messages have to be renewed."""

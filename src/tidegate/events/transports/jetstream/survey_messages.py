@@ -1,7 +1,7 @@
 """The messages on a consumer's survey subject.
 
 Each is the MessagePack array ``[instance, id, held]``, where ``held`` is nil in a request. A survey
-has a string as its id, and a notice has a float. Workers of earlier releases read this format.
+has a string as its id, and a notice has a float. Workers unpack exactly these three fields.
 """
 
 from __future__ import annotations
@@ -18,19 +18,16 @@ class SurveyMessage(msgspec.Struct, array_like=True):
 
 
 class AckWaitNotice(msgspec.Struct, array_like=True):
-    """Announces a shorter ``ack_wait``.
-
-    Workers of 0.9.0 and earlier take it for a survey's request, and send it back with ``held``.
-    """
+    """Announces a shorter ``ack_wait``. No worker responds to it."""
 
     instance: str
     seconds: float
-    held: dict[int, int] | None = None
+    held: None = None  # completes the array
 
 
 def decode_message(data: bytes) -> SurveyMessage | AckWaitNotice:
     """Decode a message from the survey subject."""
     instance, message_id, held = msgspec.msgpack.decode(data)
     if isinstance(message_id, float):
-        return AckWaitNotice(instance, message_id, held)
+        return AckWaitNotice(instance, message_id)
     return SurveyMessage(instance, message_id, held)

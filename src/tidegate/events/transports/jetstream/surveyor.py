@@ -29,7 +29,7 @@ _LOG: Final = logging.getLogger("tidegate.events")
 _SURVEY_SECONDS: Final = 0.5
 _MAX_SILENT_CHECKS: Final = 2
 _PROBE_SUFFIX: Final = ".probe"
-"""Marks the id of a request to probe. Workers of 0.10.0 and earlier respond as to a survey."""
+"""Marks the id of a request to probe."""
 
 
 class Surveyor:
@@ -118,22 +118,11 @@ class Surveyor:
             survey.add_response(held)
             if not survey.is_probing and survey.needs_probes(self._list_blocked()):
                 await self._request_probes(survey)
-        elif survey and survey_id == survey.id + _PROBE_SUFFIX:
-            await self._probe_for_old_worker(survey, held)
 
     async def _request_probes(self, survey: Survey) -> None:
         if survey.can_confirm:
             survey.is_probing = True
             await self._send(survey.id + _PROBE_SUFFIX)
-
-    async def _probe_for_old_worker(self, survey: Survey, held: Iterable[int]) -> None:
-        blocked = self._list_blocked()
-        if not blocked:
-            return
-        # The newest messages are the likeliest to be acknowledged soon, so they go first.
-        for seq in sorted(held, reverse=True):
-            subject = _build_reply(blocked[0].reply, seq, survey.serial)
-            await self._connection.send(Outgoing(subject, self._probe))
 
     async def _is_probe_silent(self, reply: str) -> bool:
         # The server sends a probe's advisory before its response.
