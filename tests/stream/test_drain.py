@@ -279,23 +279,6 @@ def test_drain_of_reads_lifespan_state():
     assert drain_of({}) is None
 
 
-async def test_a_stream_with_the_released_method_names_is_drained():
-    drain = Drain(farewell_seconds=0.01)
-    frames = []
-
-    class Released:
-        def farewell(self, frame, seconds):
-            frames.append(frame)
-
-        def cut(self):
-            drain.discard(self)
-
-    drain.add(Released())
-    await drain.drain()
-    assert b"draining" in frames[0]
-    assert drain.open_streams == 0
-
-
 @pytest.mark.linux
 @pytest.mark.slow
 async def test_streams_close_with_a_listener_whose_descriptor_is_reused(signals):

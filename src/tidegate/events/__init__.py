@@ -20,7 +20,6 @@ Folder           Part
 the settings, ``standalone.py`` builds a bus without application code, and ``shutdown.py`` stops
 one. ``dlq.py`` creates dead letters. ``dlq_admin.py`` and ``inspector.py`` serve operators.
 ``alembic_plugin.py`` shortens the migrations that Alembic generates for the bus and for `Live`.
-``envelope.py`` and ``declaration.py`` here only keep old pickles readable.
 """
 
 from __future__ import annotations

@@ -133,8 +133,6 @@ class SessionsDrain(Drain):
         self._stop_waiting()
         super().disconnect()
 
-    cut = disconnect  # released name
-
     async def _wait_for_answers(self) -> None:
         while self._find_awaited():  # until the time limit at most
             self._log_long_wait()

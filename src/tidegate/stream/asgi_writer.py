@@ -186,10 +186,6 @@ class AsgiWriter:
             self._transport["reset"]()
         self._interrupt()
 
-    # Released names, which admission slots may call.
-    farewell = close_gracefully
-    cut = disconnect
-
     # -- writing -------------------------------------------------------------------------
 
     async def _pump(self, pending: bytes) -> None:

@@ -209,9 +209,7 @@ class Drain:
 
     def _disconnect_streams(self) -> None:
         for stream in list(self._streams):
-            _get_method(stream, "disconnect", "cut")()
-
-    cut = disconnect  # released name
+            stream.disconnect()
 
     def add(self, stream: DrainableStream) -> None:
         """Register an open stream."""
@@ -291,7 +289,7 @@ class Drain:
         self._close(stream, self._closing_frame(self._rng(), self._count, self._seconds))
 
     def _close(self, stream: DrainableStream, frame: bytes) -> None:
-        _get_method(stream, "close_gracefully", "farewell")(frame, self._close_seconds)
+        stream.close_gracefully(frame, self._close_seconds)
 
     def _closing_frame(self, fraction: float, count: int, seconds: float) -> bytes:
         retry = reconnect_delay_ms(
@@ -317,11 +315,6 @@ def _call_later[T](seconds: float, callback: Callable[[T], None], argument: T) -
     # An empty context, because the timer outlives the request that started it.
     context = contextvars.Context()
     asyncio.get_running_loop().call_later(seconds, callback, argument, context=context)
-
-
-def _get_method(stream: DrainableStream, name: str, released_name: str) -> Any:
-    """Look up a method, supporting user-defined streams that implement the released names."""
-    return getattr(stream, name if hasattr(stream, "close_gracefully") else released_name)
 
 
 def drain_of(scope: Mapping[str, Any]) -> Drain | None:

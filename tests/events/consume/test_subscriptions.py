@@ -6,7 +6,7 @@ import pytest
 from tests.events.support import UserCreated, frame
 from tidegate.errors import InvalidEventClass
 from tidegate.events import Envelope, EventBus, Retry, event
-from tidegate.events.consume.subscriptions import HandlerSubscription, decode_event
+from tidegate.events.consume.handler_subscription import HandlerSubscription, decode_event
 from tidegate.events.transports import Frame
 
 

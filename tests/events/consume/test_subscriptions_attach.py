@@ -7,7 +7,9 @@ import pytest
 from tests.events.support import Undone, UserCreated, frame
 from tidegate.config import EventsConfig
 from tidegate.errors import BusStopped
-from tidegate.events.consume.subscriptions import Attachments, HandlerSubscription, Pipelines
+from tidegate.events.consume.handler_subscription import HandlerSubscription
+from tidegate.events.consume.pipelines import Pipelines
+from tidegate.events.consume.subscriptions import Attachments
 from tidegate.events.consume.threads import DaemonThreads
 from tidegate.events.publish.router import Router
 from tidegate.events.transports import Capabilities

@@ -5,7 +5,8 @@ import functools
 from tests.events.support import UserCreated, frame
 from tidegate import EventBus
 from tidegate.events import Envelope, Middleware, correlation_id
-from tidegate.events.consume.subscriptions import HandlerSubscription, deliver_to
+from tidegate.events.consume.handler_subscription import HandlerSubscription
+from tidegate.events.consume.pipelines import deliver_to
 from tidegate.events.consume.threads import DaemonThreads
 
 

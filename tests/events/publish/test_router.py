@@ -26,13 +26,13 @@ def test_first_matching_rule_wins():
     assert made.for_publish("user.created") == ("redis_stream",)
     assert made.for_publish("user.deleted") == ("live", "memory")
     assert made.for_publish("order.paid") == ("memory",)
-    assert made.way("user.deleted").rule == "user.*"
-    assert made.way("order.paid").rule == "default_transport"
+    assert made.resolve("user.deleted").rule == "user.*"
+    assert made.resolve("order.paid").rule == "default_transport"
 
 
 def test_dead_letter_follows_its_original_route():
     made = router(("user.*", ["redis_stream"]))
-    assert made.way("tidegate-dlq.user.created") is made.way("user.created")
+    assert made.resolve("tidegate-dlq.user.created") is made.resolve("user.created")
 
 
 def test_route_cache_is_bounded():
@@ -47,15 +47,15 @@ def test_route_cache_is_bounded():
 
 def test_outbox_relays_to_the_other_transports():
     made = router(("*", ["memory", "outbox", "live"]))
-    way = made.way("user.created")
+    route = made.resolve("user.created")
     assert made.for_publish("user.created") == ("outbox",)
     assert made.for_publish("user.created", transactional=True) == ("outbox",)
-    assert (way.relay, way.relayed, way.subscribe) == ("outbox", ("memory", "live"), "memory")
+    assert (route.relay, route.relayed, route.subscribe) == ("outbox", ("memory", "live"), "memory")
 
 
 def test_an_outbox_alone_on_a_route_relays_to_its_sink():
-    way = router(("*", ["outbox"]), sink="redis_stream").way("user.created")
-    assert (way.relayed, way.subscribe) == (("redis_stream",), "redis_stream")
+    route = router(("*", ["outbox"]), sink="redis_stream").resolve("user.created")
+    assert (route.relayed, route.subscribe) == (("redis_stream",), "redis_stream")
 
 
 def test_without_an_outbox_a_transaction_uses_the_transactional_transports_alone():

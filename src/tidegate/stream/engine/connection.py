@@ -224,10 +224,6 @@ class Connection:
             self._reset_on_close()
             self.close()
 
-    # Released names, which admission slots may call.
-    farewell = close_gracefully
-    cut = disconnect
-
     @property
     def full(self) -> bool:
         """Whether its socket is full."""

@@ -44,8 +44,6 @@ _HELD_BACK: Final = "an earlier event of the channel failed"
 
 _encode: Final = msgspec.json.Encoder().encode
 
-unavailable: Final = build_error  # its name in earlier releases
-
 
 class _Call(msgspec.Struct):
     """Collects the results of one caller's events."""
