@@ -76,16 +76,9 @@ def test_a_subclass_that_replaces_the_capabilities_still_subscribes_in_bulk(base
     assert read_hint(Custom, "subscribes_in_bulk", default=False)
 
 
-@pytest.mark.parametrize("broker", [MemoryBroker, NatsBroker, RedisBroker, PostgresBroker])
-def test_optional_features_do_not_affect_equality(broker):
-    declared = broker.capabilities
-    bare = BrokerCapabilities(
-        durable=declared.durable, shared=declared.shared, paced=declared.paced
-    )
-    assert declared == bare
-    assert (declared != bare) is False
-    assert hash(declared) == hash(bare)
-    assert declared != replace(bare, paced=not bare.paced)
+def test_capabilities_with_other_features_are_not_equal():
+    assert replace(UNDECLARED) == UNDECLARED
+    assert replace(UNDECLARED, lists_changes=True) != UNDECLARED
 
 
 @pytest.mark.parametrize("feature", sorted(FEATURES))

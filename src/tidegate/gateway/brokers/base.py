@@ -49,29 +49,12 @@ ENVELOPE_BYTES: Final = 200
 """An estimate of what an envelope adds to its payload."""
 
 
-_OPTIONAL_FEATURES: Final = frozenset(
-    {
-        "subscribes_in_bulk",
-        "finds_channels",
-        "measures_quiet",
-        "has_cluster_stores",
-        "keeps_checkpoints",
-        "lists_changes",
-        "combines_publishes",
-        "min_run_batch",
-    }
-)
-
-
 class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     """What a broker can do, including its optional features.
 
     For the fields that default to ``None``, the broker's methods, base classes and attributes then
     decide. ``False`` turns an inherited feature off. If a class attribute declares a feature that
     the class does not implement, the node logs a warning when it starts.
-
-    ``==`` ignores the optional features, which are the fields after ``paced``. So a comparison
-    keeps its result when a broker declares another feature.
 
     Attributes:
         durable: its history survives the end of the process.
@@ -99,21 +82,6 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     lists_changes: bool | None = None
     combines_publishes: bool | None = None
     min_run_batch: int | None = None
-
-    def __eq__(self, other: object) -> bool:
-        if not isinstance(other, BrokerCapabilities) or type(other) is not type(self):
-            return NotImplemented
-        return self._list_compared() == other._list_compared()
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    def __hash__(self) -> int:
-        return hash(self._list_compared())
-
-    def _list_compared(self) -> tuple[object, ...]:
-        names = (name for name in self.__struct_fields__ if name not in _OPTIONAL_FEATURES)
-        return tuple(getattr(self, name) for name in names)
 
 
 class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
