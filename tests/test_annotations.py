@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from tests.live.helpers import read_stream
 from tests.queries.query_clients import receive, serve
-from tidegate import EventBus, Gateway, bind
+from tidegate import EventBus, bind
 from tidegate.errors import ConfigError
 from tidegate.events import RawEvent
 
@@ -94,24 +94,18 @@ async def test_handlers_get_their_arguments(run):
 
 HOOKS = """
 from tidegate.events.transports import MemoryTransport
-from tidegate.gateway.brokers.memory import MemoryBroker
 
 class Transport(MemoryTransport):
     def bind(self, bus: BusContext) -> None:
         self.is_bound = True
-
-class Broker(MemoryBroker):
-    def open_cluster_stores(self, address: Missing) -> Missing:
-        raise AssertionError("This is not the hook.")
 """
 
 
-async def test_the_hooks_of_transports_and_brokers_are_found(run):
+async def test_the_hook_of_a_transport_is_found(run):
     program = run(HOOKS)
     transport = program.Transport()
-    async with EventBus(transports=[transport]) as bus, Gateway(program.Broker()) as gateway:
+    async with EventBus(transports=[transport]) as bus:
         await bus.publish(RawEvent("order.paid", 7))
-        await gateway.publish("news", "said")
     assert transport.is_bound
 
 

@@ -54,7 +54,7 @@ def named(self, context):
     [
         fail,
         lambda self, address: fail(self),
-        lambda self, queue, key: fail(self),
+        lambda self, frame, templates: fail(self),
         lambda self, *args, **options: fail(self),
         takes_another_context,
         is_async,
@@ -79,7 +79,6 @@ def test_bind_receives_the_context(bind):
 
 
 @pytest.mark.parametrize("member", [None, [], lambda self, name: fail(self), is_async])
-async def test_unrelated_members_of_a_broker_are_left_alone(member):
-    members = dict.fromkeys(["writable", "open_cluster_stores"], member)
-    async with Gateway(type("Custom", (MemoryBroker,), members)()) as gateway:
+async def test_an_unrelated_member_of_a_broker_is_left_alone(member):
+    async with Gateway(type("Custom", (MemoryBroker,), {"writable": member})()) as gateway:
         assert gateway.node.healthy is True

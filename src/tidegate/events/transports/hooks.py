@@ -34,10 +34,9 @@ def find_channel_resolver(
     transport: Transport,
 ) -> Callable[[Frame, Sequence[str]], tuple[str, ...]] | None:
     """Return the method that fills in a route's channel templates."""
-    resolve = _get(transport, "resolve_channels")
-    declared = isinstance(transport, RelayTarget) and transport.has_channels
-    names = [parameter.name for parameter in _match_parameters(resolve, 2)]
-    return resolve if declared or names == ["frame", "templates"] else None
+    if not isinstance(transport, RelayTarget) or not transport.has_channels:
+        return None
+    return getattr(transport, "resolve_channels", None)
 
 
 def find_dead_letters(transport: Transport) -> Any:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import inspect
 import itertools
 import logging
 import math
@@ -16,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from tidegate._internal.activity import Sleeper
-from tidegate._internal.annotations import read_signature
 from tidegate._internal.tasks import Jobs
 from tidegate.errors import BrokerUnavailable, RevocationLimitExceeded
 from tidegate.gateway.brokers.features import supports
@@ -72,18 +70,10 @@ _MAX_TASKS: Final = 256
 
 def open_stores(broker: Broker) -> AbstractAsyncContextManager[ClusterStores]:
     """Open a started broker's cluster state, or the in-memory default if it has none."""
-    open_own = None
     if supports(broker, "has_cluster_stores"):
         open_own = cast("Any", broker).open_cluster_stores
-    if callable(open_own) and not inspect.iscoroutinefunction(open_own):
-        try:
-            read_signature(open_own).bind()
-        except TypeError:
-            pass  # an unrelated method of a custom broker
-        else:
-            stores = open_own()
-            if isinstance(stores, AbstractAsyncContextManager):
-                return stores
+        stores: AbstractAsyncContextManager[ClusterStores] = open_own()
+        return stores
     revocations = broker if isinstance(broker, RevocationStore) else None
     return nullcontext(ClusterStores(MemoryController(), MemoryPresence(), revocations))
 
