@@ -26,7 +26,7 @@ from tidegate import Gateway
 from tidegate.gateway.brokers import HistoryPolicy
 from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.brokers.redis.layout import encode_policy, load_script
-from tidegate.testing import RecordingSink
+from tidegate.testing.sinks import RecordingSink
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence

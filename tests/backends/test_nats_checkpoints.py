@@ -18,8 +18,8 @@ from tidegate.events.transports.jetstream import JetStreamTransport
 from tidegate.events.transports.relay_target import Entry
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishRequest, PublishResult
 from tidegate.gateway.brokers.nats import NatsBroker
-from tidegate.testing import RecordingSink
 from tidegate.testing.broker_harness import read_all
+from tidegate.testing.sinks import RecordingSink
 
 pytestmark = pytest.mark.backends
 

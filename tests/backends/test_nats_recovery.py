@@ -22,8 +22,8 @@ from tidegate.errors import BrokerUnavailable, TidegateError
 from tidegate.events import RawEvent, Retry
 from tidegate.gateway.brokers.base import PublishError, PublishResult
 from tidegate.gateway.brokers.nats import NatsBroker
-from tidegate.testing import RecordingSink
 from tidegate.testing.broker_harness import requests_for, stored
+from tidegate.testing.sinks import RecordingSink
 
 pytestmark = pytest.mark.backends
 

@@ -11,6 +11,7 @@ from tests.events import bus_doubles
 from tests.events.bus_doubles import NeverPublishes, Recorded, Sink, Stored
 from tests.events.support import UserCreated
 from tests.support.servers import eventually
+from tests.support.simulation import run_simulated
 from tidegate.errors import (
     BackgroundQueueFull,
     BusNotStarted,
@@ -36,7 +37,6 @@ from tidegate.events import (
     correlation_id,
 )
 from tidegate.events.transports import MemoryTransport
-from tidegate.testing import run_simulated
 
 database = bus_doubles.database
 

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from tests.events.support import UserCreated
+from tests.support.simulation import SimulatedLoop
 from tidegate.errors import BusStopped, QueueFull, ShutdownTimeout
 from tidegate.events import Envelope, EventBus, Retry
 from tidegate.events.transports import MemoryTransport
-from tidegate.testing import SimulatedLoop
 
 BEHAVIOURS = (
     *("well", "slowly", "fails", "fails once", "raises CancelledError", "cancels its task"),

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from tests.support.servers import eventually
+from tests.support.simulation import SimulatedLoop
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import HistoryPolicy, PublishRequest
 from tidegate.gateway.brokers.memory import MemoryBroker
@@ -17,7 +18,6 @@ from tidegate.gateway.http.payloads import channel_cursor
 from tidegate.gateway.namespaces import Namespace, Namespaces
 from tidegate.gateway.node.node import Node
 from tidegate.gateway.subscription.stream_request import StreamRequest
-from tidegate.testing.simulation import SimulatedLoop
 
 simulated = pytest.mark.parametrize(
     "anyio_backend", [("asyncio", {"loop_factory": SimulatedLoop})], ids=["simulated"]

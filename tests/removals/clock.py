@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 from tests.chaos.seeds import pin_to_seed
-from tidegate.testing import SimulatedLoop
+from tests.support.simulation import SimulatedLoop
 
 
 def now():

@@ -14,10 +14,10 @@ from tests.removals.broker import NodeBroker, Store
 from tests.removals.clock import now, simulate, wait_for_threads
 from tests.removals.scenario import HISTORIES, Fault, Scenario
 from tests.removals.visit import NOTE, User, Visit
+from tests.support.simulation import SimulatedClock
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway import Namespace, Publishable
 from tidegate.gateway.publish.reauthorization import REAUTHORIZE
-from tidegate.testing import SimulatedClock
 
 USERS = 24
 TEAMS = 16  # so that some channels have one client, and some have two

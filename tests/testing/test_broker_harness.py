@@ -6,7 +6,6 @@ import pytest
 
 from tests.testing.planted import MemoryBroker
 from tidegate.gateway.brokers.base import Publication, PublishError
-from tidegate.testing import ManualClock
 from tidegate.testing.broker_harness import (
     BrokerHarness,
     assert_linked,
@@ -16,6 +15,7 @@ from tidegate.testing.broker_harness import (
     stored,
     takes_clock,
 )
+from tidegate.testing.clocks import ManualClock
 from tidegate.testing.report import CheckSkipped
 
 

@@ -1,6 +1,6 @@
 """The manual clock for tests."""
 
-from tidegate.testing import ManualClock
+from tidegate.testing.clocks import ManualClock
 
 
 def test_manual_clock_advances_and_rewinds():

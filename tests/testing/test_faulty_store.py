@@ -4,18 +4,13 @@ import asyncio
 
 import pytest
 
+from tests.support.faulty_store import FaultyStore, StoreFaults
+from tests.support.simulation import SimulatedClock, run_simulated
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.base import PublishError, PublishResult
-from tidegate.testing import (
-    FaultyStore,
-    MessageFaults,
-    RecordingSink,
-    SimulatedClock,
-    StoreFaults,
-    check_broker,
-    run_simulated,
-)
+from tidegate.testing import check_broker
 from tidegate.testing.broker_harness import assert_linked, requests_for
+from tidegate.testing.sinks import MessageFaults, RecordingSink
 
 
 async def started(store, name="node"):

@@ -5,8 +5,10 @@ import random
 import pytest
 
 from tidegate.gateway.brokers.memory import MemoryBroker
-from tidegate.testing import LossyBroker, MessageFaults, RecordingSink, check_broker
+from tidegate.testing import check_broker
 from tidegate.testing.broker_harness import requests_for
+from tidegate.testing.lossy_broker import LossyBroker
+from tidegate.testing.sinks import MessageFaults, RecordingSink
 
 
 @pytest.mark.slow

@@ -4,9 +4,9 @@ import pytest
 
 from tests.testing.planted import MemoryBroker
 from tidegate.errors import BrokerUnavailable
-from tidegate.testing import StreamWatch
 from tidegate.testing.broker_harness import BrokerHarness
 from tidegate.testing.node_harness import NodeHarness
+from tidegate.testing.watch import StreamWatch
 
 
 def bench(make_broker=MemoryBroker, timeout=10.0):

@@ -6,7 +6,8 @@ import time
 
 import pytest
 
-from tidegate.testing import SimulatedClock, SimulatedLoop, run_simulated, simulation
+from tests.support import simulation
+from tests.support.simulation import SimulatedClock, SimulatedLoop, run_simulated
 
 
 def test_sleeping_for_a_year_takes_no_time():

@@ -6,8 +6,9 @@ import threading
 
 import pytest
 
+from tests.support.simulation import run_simulated
 from tidegate.gateway.brokers.base import Head, Publication
-from tidegate.testing import FaultySink, MessageFaults, RecordingSink, run_simulated
+from tidegate.testing.sinks import FaultySink, MessageFaults, RecordingSink
 
 
 def event(number):

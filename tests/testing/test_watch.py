@@ -3,7 +3,7 @@
 import json
 
 from tidegate.sse import encode
-from tidegate.testing import At, Resync, StreamWatch
+from tidegate.testing.watch import At, Resync, StreamWatch
 
 
 def frame(type_, data, cursor=None, **envelope):

@@ -98,7 +98,3 @@ class LossyBroker:
     async def get_snapshot(self, channel: str) -> Snapshot | None:
         """Delegate to the wrapped broker."""
         return await self._broker.get_snapshot(channel)
-
-
-BadRelay = LossyBroker
-"""Compatibility alias."""

@@ -10,10 +10,10 @@ import pytest
 
 from tests.events.support import Handled, Undone, frame
 from tests.support.servers import eventually
+from tests.support.simulation import run_simulated
 from tidegate.errors import ShutdownTimeout
 from tidegate.events import Permanent, Retry
 from tidegate.events.consume.dispatch import Dispatcher, finish
-from tidegate.testing import run_simulated
 
 AGAIN = Retry(attempts=3, base=0)
 LATER = Retry(attempts=3, base=3600)

@@ -7,9 +7,9 @@ import pytest
 
 from tests.events.support import Undone, frame
 from tests.support.servers import eventually
+from tests.support.simulation import run_simulated
 from tidegate.errors import BusStopped, ShutdownTimeout
 from tidegate.events.publish.background import Background
-from tidegate.testing import run_simulated
 
 
 class Published(list):

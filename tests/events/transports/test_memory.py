@@ -6,10 +6,10 @@ import pytest
 
 from tests.events.support import Handled, Undone, frame
 from tests.support.servers import eventually
+from tests.support.simulation import run_simulated
 from tidegate.errors import BusStopped, QueueFull, ShutdownTimeout
 from tidegate.events import Retry
 from tidegate.events.transports import Capabilities, MemoryTransport, SubscriptionSpec
-from tidegate.testing import run_simulated
 
 
 async def subscribed(transport, pattern="user.*", **options):

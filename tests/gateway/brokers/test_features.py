@@ -15,7 +15,8 @@ from tidegate.gateway.brokers.nats import NatsBroker
 from tidegate.gateway.brokers.postgres import PostgresBroker
 from tidegate.gateway.brokers.redis import RedisBroker
 from tidegate.gateway.brokers.urls import broker_from_url
-from tidegate.testing import LossyBroker, MessageFaults
+from tidegate.testing.lossy_broker import LossyBroker
+from tidegate.testing.sinks import MessageFaults
 
 FEATURES = set(get_args(Feature.__value__))
 UNDECLARED = BrokerCapabilities(durable=False, shared=False)

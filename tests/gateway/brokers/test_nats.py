@@ -14,8 +14,8 @@ from tidegate.backends.nats.connection import Connection
 from tidegate.gateway.brokers.nats import NatsBroker, history
 from tidegate.gateway.cluster.base import Member, Membership, NodeInfo, Revocation
 from tidegate.gateway.wire.continuity import find
-from tidegate.testing import RecordingSink
 from tidegate.testing.broker_harness import assert_linked, read_all, requests_for, stored
+from tidegate.testing.sinks import RecordingSink
 
 pytestmark = pytest.mark.backends
 

@@ -6,7 +6,8 @@ import pytest
 
 from tests.support.nats_servers import nats_cluster, nats_server
 from tidegate.gateway.brokers.nats import NatsBroker, history
-from tidegate.testing import BrokerFaults, RecordingSink, check_broker
+from tidegate.testing import BrokerFaults, check_broker
+from tidegate.testing.sinks import RecordingSink
 
 pytestmark = pytest.mark.anyio
 

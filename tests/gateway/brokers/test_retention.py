@@ -14,7 +14,7 @@ from tidegate.channel.budget import MemoryBudget
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.brokers.memory import MemoryBroker
 from tidegate.gateway.brokers.sqlite import SqliteBroker
-from tidegate.testing import ManualClock
+from tidegate.testing.clocks import ManualClock
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from tidegate.gateway.brokers.base import Head
 from tidegate.gateway.brokers.memory import MemoryStore
 from tidegate.gateway.node.local import MAX_UNLINKED
 from tidegate.gateway.wire.cursor import CursorWriter
-from tidegate.testing import ManualClock
+from tidegate.testing.clocks import ManualClock
 
 pytestmark = simulated
 

@@ -6,13 +6,13 @@ from contextlib import suppress
 
 import pytest
 
+from tests.support.faulty_store import FaultyStore
 from tests.support.nats_servers import nats_server
 from tests.support.redis_servers import redis_server
 from tests.support.servers import eventually
 from tidegate.client import Publisher
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway import Gateway, Namespace
-from tidegate.testing import FaultyStore
 
 RESYNC = "state_resync_required"
 

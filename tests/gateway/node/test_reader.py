@@ -16,7 +16,7 @@ from tests.gateway.support import (
 )
 from tests.support.servers import eventually
 from tidegate.gateway.brokers.memory import MemoryStore
-from tidegate.testing import ManualClock
+from tidegate.testing.clocks import ManualClock
 
 pytestmark = simulated
 

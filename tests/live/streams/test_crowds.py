@@ -20,7 +20,8 @@ from tidegate.errors import BrokerUnavailable
 from tidegate.events.sql import upgrade
 from tidegate.gateway import Publishable
 from tidegate.gateway.brokers.memory import MemoryBroker
-from tidegate.testing import LossyBroker, MessageFaults
+from tidegate.testing.lossy_broker import LossyBroker
+from tidegate.testing.sinks import MessageFaults
 
 pytestmark = on_sqlite
 

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from tests.support.faulty_store import FaultyStore
 from tests.testing.planted import MemoryBroker, failures
 from tidegate.gateway.brokers.base import BrokerCapabilities
-from tidegate.testing import FaultyStore
 from tidegate.testing.checks import delivery
 
 

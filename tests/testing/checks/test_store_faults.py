@@ -5,9 +5,10 @@ import shutil
 
 import pytest
 
+from tests.support.faulty_store import FaultyStore
 from tests.testing.planted import failures
 from tidegate.gateway.brokers.sqlite import SqliteBroker
-from tidegate.testing import BrokerFaults, FaultyStore, check_broker
+from tidegate.testing import BrokerFaults, check_broker
 from tidegate.testing.checks import store_faults
 
 NAMES = [check.__name__ for check in store_faults.CHECKS]

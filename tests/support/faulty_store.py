@@ -110,7 +110,7 @@ class _State(NamedTuple):
 class FaultyStore:
     """A store shared by the brokers of several nodes, with seeded random faults.
 
-    It lives in this process's memory. In a `tidegate.testing.SimulatedLoop`, runs with the same
+    It lives in this process's memory. In a `SimulatedLoop`, runs with the same
     seed are identical.
 
     Args:
@@ -133,7 +133,7 @@ class FaultyStore:
         random_bytes: Callable[[int], bytes] | None = None,
     ) -> None:
         self._seed = seed
-        self._rng = random.Random(f"store {seed}")  # noqa: S311 - reproducible, not secret
+        self._rng = random.Random(f"store {seed}")
         self.faults = StoreFaults() if faults is None else faults
         self._clock = clock
         self._clock_offset = 0.0
@@ -148,7 +148,7 @@ class FaultyStore:
     def broker(self, name: str = "node") -> FaultyBroker:
         """Return an unstarted broker. A restarted node needs a new one."""
         self._made += 1
-        return FaultyBroker(self, name, random.Random(f"{name} {self._made} {self._seed}"))  # noqa: S311
+        return FaultyBroker(self, name, random.Random(f"{name} {self._made} {self._seed}"))
 
     def now(self) -> float:
         """Return the store's time in Unix seconds."""
@@ -191,7 +191,7 @@ class FaultyStore:
     def forget(self, channel: str) -> None:
         """Delete all data of a channel, as a flush does, without notifying the nodes."""
         self._channels.pop(channel, None)
-        self._store._to_sweep = []  # noqa: SLF001
+        self._store._to_sweep = []
         self._tips.pop(channel, None)
         self.counts["epochs"] += 1
 
@@ -262,7 +262,7 @@ class FaultyStore:
 
     @property
     def _channels(self) -> dict[str, Any]:
-        return self._store._channels  # noqa: SLF001 - faults need the internals
+        return self._store._channels
 
     def _inject_faults(self, channel: str) -> None:
         """Inject each fault with its probability."""
