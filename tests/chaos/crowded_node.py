@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 
 from tests.chaos.seeds import pin_to_seed
 from tests.stream.driver import Exchange
+from tests.support.faulty_store import FaultyBroker, FaultyStore, StoreFaults
+from tests.support.simulation import SimulatedClock, run_simulated
 from tidegate.errors import BrokerUnavailable
 from tidegate.gateway.access import Grant
 from tidegate.gateway.access.revocation import Revocations
@@ -29,8 +31,7 @@ from tidegate.gateway.streams.source import StreamSubscription
 from tidegate.gateway.subscription.stream_request import StreamRequest
 from tidegate.sse import Decoder
 from tidegate.stream import EventStream
-from tidegate.testing import FaultyStore, MessageFaults, SimulatedClock, StoreFaults, run_simulated
-from tidegate.testing.faulty_store import FaultyBroker
+from tidegate.testing.sinks import MessageFaults
 
 NAMESPACES = Namespaces(
     [

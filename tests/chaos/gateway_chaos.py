@@ -15,20 +15,16 @@ import random
 from dataclasses import dataclass, field
 
 from tests.chaos.seeds import pin_to_seed
+from tests.support.faulty_store import FaultyStore, StoreFaults
+from tests.support.simulation import SimulatedClock, run_simulated
 from tidegate._internal.tasks import wait_for_event
 from tidegate.errors import BrokerUnavailable, SnapshotAhead
 from tidegate.gateway.brokers.base import PublishRequest, PublishResult
 from tidegate.gateway.namespaces import Namespace, Namespaces
 from tidegate.gateway.node.node import Node
 from tidegate.gateway.subscription.stream_request import StreamRequest
-from tidegate.testing import (
-    FaultyStore,
-    MessageFaults,
-    SimulatedClock,
-    StoreFaults,
-    StreamWatch,
-    run_simulated,
-)
+from tidegate.testing.sinks import MessageFaults
+from tidegate.testing.watch import StreamWatch
 
 NAMES = ("big:1", "big:2", "small:1", "drop:1", "snap:1", "none:1")
 KEPT = ("big:1", "big:2", "big:3", "big:4")

@@ -5,8 +5,8 @@ import pytest
 from tests.chaos.every_option import run_runs, run_streams
 from tests.chaos.same_behaviour import DIFFERENT, IDENTICAL, NOT_COMPARED, compare
 from tests.chaos.seeds import pin_to_seed
+from tests.support.simulation import run_simulated
 from tidegate._internal.tasks import on_the_second
-from tidegate.testing import run_simulated
 
 
 @pytest.mark.parametrize("seed", [0, 1, 4])

@@ -7,8 +7,8 @@ import pytest
 
 from tests.chaos.crowded_node import CrowdedNode
 from tests.chaos.gateway_chaos import KEPT, NAMES, Chaos, bad_day, bad_relay
+from tests.support.faulty_store import StoreFaults
 from tidegate.gateway.node.reader import ChannelReader
-from tidegate.testing import StoreFaults
 
 FEW = (1, 8)
 SOME = (2, 40)

@@ -113,10 +113,10 @@ class WarningRecorder(logging.Handler):
 def watch_boundaries():
     """Note what passes between a node and its broker, its clients and its log."""
     from tests.stream.driver import Exchange
+    from tests.support.faulty_store import FaultyBroker
     from tidegate.gateway.node.node import Node
     from tidegate.gateway.subscription.subscription import Subscription
-    from tidegate.testing import StreamWatch
-    from tidegate.testing.faulty_store import FaultyBroker
+    from tidegate.testing.watch import StreamWatch
 
     for method in BROKER_CALLS:
         watch(FaultyBroker, method, lambda broker: f"broker of {broker.name}")
