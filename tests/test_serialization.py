@@ -60,11 +60,18 @@ def test_surrogates_and_numpy_values_are_delivered(holder, value, expected):
     assert json.loads(body) == {"value": expected}
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_request_body_may_have_a_bom_and_lone_surrogates(encoding):
     text = r'{"channel":"c","type":"a","data":"Zoë \ud83c\udf89 \\ud83c \uD83C"}'
-    body = decoded(msgspec.json.Decoder(PublishBody), ("\ufeff" + text).encode(encoding))
+    body = decoded(msgspec.json.Decoder(PublishBody), text.encode(encoding))
     assert body.data == "Zoë 🎉 \\ud83c \ufffd"
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_a_request_body_in_utf_16_is_rejected_with_the_cause(encoding):
+    body = '{"channel":"c","type":"a"}'.encode(encoding)
+    with pytest.raises(BadInput, match="; send UTF-8"):
+        decoded(msgspec.json.Decoder(PublishBody), body)
 
 
 def test_a_request_body_in_a_legacy_encoding_is_rejected_with_the_cause():

@@ -37,6 +37,30 @@ def test_a_plain_line_is_a_message():
     )
 
 
+def feed_chunks(*chunks):
+    """Return the lines that each chunk completes."""
+    reader = RecordReader()
+    return [[record.event["data"] for record in reader.feed(chunk)[0]] for chunk in chunks]
+
+
+def test_a_cr_ends_a_line_without_waiting_for_more():
+    assert feed_chunks(b"a\rb\r", b"\r", b"c\r") == [["a", "b"], [""], ["c"]]
+
+
+def test_a_crlf_may_span_two_reads():
+    assert feed_chunks(b"a\r", b"\nb\r", b"\n", b"\n") == [["a"], ["b"], [], [""]]
+
+
+def test_other_separators_stay_in_their_line():
+    line = "a\v\f\x1c\x85\u2028b"
+    assert feed_chunks(f"{line}\n".encode()) == [[line]]
+
+
+def test_nul_needs_an_explicit_encoding():
+    assert "line 1 contains NUL" in str(read(b"a\0b\n")[1])
+    assert read(b"a\0b\n", encoding="utf-8") == ([{"type": "message", "data": "a\0b"}], None)
+
+
 def test_an_object_with_a_type_is_an_event():
     assert read(b'{"type":"note","data":[1],"meta":{"a":1}}\n  {"type":"x"}') == (
         [{"type": "note", "data": [1], "meta": {"a": 1}}, {"type": "x"}],
@@ -87,7 +111,13 @@ def test_ndjson_skips_but_counts_empty_lines():
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        (b"\xff", "line 1 is not UTF-8; pass the input's encoding, such as --encoding cp1252"),
+        (
+            b"\xff",
+            (
+                "line 1 is not UTF-8; pass the input's encoding, such as --encoding cp1252, "
+                "utf-16, or utf-16-le if it has no byte order mark"
+            ),
+        ),
         (b"[1]", "line 1 is not a JSON object"),
         (b"{}", "line 1 has no 'type', or one that is not a string"),
         (b'{"type":null}', "line 1 has no 'type', or one that is not a string"),
@@ -136,11 +166,7 @@ def test_result_is_independent_of_chunking(chunks, ndjson):
 
 
 # NUL is rejected and a byte order mark is stripped, both on purpose.
-@given(
-    st.text(st.characters(exclude_characters="\n\0\ufeff")).filter(
-        lambda text: not text.endswith("\r")
-    )
-)
+@given(st.text(st.characters(exclude_characters="\r\n\0\ufeff")))
 def test_text_lines_round_trip_through_json(text):
     try:
         raw = text.encode()

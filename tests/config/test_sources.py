@@ -41,6 +41,7 @@ def test_a_file_is_read(tmp_path):
         (b"[server]\nport 1\n", "line 2, column 6"),
         (b"a = 1\na = 2\n", "Cannot overwrite a value"),
         (b"[server]\n\n# \xff\n", "line 3 is not UTF-8"),
+        (b"\xef\xbb\xbf[server]\n\n\xff", "line 3 is not UTF-8"),
         (b"a = 1" + b"0" * 5000, "too large or too deep"),
         (b"a = " + b"[" * 100_000, "too large or too deep"),
         (b"#" * (MAX_FILE_BYTES + 1), "larger than 1048576 bytes"),
@@ -53,6 +54,15 @@ def test_invalid_file_is_rejected(tmp_path, content, problem):
     message = refusal(read_file, path)
     assert message.startswith(f"{path}: ")
     assert problem in message
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+def test_a_file_that_is_not_utf_8_is_rejected_with_the_remedy(tmp_path, encoding):
+    path = tmp_path / "tidegate.toml"
+    path.write_text('[server]\ntoken = "hunter2 \u2013"\n', encoding)
+    message = refusal(read_file, path)
+    assert "not UTF-8. Save " in message
+    assert "hunter2" not in message
 
 
 DOTTED = "a." * 20_000 + "a"

@@ -59,10 +59,9 @@ def test_a_token_with_numeric_ids_stays_revoked_during_the_leeway():
         assert client.get("/v1/channels/user:42").json()["code"] == "revoked"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_body_may_start_with_a_bom(encoding):
+def test_a_body_may_start_with_a_bom():
     with client_for(Gateway(authorize=admin)) as client:
-        body = '{"channel": "a", "type": "t", "data": "Zoë"}'.encode(encoding)
+        body = '{"channel": "a", "type": "t", "data": "Zoë"}'.encode("utf-8-sig")
         assert client.post("/v1/publish", content=body).is_success
         assert client.get("/v1/channels/a/history").json()["events"][0]["data"] == "Zoë"
 

@@ -47,7 +47,7 @@ async def test_a_body_may_nest_512_levels(http, method, path, template, levels):
 @given(
     text=st.text('[]{}"\\ 字', max_size=8),
     depth=st.sampled_from([511, 512, 513]),
-    encoding=st.sampled_from(["utf-8", "utf-16"]),
+    encoding=st.sampled_from(["utf-8", "utf-8-sig"]),
 )
 def test_strings_do_not_count_as_nesting(text, depth, encoding):
     quoted = json.dumps(text, ensure_ascii=False)

@@ -6,7 +6,6 @@ U+FFFD. It is not escaped, because msgspec and PostgreSQL's ``jsonb`` reject the
 
 from __future__ import annotations
 
-import codecs
 import re
 import sys
 from decimal import Decimal
@@ -28,12 +27,6 @@ The server could decode far more, but a client's JSON parser may fail near 1,000
 _NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b'"[]{}'))
 _DEPTH_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # 1 and -1, as signed bytes
 _TIME_CLASSES: Final = ("datetime", "date", "time", "timedelta")
-# UTF-32 comes first: its little-endian mark starts with that of UTF-16.
-_BOMS: Final = (
-    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
-    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
-    ((codecs.BOM_UTF8,), "utf-8-sig"),
-)
 # Group 1 is a lone surrogate. The other branches skip escaped backslashes and complete pairs.
 _SURROGATE_ESCAPE: Final = re.compile(
     rb"\\\\|\\u(?i:d[89ab][0-9a-f]{2})\\u(?i:d[c-f][0-9a-f]{2})|(\\u(?i:d[89a-f][0-9a-f]{2}))"
@@ -63,18 +56,13 @@ def to_builtins(value: object) -> Any:
     return msgspec.to_builtins(value, enc_hook=_convert)
 
 
-def bom_encoding(data: bytes) -> str | None:
-    """Return the codec that decodes `data` and strips its byte order mark, if it has one."""
-    return next((name for marks, name in _BOMS if data.startswith(marks)), None)
-
-
 def repair_json(document: bytes) -> bytes:
-    """Convert a JSON document to UTF-8 without a byte order mark or lone surrogate escapes.
+    """Remove a JSON document's byte order mark, and replace its lone surrogate escapes.
 
     Raises:
-        UnicodeDecodeError: the bytes are invalid in the marked encoding, or in UTF-8 if unmarked.
+        UnicodeDecodeError: the bytes are not UTF-8.
     """
-    utf8 = document.decode(bom_encoding(document) or "utf-8").encode()
+    utf8 = document.decode("utf-8-sig").encode()
     return _SURROGATE_ESCAPE.sub(lambda match: rb"\ufffd" if match[1] else match[0], utf8)
 
 

@@ -36,7 +36,7 @@ Encoding = Annotated[
         metavar="NAME",
         callback=_check_encoding,
         show_default="utf-8",
-        help="The encoding of the lines, such as cp1252. A byte order mark overrides it.",
+        help="The encoding of the lines, such as cp1252 or utf-16. It is never detected.",
     ),
 ]
 

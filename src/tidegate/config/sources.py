@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -60,7 +59,7 @@ class Setting:
 
 
 def read_text(path: Path) -> str:
-    """Read a configuration or key file: UTF-8, or the encoding its BOM declares.
+    """Read a configuration or key file as UTF-8, with an optional byte order mark.
 
     Raises:
         ConfigError: the file is missing or unreadable. The message never quotes its content.
@@ -75,18 +74,13 @@ def read_text(path: Path) -> str:
         raise ConfigError(f"{path}: the file cannot be read: {problem}") from None
     if len(raw) > MAX_FILE_BYTES:
         raise ConfigError(f"{path}: the file is larger than {MAX_FILE_BYTES} bytes")
-    encoding = "UTF-8"
-    if raw.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        encoding = "UTF-32"
-    elif raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "UTF-16"
     try:
-        text = raw.decode(encoding).lstrip("\ufeff")
+        text = raw.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        line = raw.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{path}: line {line} is not {encoding}") from None
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"{path}: line {line} is not UTF-8. Save the file as UTF-8.") from None
     if "\0" in text:
-        raise ConfigError(f"{path}: the file is binary, or UTF-16 without a BOM. Save it as UTF-8.")
+        raise ConfigError(f"{path}: the file is binary or UTF-16, not UTF-8. Save it as UTF-8.")
     return text
 
 

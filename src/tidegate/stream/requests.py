@@ -64,7 +64,7 @@ class BadInput(Exception):
 
 
 def decoded[T](decoder: msgspec.json.Decoder[T], body: bytes, *, any_depth: bool = False) -> T:
-    """Decode a request body, honouring a byte order mark and replacing lone surrogates.
+    """Decode a UTF-8 request body, skipping a byte order mark and replacing lone surrogates.
 
     With `any_depth`, only the interpreter limits the nesting, instead of `MAX_DEPTH`.
 
@@ -85,7 +85,10 @@ def decoded[T](decoder: msgspec.json.Decoder[T], body: bytes, *, any_depth: bool
     except msgspec.ValidationError as error:
         raise BadInput("invalid_body", f"invalid request body: {_shorten(str(error))}") from None
     except msgspec.DecodeError as error:
-        raise BadInput("invalid_json", f"the body is not JSON: {error}") from None
+        problem = f"the body is not JSON: {error}"
+        if b"\0" in body:
+            problem = "the body is binary or UTF-16, not UTF-8; send UTF-8"
+        raise BadInput("invalid_json", problem) from None
     except RecursionError:
         raise BadInput("invalid_json", _TOO_DEEP) from None
     if not any_depth and is_too_deep(body):

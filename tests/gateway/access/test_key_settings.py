@@ -79,7 +79,7 @@ def test_variables_from_a_windows_env_file():
     assert (server.port, server.token) == (1, "t")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_key_file_signs_and_verifies(tmp_path, capfd, encoding):
     config = tmp_path / "tidegate.toml"
     config.write_text('[access]\r\njwt_key_file = "key"\r\n', encoding)

@@ -13,8 +13,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate._internal.serialization import bom_encoding
-
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -104,7 +102,7 @@ def _read_service(name: str, file: str | None) -> dict[str, str]:
             return options
     raise ConnectionError(
         f"the service {name!r} is not defined in {paths[0]} or {paths[1]}. Add a [{name}] "
-        "section, or set PGSERVICEFILE to the file that has one."
+        "section, or set PGSERVICEFILE to the file that has one. Save that file as UTF-8."
     )
 
 
@@ -217,5 +215,4 @@ def _read_lines(path: Path) -> list[str]:
     """Return no lines for a file that is missing or out of reach, as libpq does."""
     if not os.path.isfile(path):  # noqa: PTH113 - Path's raises in a closed folder
         return []
-    data = path.read_bytes()
-    return re.split(r"\r\n?|\n", data.decode(bom_encoding(data) or "utf-8", "replace"))
+    return path.read_text("utf-8-sig", "replace").split("\n")

@@ -29,6 +29,7 @@ from tidegate.cli.options import (
     parse_target_argument,
 )
 from tidegate.cli.publishing.child import Child, Echo
+from tidegate.cli.publishing.encoding import ENCODING_EXAMPLES
 from tidegate.cli.publishing.lines import Line, LineSplitter
 from tidegate.cli.publishing.output import OutputQueue, OutputSender
 from tidegate.cli.publishing.publisher import RejectedError, RetryableError, build_publisher
@@ -94,9 +95,9 @@ def pipe(
     Each line becomes an "output" event with {"stream": "stdout" or "stderr", "line": TEXT}. Lines
     over 64 KiB are split; all parts but the last have "partial": true. The final event is "exit"
     with {"code": N} or {"signal": "SIGTERM"}. Order is preserved within stdout and within stderr.
-    Undecodable bytes become U+FFFD. "meta.seq" numbers the lines. A channel receives each line
-    once, and "meta.run" identifies the run. In a session, a retry can duplicate a line, with the
-    same number.
+    Output is read as UTF-8 unless you pass --encoding. Undecodable bytes become U+FFFD, with a
+    warning. "meta.seq" numbers the lines. A channel receives each line once, and "meta.run"
+    identifies the run. In a session, a retry can duplicate a line, with the same number.
 
     While the server is unavailable, the command blocks as on a full pipe. After --patience it
     continues and its lines are dropped; an "output_lost" event with {"lines": N} reports them when
@@ -290,11 +291,13 @@ class _Run:
             interrupted.cancel()
 
     def _report(self, status: int, *, complete: bool) -> int:
+        encoding = self._settings.encoding or "utf-8"
         for number, splitter in self._splitters.items():
             if splitter.first_invalid is not None:
                 complain(
-                    f"line {splitter.first_invalid} of {_STREAMS[number]} has undecodable bytes, "
-                    "published as U+FFFD; pass the command's encoding, such as --encoding cp1252"
+                    f"line {splitter.first_invalid} of {_STREAMS[number]} is not "
+                    f"{encoding.upper()}, and its undecodable bytes were published as U+FFFD; "
+                    f"pass the command's encoding, such as {ENCODING_EXAMPLES}"
                 )
         lost = self._queue.lost
         if lost:

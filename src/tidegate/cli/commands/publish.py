@@ -122,9 +122,10 @@ def publish(
     --patience seconds, without duplicates while the channel retains the idempotency key.
     For a session, a request is retried only if that cannot publish the event twice.
 
-    An undecodable line stops the command with status 2. UTF-16 without a byte order mark needs
-    --encoding utf-16. On Ctrl-C, stderr shows how many events were published, and which lines may
-    or may not have been.
+    A line ends in LF, CRLF or CR. Input is UTF-8, unless you pass --encoding, such as utf-16, or
+    utf-16-le if it has no byte order mark. An undecodable line stops the command with status 2, as
+    does a NUL byte without --encoding. On Ctrl-C, stderr shows how many events were published, and
+    which lines may or may not have been.
 
     The exit status is 3 if nothing was published because --version does not exceed the channel's.
     A duplicate idempotency key is no failure.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tidegate.cli.publishing.encoding import Transcoder
+from tidegate.cli.publishing.encoding import Decoder
 
 MAX_LINE_BYTES = 64 * 1024
 """Maximum bytes of a line per event."""
@@ -30,18 +30,18 @@ class LineSplitter:
 
     Args:
         limit: maximum bytes per part and in the buffer; at least 4, the longest character.
-        encoding: used when there is no byte order mark; UTF-8 by default.
+        encoding: that of the bytes; UTF-8 by default.
 
     Attributes:
         first_invalid: the number of the first line with undecodable bytes, if any.
     """
 
-    __slots__ = ("_limit", "_number", "_rest", "_transcoder", "first_invalid")
+    __slots__ = ("_decoder", "_limit", "_number", "_rest", "first_invalid")
 
     def __init__(self, limit: int = MAX_LINE_BYTES, encoding: str | None = None) -> None:
         self.first_invalid: int | None = None
         self._number = 1
-        self._transcoder = Transcoder(encoding)
+        self._decoder = Decoder(encoding)
         self._limit = limit
         self._rest = b""
 
@@ -63,7 +63,8 @@ class LineSplitter:
         return [*lines, Line(_text(rest))] if rest else lines
 
     def _transcode(self, chunk: bytes, *, final: bool = False) -> bytes:
-        data = self._transcoder.feed(chunk, final=final)
+        # The limit counts bytes of UTF-8, in which the decoder's `INVALID` becomes 0xFF.
+        data = self._decoder.decode(chunk, final=final).encode("utf-8", "surrogateescape")
         if self.first_invalid is None:
             valid, invalid, _ = data.partition(b"\xff")
             self._number += valid.count(b"\n")

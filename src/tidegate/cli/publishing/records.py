@@ -6,12 +6,13 @@ import asyncio
 import json
 import math
 import os
+import re
 import stat
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tidegate._internal.serialization import dump_json
-from tidegate.cli.publishing.encoding import Transcoder
+from tidegate.cli.publishing.encoding import ENCODING_EXAMPLES, INVALID, Decoder
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -27,6 +28,7 @@ CHANNEL_FIELDS = (*SESSION_FIELDS, "tags", "version", "idempotencyKey")
 """The allowed fields of a channel event."""
 
 _CHUNK = 64 * 1024
+_LINE_END = re.compile(r"\r\n?|\n")
 
 
 class BadRecord(ValueError):
@@ -59,17 +61,15 @@ class Record:
 
 
 class RecordReader:
-    """Splits bytes into lines and converts each to an event.
+    """Splits input at LF, CRLF or CR, and converts each line to an event.
 
     Args:
         ndjson: require every non-empty line to be a JSON event. Otherwise other lines become the
             text of ``message`` events.
         fields: the allowed event fields.
         limit: maximum bytes per line.
-        encoding: used when there is no byte order mark; UTF-8 by default.
+        encoding: that of the input; UTF-8 by default. Lines may contain NUL only if it is given.
     """
-
-    __slots__ = ("_allow_nul", "_fields", "_limit", "_ndjson", "_number", "_rest", "_transcoder")
 
     def __init__(
         self,
@@ -79,74 +79,85 @@ class RecordReader:
         limit: int = MAX_RECORD_BYTES,
         encoding: str | None = None,
     ) -> None:
-        self._transcoder = Transcoder(encoding)
-        self._allow_nul = encoding is not None
+        self._decoder = Decoder(encoding)
+        self._encoding = encoding
         self._ndjson = ndjson
         self._fields = fields
         self._limit = limit
-        self._rest = b""
+        self._rest = ""
+        # A CR ends its line at once. If the text so far ends in CR, a following LF belongs to it.
+        self._ends_in_cr = False
         self._number = 0
 
     def feed(self, chunk: bytes) -> tuple[list[Record], BadRecord | None]:
         """Return the events that `chunk` completes, and the error that stopped parsing, if any."""
-        *whole, self._rest = (self._rest + self._transcoder.feed(chunk)).split(b"\n")
+        text = self._decoder.decode(chunk)
+        if not text:
+            return [], None
+        if self._ends_in_cr:
+            text = text.removeprefix("\n")
+        self._ends_in_cr = text.endswith("\r")
+        *whole, self._rest = _LINE_END.split(self._rest + text)
         records, problem = self._read(whole)
-        if problem is None and len(self._rest) > self._limit:
+        if problem is None and _count_bytes(self._rest) > self._limit:
             problem = self._too_long(self._number + 1)
         return records, problem
 
     def close(self) -> tuple[list[Record], BadRecord | None]:
         """Parse any unterminated last line; the result is as for `feed`."""
-        rest = self._rest + self._transcoder.feed(b"", final=True)
-        self._rest = b""
+        rest = self._rest + self._decoder.decode(b"", final=True)
+        self._rest = ""
         return self._read([rest] if rest else [])
 
-    def _read(self, lines: list[bytes]) -> tuple[list[Record], BadRecord | None]:
+    def _read(self, lines: list[str]) -> tuple[list[Record], BadRecord | None]:
         records: list[Record] = []
-        for raw in lines:
+        for line in lines:
             self._number += 1
             try:
-                record = self._record(raw)
+                record = self._record(line)
             except BadRecord as problem:
                 return records, problem
             if record is not None:
                 records.append(record)
         return records, None
 
-    def _record(self, raw: bytes) -> Record | None:
+    def _record(self, line: str) -> Record | None:
         number = self._number
-        if len(raw) > self._limit:
+        size = _count_bytes(line)
+        if size > self._limit:
             raise self._too_long(number)
-        text = self._decode(raw)
+        self._check_encoding(line)
+        text = line.removeprefix("\ufeff")  # each of several concatenated files may have one
         if self._ndjson:
             if not text.strip():
                 return None
             event = _strict_event(number, text, self._fields)
-            return Record(number, event, plain=False, size=len(raw))
+            return Record(number, event, plain=False, size=size)
         found = parse_event(text, self._fields)
         if found is None:
-            return Record(number, {"type": "message", "data": text}, plain=True, size=len(raw))
-        return Record(number, found, plain=False, size=len(raw))
+            return Record(number, {"type": "message", "data": text}, plain=True, size=size)
+        return Record(number, found, plain=False, size=size)
 
-    def _decode(self, raw: bytes) -> str:
-        if b"\0" in raw and not self._allow_nul:
+    def _check_encoding(self, line: str) -> None:
+        if INVALID in line:
+            name = self._encoding or "utf-8"
             raise BadRecord(
                 self._number,
-                "contains NUL bytes and may be UTF-16; "
-                "pass --encoding utf-16, or --encoding utf-8 to publish them",
+                f"is not {name.upper()}; pass the input's encoding, such as {ENCODING_EXAMPLES}",
             )
-        try:
-            # Concatenated files have a byte order mark at the start of each.
-            return raw.decode().removeprefix("\ufeff").removesuffix("\r")
-        except UnicodeDecodeError:
+        if "\0" in line and self._encoding is None:
             raise BadRecord(
                 self._number,
-                f"is not {self._transcoder.encoding.upper()}; "
-                "pass the input's encoding, such as --encoding cp1252",
-            ) from None
+                "contains NUL bytes, so it is not UTF-8 text; pass --encoding utf-16-le or "
+                "utf-16-be if it is UTF-16, or --encoding utf-8 to publish them",
+            )
 
     def _too_long(self, number: int) -> BadRecord:
         return BadRecord(number, f"is longer than {self._limit} bytes")
+
+
+def _count_bytes(text: str) -> int:
+    return len(text.encode("utf-8", "replace"))
 
 
 def parse_event(text: str, fields: Sequence[str] = SESSION_FIELDS) -> dict[str, Any] | None:
