@@ -73,7 +73,7 @@ export function writeHashes(block: Block, hashes: string[]): void {
 
 /** Whether a block answers another request than the one that has sent `echo`. */
 export function lacksEcho(block: Block, echo: number): boolean {
-  // Servers up to 0.3.0 do not have the field.
+  // The echo is the comment's ninth field. A block without that field is accepted.
   const field = findComment(block)?.data.split(" ")[8];
   return field !== undefined && decodeNumber(field) !== echo;
 }

@@ -48,7 +48,7 @@ export class QuerySync {
 
   /** Reads a control frame. Returns whether it was only for this class. */
   consume({ type, data }: StreamEvent): boolean {
-    // The server is of an earlier release, or the route has no query.
+    // Without a "pending" frame before `stream_open`, the route has no query.
     if (type === "stream_open" && !this.#isPending) this.finish(false);
     if (type !== "query_sync") return false;
     if (data.status === "pending") {

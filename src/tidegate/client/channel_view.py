@@ -193,7 +193,7 @@ class ChannelView[S](StreamView[S]):
         if data.get("reason") == "replay_budget_exceeded":
             return Applied.NOTHING
         names = list(self._positions) if event.channel is None else [event.channel]
-        # An older node forwards a gap mark as an event.
+        # The position is in a control frame's data, or in the envelope of a stored gap mark.
         at = parse_position(data) or parse_position(
             {"epoch": event.epoch, "position": event.position}
         )

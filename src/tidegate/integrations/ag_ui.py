@@ -158,7 +158,7 @@ async def stop(runs: Runs, thread_id: str, run_id: str, *, user: User) -> Respon
     """Stop a run, also one that has yet to start, and return 204."""
     key = _key(thread_id, run_id)
     if (run := await runs.get(key, user=user)) is not None:
-        await run.stop()  # An earlier release may have started it, without request ids.
+        await run.stop()  # Its stored record may have no request id.
     else:
         await runs.stop(key, user=user, request_id=run_id)
     return Response(status_code=204)

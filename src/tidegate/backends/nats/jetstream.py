@@ -365,7 +365,7 @@ class Stream:
         self._disruptions += bytes(message.subject).split(b".")[4] in _DISRUPTIONS
 
     async def _upgrade(self, config: dict[str, Any]) -> None:
-        """Add the subjects and features that a stream of an earlier release lacks, and its size."""
+        """Add the subjects and features that an existing stream lacks, and apply its size."""
         wanted = {name: on for name, on in self._config.items() if name.startswith("allow_")}
         if self.connection.url.max_bytes:
             wanted |= {"max_bytes": self._config["max_bytes"], "discard": "new"}

@@ -130,7 +130,7 @@ class PostgresConnector:
     async def _try_inherited_options(self, options: dict[str, str]) -> Any:
         """Connect with ``PGOPTIONS``, unless only a connection without it reaches the tables.
 
-        The variable may be meant for another database, and earlier releases did not read it.
+        The variable applies to the whole process, so it may be meant for another database.
         """
         without = {name: value for name, value in options.items() if name != "options"}
         try:

@@ -138,7 +138,7 @@ class ReconnectLoops:
         series = self._series.pop(key, _Series())
         if not is_outdated or self._has_warned:
             return
-        # An event with the request's id should not have ended it, but an older relay drops the id.
+        # An event with the request's id should not have ended it, so such a request still counts.
         if (origin := find_origin()) and origin.reauthorizing_type and not arrival.request_id:
             return  # its login has published, and `log_loop` has named the event
         if arrival.at > series.ended_at:  # a crowd that one event has ended counts once

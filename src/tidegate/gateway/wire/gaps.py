@@ -1,7 +1,7 @@
 """Gap marks: stored events that stand in for lost ones.
 
 A mark has the reserved type ``state_resync_required``, so every broker stores it and no publisher
-can forge it. Nodes send it as that control frame. Older nodes forward it as an event of that type.
+can forge it. Nodes send it as that control frame.
 """
 
 from __future__ import annotations

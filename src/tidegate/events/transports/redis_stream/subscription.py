@@ -49,7 +49,7 @@ class RedisStreamSubscription(GroupSubscription):
         self.group = group
         self.readers: dict[str, GroupReader] = {}
         self._store = store
-        # The name is a released format: ``consumer_id``, a hyphen, a tag of 8 hex digits and 24
+        # Other workers parse the name: ``consumer_id``, a hyphen, a tag of 8 hex digits and 24
         # random ones. The tag is a checksum of ``claim_idle``, and tells ``heartbeat.lua`` which
         # other consumers have the same value.
         tag = crc32(b"%f" % store.config.claim_idle)

@@ -43,7 +43,7 @@ class State(msgspec.Struct, array_like=True, gc=False):
         expires: when the history is dropped; 0 if no events are stored.
         keep: the seconds that the channel outlives its last use.
         snapshot: the stored snapshot's position.
-        snapshot_expires: when its message expires, if an earlier release wrote it.
+        snapshot_expires: when its message expires: infinity without a TTL, and 0 if unknown.
         reset: this record removed the history.
     """
 

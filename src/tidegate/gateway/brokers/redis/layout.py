@@ -10,7 +10,7 @@ Every name starts with ``<prefix>{<tag>}:``, where the hash tag identifies the p
 - ``checkpoints``: a hash with the store id in ``:store``, and each source's value.
 - ``birth``: a hash with the server's ``run`` id, and the ``time`` since which it has every head.
 - ``changes``: a stream that names the channels of each write of the last 10 seconds. Nodes read it
-  to find lost notifications. Older releases do not write it.
+  to find lost notifications.
 - ``events:<db>:<channel>``: the pub/sub channel, called topic here. A message has one value per
   line: format, epoch and prev, then ID, attributes and payload of each event. A message without
   events announces a new epoch.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     import sqlite3
 
-# Versioned by name, so that earlier releases still open the file. Clearing it changes its store id.
+# Versioned by name, so that the file's schema version stays. Clearing it changes its store id.
 _CREATE: Final = "CREATE TABLE IF NOT EXISTS birth_v1 (store TEXT NOT NULL, time REAL NOT NULL)"
 _EXISTS: Final = "SELECT 1 FROM sqlite_master WHERE name = 'birth_v1'"
 _SELECT: Final = "SELECT time FROM birth_v1 JOIN checkpoints_v1 ON source = '' AND value = store"

@@ -64,7 +64,7 @@ CREATE INDEX revocations_until ON revocations (until);
 CHECKPOINTS: Final = (
     "CREATE TABLE IF NOT EXISTS checkpoints_v1 (source TEXT PRIMARY KEY, value TEXT NOT NULL)"
 )
-"""Versioned by name, so earlier releases still open the file. The empty source has the store id."""
+"""Versioned by name, so the file's schema version stays. The empty source has the store id."""
 
 # Columns of `channels`:
 #   last          position of the newest event in any epoch

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.cluster.base import Revocation
 
 
-# Versioned by name, so that earlier releases still open the file.
+# Versioned by name, so that the file's schema version stays.
 SHARED_TABLES: Final = """
 CREATE TABLE IF NOT EXISTS log_v1 (
     number INTEGER PRIMARY KEY AUTOINCREMENT,

@@ -28,7 +28,7 @@ end
 -- Returns how many of a consumer's pending entries are this consumer's afterwards.
 local function take(stream, consumer, reclaimed)
   if consumer.name == me then
-    -- Releases up to 0.9.0 judge only by an entry's idle time, and may have a shorter claim_idle.
+    -- Renew at least every second, so that an entry never looks idle under a shorter claim_idle.
     claim(stream, me, math.min(math.floor(claim_idle / 4), 1000), ALL, {})
     return consumer.pending
   end

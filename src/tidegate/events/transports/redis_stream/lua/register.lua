@@ -32,8 +32,8 @@ for stream in pairs(candidates) do
 end
 
 -- The streams alone cannot show that a group has run: its pattern may have matched none so far.
--- So its first start is recorded. Earlier releases did that only for start_id = "$". A group that
--- exists without the record is of unknown age, and counts as older than every entry.
+-- So its first start is recorded. A group that exists without the record is of unknown age, and
+-- counts as older than every entry.
 local field = ':started ' .. name
 local started = tonumber(read_field(stopped, field))
 local is_new = not has_joined and (not started or next(destroyed) ~= nil)

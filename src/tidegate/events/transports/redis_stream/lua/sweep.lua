@@ -13,7 +13,8 @@ local function is_retired(group, field)
   local since, stopped_at = string.match(redis.call('HGET', KEYS[2], field) or '', '(%d+) (.+)')
   if stopped_at == position then return now_ms() - since > retention end
   if group.consumers > 0 and group.pending == 0 then return true end
-  -- Earlier releases record no stop. A group that was created ahead of its workers stays.
+  -- No stop is recorded at this position, so count from now. A group that has never read stays,
+  -- because it was created ahead of its workers.
   if group['entries-read'] then redis.call('HSET', KEYS[2], field, string.format('%d %s', now_ms(), position)) end
 end
 
