@@ -123,7 +123,6 @@ SELF_EXPLANATORY = {
         "was emptied. Its events are not sent again",
     ],
     "events/outbox/relay/lease.py": ["lost its lease and registers again"],
-    "events/outbox/relay/legacy.py": ["are from an earlier release. Run"],
     "events/outbox/relay/relay.py": [
         "Another gateway receives this outbox's events",
         "overrides publish, so the relay cannot repair it",

@@ -181,6 +181,8 @@ class Deployment:
         for channel in RELAYED:
             self.query("INSERT INTO counters VALUES (:channel, 0)", channel=channel)
         self.run_command("db", "upgrade")
+        if self.uses_log:  # A relay adds the row again, which then shows that one has registered.
+            self.query("DELETE FROM tidegate_relay_schema")
         start(*self.processes)
 
     def query(self, statement, **parameters):

@@ -55,7 +55,7 @@ class WorkerFaults(BaseFaults):
         super().run_round(checker, names)
         deployment = self.deployment
         is_pure = deployment.source == SOURCE and not deployment.mixes_tables
-        if is_pure and deployment.query("SELECT 1 FROM tidegate_outbox_slot"):
+        if is_pure and deployment.query("SELECT 1 FROM tidegate_relay_schema"):
             raise Violation("background write: a relay has registered in the database")
 
     def _pick_node(self):

@@ -265,9 +265,6 @@ async def test_the_advice_for_unclaimed_dead_and_replaced_handlers_works(url, ca
 async def test_the_advice_of_doctor_clears_its_findings(tmp_path, server, request, capfd):
     config = configure(tmp_path / "app.toml", server.url)
     await create_tables(f"sqlite:///{tmp_path}/app.db")
-    with closing(sqlite3.connect(tmp_path / "app.db")) as connection:
-        for table in Tables(sa.MetaData()).added:
-            connection.execute(f"DROP TABLE {table.name}")
     async with EventBus.from_config(config) as bus:
         await bus.publish(RawEvent("order.paid", {}))
         bus.admin = bus.transports["outbox"].admin
@@ -275,8 +272,6 @@ async def test_the_advice_of_doctor_clears_its_findings(tmp_path, server, reques
             doctor = ["doctor", node, "--token", TOKEN, "--idle", "0", "--timeout", "20"]
             assert await asyncio.to_thread(run, doctor) == 1
             output = " ".join(capfd.readouterr().out.split())
-            upgrading = [*find_advice(output, "db"), "--config", config]
-            assert await asyncio.to_thread(run, upgrading) == 0
             arguments = ["tidegate", *find_advice(output, "relay"), "--config", config]
             relay = Process(tmp_path / "relay", SOURCE, arguments, banner="The outbox relay is")
             request.addfinalizer(relay.kill)

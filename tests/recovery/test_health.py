@@ -30,23 +30,16 @@ RULES = Path(__file__).parents[2] / "examples/deploy/alerts.yml"
 STALL = Stall("Too many events are waiting for retries.")
 
 
-async def test_doctor_reports_old_tables_and_a_missing_relay_to_admins(tmp_path, redis_url, capfd):
+async def test_doctor_reports_a_missing_relay_to_admins(tmp_path, redis_url, capfd):
     config = configure(tmp_path / "app.toml", redis_url)
     await upgrade(f"sqlite:///{tmp_path}/app.db")
-    with closing(sqlite3.connect(tmp_path / "app.db")) as connection:
-        for table in Tables(sa.MetaData()).added:
-            connection.execute(f"DROP TABLE {table.name}")
     with serve_secured("--config", config) as node:
         doctor = ["doctor", node, "--token", TOKEN, "--idle", "0", "--timeout", "20"]
         assert await asyncio.to_thread(run, doctor) == 0
-        assert "tidegate db upgrade" in capfd.readouterr().out
-        await upgrade(f"sqlite:///{tmp_path}/app.db")
         async with EventBus.from_config(config) as bus:
             await bus.publish(RawEvent("order.paid", {}))
         assert await asyncio.to_thread(run, doctor) == 1
-        output = capfd.readouterr().out
-        assert "No relay is running" in output
-        assert "db upgrade" not in output
+        assert "No relay is running" in capfd.readouterr().out
         for token, status in (None, 401), (make_token(), 403):
             async with api_client(node, token) as api:
                 assert (await api.get("/v1/health")).status_code == status

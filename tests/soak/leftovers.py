@@ -9,7 +9,6 @@ from tests.soak.shortened import DAY
 FIXED = {
     r"files": 6,
     r"rows of tidegate_(\w+_)?schema": 2,
-    r"rows of tidegate_outbox_slot": 64,
     r"rows of tidegate_outbox_(target|relay)": 2,
     r"rows of tidegate_outbox_handler": 5,
     r"rows of tidegate_broker_state": 5,

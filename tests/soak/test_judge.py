@@ -61,7 +61,7 @@ def test_the_census_sees_strings_in_a_dict_that_the_collector_ignores():
 
 def test_a_store_may_keep_only_what_is_listed():
     limits = list_limits(SCENARIOS["live-sqlite"], Counter({"dead letters": 3}), 1)
-    listed = Counter({"rows of tidegate_outbox_slot": 64, "rows of tidegate_outbox": 3})
+    listed = Counter({"rows of tidegate_outbox_handler": 5, "rows of tidegate_outbox": 3})
     assert find_leftovers(listed, limits) == []
     for name in [*listed, "rows of tidegate_outbox_history"]:
         (fault,) = find_leftovers(listed + Counter([name]), limits)

@@ -60,9 +60,6 @@ async def _check_outbox(admin: OutboxAdmin) -> list[dict[str, Any]]:
     faults = []
     try:
         async with asyncio.timeout(_TIMEOUT):
-            if not await admin.is_upgraded():
-                reason = "The tables are from an earlier release, so lost events are not repaired."
-                faults.append(_warn("database", reason) | {"fix": "Run `tidegate db upgrade`."})
             status = await admin.status()
             if status.backlog and not status.relays:
                 reason = f"No relay is running. Waiting events: {status.backlog}."

@@ -44,7 +44,6 @@ RELAY_WRITES = {
     "UPDATE ON tidegate_outbox_target",
     "INSERT ON tidegate_outbox_claim",
     "DELETE ON tidegate_outbox_claim",
-    "UPDATE ON tidegate_outbox_slot",
 }
 
 

@@ -243,30 +243,6 @@ async def test_a_database_failure_neither_repeats_a_job_nor_uses_its_attempt(url
 
 
 @sqlite_only
-async def test_handlers_run_on_a_database_without_the_job_tables(url):
-    for table in ("job", "handler"):
-        await sql(url, f"DROP TABLE tidegate_outbox_{table}")
-    bus = make_bus(url)
-    seen = record(bus)
-    async with bus:
-        await bus.publish(item(1))
-        await until_status(bus, backlog=0)
-    assert seen == [1]
-
-
-@sqlite_only
-async def test_an_unrouted_subscription_gets_rows_on_a_database_without_the_job_tables(url):
-    for table in ("job", "handler"):
-        await sql(url, f"DROP TABLE tidegate_outbox_{table}")
-    bus = EventBus(transports=[OutboxTransport(url)])
-    seen = record(bus)
-    async with bus, make_bus(url, relay=False) as other:
-        await other.publish(item(1))
-        await until_status(other, backlog=0)
-    assert seen == [1]
-
-
-@sqlite_only
 async def test_a_bus_without_a_relay_runs_no_jobs(url):
     web, worker = make_bus(url, relay=False), make_bus(url)
     in_web, in_worker = record(web), record(worker)

@@ -25,6 +25,8 @@ from tests.events.outbox.support import (
 from tests.support.redis_servers import redis_cluster
 from tests.support.servers import eventually
 from tidegate import Gateway
+from tidegate.cli.app import run
+from tidegate.errors import SchemaMismatch
 from tidegate.events import Permanent, TransportUnavailable
 from tidegate.events.middleware import Middleware
 from tidegate.events.sql import schema_sql
@@ -266,31 +268,18 @@ async def test_rows_that_failed_before_an_upgrade_are_retried_in_their_channels_
         await until_history(gateway, [0, 1, 2, 3])
 
 
-@pytest.mark.backends
-@sqlite_only
-async def test_a_database_without_the_new_tables_delivers_to_redis_cluster(url):
+@pytest.mark.parametrize("migration", ["command", "sql"])
+async def test_an_old_database_is_refused_until_it_is_migrated(url, migration):
+    await commit_backlog(url, [("first", "a"), ("second", "a")])
     for table in Tables(sa.MetaData()).added:
         await sql(url, f"DROP TABLE {table.name}")
-    with redis_cluster() as cluster:
-        async with Gateway(cluster.url) as gateway, live_bus(url, LiveTransport(gateway)) as bus:
-            await bus.publish_batch([to_channels(n, "a", "b") for n in range(10)], key="k")
-            for channel in "ab":
-                await until_history(gateway, list(range(10)), channel)
-
-
-async def test_a_database_without_the_new_tables_works_and_can_be_upgraded_live(url, caplog):
-    for table in Tables(sa.MetaData()).added:
-        await sql(url, f"DROP TABLE {table.name}")
-    gateway = Gateway()
-    first, second = (live_bus(url, LiveTransport(gateway)) for _ in "12")
-    async with gateway, first, second:
-        await until_status(first, lambda s: [r.slots for r in s.relays] == [32, 32])
-        await first.publish_batch(map(to_channels, range(10)), key="k")
-        await until_history(gateway, list(range(10)))
-        for statement in schema_sql(url.split(":")[0], upgrade=True).split(";")[:-1]:
-            await sql(url, statement)
-        await until_status(first, lambda s: sorted(r.slots for r in s.relays) == [0, 64])
-        await until_status(first, lambda s: any(r.slots == 64 and r.targets for r in s.relays))
-        await first.publish_batch(map(to_channels, range(10, 30)))
-        await until_history(gateway, list(range(30)))
-    assert caplog.text.count("tidegate db upgrade") == 2
+    async with Gateway() as gateway:
+        with pytest.raises(SchemaMismatch, match=r"tidegate_outbox_claim.*`tidegate db upgrade`"):
+            await live_bus(url, LiveTransport(gateway)).start()
+        if migration == "command":
+            assert await asyncio.to_thread(run, ["db", "upgrade", "--url", url]) == 0
+        else:
+            for statement in schema_sql(url.split(":")[0], upgrade=True).split(";")[:-1]:
+                await sql(url, statement)
+        async with live_bus(url, LiveTransport(gateway)):
+            await until_history(gateway, [0, 1])

@@ -166,6 +166,6 @@ async def test_a_standalone_relay_reports_why_it_cannot_start(tmp_path, command,
     )
     _, errors = await process.communicate()
     assert process.returncode
-    assert {"memory": b"has no handlers", "live": b"tables are missing"}[target] in errors
+    assert b"tables are missing" in errors
     assert b"tidegate db upgrade" in errors
     assert b"Traceback" not in errors

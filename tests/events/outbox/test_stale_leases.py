@@ -70,15 +70,6 @@ async def test_a_long_lease_that_is_renewed_is_not_reported(url, caplog, monkeyp
 
 
 @sqlite_only
-async def test_a_legacy_relay_is_reported_although_it_has_no_claims(url, caplog, monkeypatch):
-    monkeypatch.setattr(f"{STALE_LEASES}._SILENCE", 0)
-    relay = "'legacy', 'web', 1, 'earlier', '2999-01-01 00:00:00'"
-    await sql(url, f"INSERT INTO tidegate_outbox_relay VALUES ({relay})")
-    async with make_bus(url):
-        await eventually(lambda: list_warnings(caplog))
-
-
-@sqlite_only
 async def test_silence_during_our_own_outage_does_not_count(url, caplog, monkeypatch):
     now = 0
     checks = []

@@ -190,15 +190,6 @@ async def test_the_job_outside_a_narrowed_pattern_is_replaced(url):
         await until_states(bus, "left", (None, "relayed"), ("mail", "replaced"))
 
 
-@sqlite_only
-async def test_a_database_without_a_job_table_is_traced(url, trace):
-    for table in "job", "handler":
-        await sql(url, f"DROP TABLE tidegate_outbox_{table}")
-    async with make_bus(url, relay=False) as bus:
-        await bus.publish(item(1), id="order:1")
-    assert "pending" in (await trace()).out
-
-
 @pytest.mark.parametrize("completed_ttl", ["7d", 0])
 async def test_the_command_shows_the_newest_events(url, trace, completed_ttl):
     assert (await trace()).out == "The outbox has no events.\n"

@@ -18,6 +18,7 @@ from tests.live.helpers import count_waiting, on_sqlite
 from tests.live.outside_writes import count_rows, read
 from tests.support.servers import eventually
 from tidegate import EventBus
+from tidegate.errors import SchemaMismatch
 from tidegate.events import RawEvent, event
 from tidegate.events.outbox import OutboxTransport
 from tidegate.events.outbox.relay import log_reader
@@ -169,7 +170,7 @@ async def test_the_bus_keeps_its_order_with_other_events(start, live, engine):
         live.publish(connection, "user:1", "said", "c")
     await service.bus.publish(Said("d"))
     assert (await read(service, cursor, 4))[0] == ["a", {"text": "b"}, "c", {"text": "d"}]
-    assert count_rows(engine, "outbox_slot") == 0  # which a relay would have filled
+    assert count_rows(engine, "relay_schema") == 0  # which a relay would have filled
 
 
 @slow
@@ -412,10 +413,11 @@ async def test_events_that_another_broker_took_cause_a_resync(start, say, engine
     assert await read_next(await start(), cursor) == "resync"
 
 
-def test_tables_that_predate_the_upgrade_get_outbox_rows(say, engine, execute):
+def test_a_write_to_an_old_database_names_the_migration(say, engine, execute):
     execute("DROP TABLE tidegate_outbox_target")
-    say("a", "b")
-    assert (count_rows(engine, "outbox"), count_rows(engine, "outbox_history")) == (2, 0)
+    with pytest.raises(SchemaMismatch, match="tidegate db upgrade"):
+        say("a", "b")
+    assert (count_rows(engine, "outbox"), count_rows(engine, "outbox_history")) == (0, 0)
 
 
 @slow

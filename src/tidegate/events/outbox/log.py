@@ -159,17 +159,9 @@ class LogWriter:
             count: at least 1.
             find_first: takes the first of their ids, and returns the transaction's first.
         """
-        try:
-            ((last, source),) = execute(
-                f"SELECT last_insert_rowid(), (SELECT source {FROM_LOG_ROW})", ()
-            )
-        except sqlite3.OperationalError as error:
-            if "no such table" not in str(error):
-                raise
-            # The tables predate `tidegate db upgrade`, so only a relay can deliver the rows.
-            ((last,),) = execute("SELECT last_insert_rowid()", ())
-            move_to_outbox(execute, last - count, last)
-            return
+        ((last, source),) = execute(
+            f"SELECT last_insert_rowid(), (SELECT source {FROM_LOG_ROW})", ()
+        )
         before = last - count  # the id that precedes the new rows
         if source != self._source:
             execute(_STORE_LOG_ROW, (self._source, secrets.token_hex(8), before, self._history))

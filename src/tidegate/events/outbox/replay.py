@@ -41,11 +41,10 @@ _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 class ReplaySelector:
     """Finds the stored events that a `Plan` replays. Call `select`, then `read_rows`."""
 
-    def __init__(self, database: Database, tables: Tables, plan: Plan, *, journaled: bool) -> None:
+    def __init__(self, database: Database, tables: Tables, plan: Plan) -> None:
         self._database = database
         self._tables = tables
         self._plan = plan
-        self._journaled = journaled
 
     async def select(self, since: datetime, event_type: str | None, transport: str | None) -> None:
         """Find the events that were delivered since a time."""
@@ -142,7 +141,7 @@ class ReplaySelector:
         after = 0
         query = sa.select(journal).where(journal.c.target == target, journal.c.sent_at >= since)
         query = query.order_by(journal.c.batch).limit(_PAGE)
-        while self._journaled and (rows := await self._fetch(query.where(journal.c.batch > after))):
+        while rows := await self._fetch(query.where(journal.c.batch > after)):
             after = rows[-1].batch
             for row in rows:
                 batch = msgspec.msgpack.decode(row.entries, type=Batch)

@@ -34,14 +34,13 @@ from tidegate.events.outbox.handlers.queue import HandlerQueue
 from tidegate.events.outbox.handlers.registry import Registry
 from tidegate.events.outbox.log import TARGET, Log, LogWriter, claim_cleanup
 from tidegate.events.outbox.notifier import announce_write
-from tidegate.events.outbox.relay import legacy
 from tidegate.events.outbox.relay.durations import lease_seconds, retry_policy
 from tidegate.events.outbox.relay.log_reader import LogReader
 from tidegate.events.outbox.relay.log_relays import RelayControl
 from tidegate.events.outbox.sqlalchemy_writer import Writer
 from tidegate.events.outbox.writer import build_row
 from tidegate.events.sql.database import read_only_work, unit_of_work
-from tidegate.events.sql.migrations import check_schema, is_upgraded
+from tidegate.events.sql.migrations import check_outbox_schema
 from tidegate.events.sql.tables import Tables
 from tidegate.events.transports.base import Capabilities, PreparesRelay
 from tidegate.events.transports.memory import add_job_source
@@ -126,7 +125,6 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._on_refusal: Callable[[InvalidConfig], None] = raise_refusal
         self._context: BusContext | None = None  # set by `bind`
         self._running = False  # from `start` until `stop`
-        self._upgraded = False  # as at the relay's last start; see relay/legacy.py
         self._queue: HandlerQueue | None = None  # while it runs, if `runs_relay` is on
         self._relay: Relay | None = None  # from `_register_relay` until `_stop_relay`
         self._log: Log | None = None  # see `use_log`
@@ -185,8 +183,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         try:
             self._database.share()
             with nullcontext() if is_writer else request_read_only():
-                await self._database.run(check_schema(self._database))
-                self._upgraded = await self._database.run(is_upgraded(self._database, self._tables))
+                await self._database.run(check_outbox_schema(self._database, self._tables))
         except BaseException:
             await self._database.close()
             raise
@@ -207,8 +204,7 @@ class OutboxTransport(PreparesRelay, Monitored):
         """Register the relay, unless `runs_relay` is off or the relay runs only on demand."""
         if self._queue is None or self._context is None:
             return
-        if self._upgraded:
-            await self._queue.check_names()
+        await self._queue.check_names()
         self._reader = self._reader or self._create_reader(self._context)
         if not self._is_on_demand:
             await self._register_relay()
@@ -219,16 +215,11 @@ class OutboxTransport(PreparesRelay, Monitored):
 
         if self._queue is None or self._context is None:
             return
-        if self._upgraded:
-            await self._queue.start()
-        elif self.standalone:
-            legacy.check_standalone_routes(self._context.router)
+        await self._queue.start()
         parts = self._database, self._tables, self._writer, self._context, self._config
         may_sleep = not (self.standalone or self._is_on_demand)
-        self._relay = Relay(
-            *parts, upgraded=self._upgraded, upkeep=self._upkeep, may_sleep=may_sleep
-        )
-        self._relay.add_lanes(self._counts, self._queue if self._upgraded else None, self._reader)
+        self._relay = Relay(*parts, upkeep=self._upkeep, may_sleep=may_sleep)
+        self._relay.add_lanes(self._counts, self._queue, self._reader)
         await self._relay.register()
 
     def start_relay(self) -> None:
@@ -246,8 +237,6 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._jobs.repeat("The outbox relay restart", self._restart, pause)
         self._upkeep.repeat("The outbox cleanup", self._clean_up, self._config.cleanup_interval)
         self._upkeep.repeat("The outbox status query", self._refresh_status, pause)
-        if not self._upgraded:
-            legacy.warn_not_upgraded(self._database)
 
     async def catch_up(self) -> None:
         """On SQLite, wait until the logged events are in the history file, or a timeout."""
@@ -399,7 +388,7 @@ class OutboxTransport(PreparesRelay, Monitored):
     def _create_reader(self, context: BusContext) -> LogReader | None:
         """Return a reader if this process can copy the log straight into its history file."""
         target: object = context.transports.get(TARGET)
-        has_log = self._upgraded and self._database.dialect == "sqlite"
+        has_log = self._database.dialect == "sqlite"
         if not (has_log and isinstance(target, RelayTarget)):
             return None
         try:
@@ -449,9 +438,8 @@ class OutboxTransport(PreparesRelay, Monitored):
             self._reader.start()
         if self._relay is not None and self._queue is not None:
             self._relay.start()
-            if self._relay.upgraded:
-                poll = partial(self._queue.poll, self._relay.lease)
-                self._jobs.repeat("The outbox handler queue", poll, partial(on_the_second, 1))
+            poll = partial(self._queue.poll, self._relay.lease)
+            self._jobs.repeat("The outbox handler queue", poll, partial(on_the_second, 1))
 
     async def _stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         relay = self._relay
@@ -461,22 +449,20 @@ class OutboxTransport(PreparesRelay, Monitored):
         share = timeout / 4
         try:
             await relay.stop_lanes(timeout / 2)
-            if relay.upgraded and self._queue is not None and self._queue.started:
+            if self._queue is not None and self._queue.started:
                 share = max(share, _HANDOVER_TIMEOUT)
                 await self._queue.stop(share)
         finally:
             await relay.close(share)
 
     async def _restart(self) -> None:
-        """Replace a relay that was stopped or never prepared, or that predates a schema upgrade."""
+        """Replace a relay that was stopped or never prepared."""
         queue = self._queue
-        upgraded = self._upgraded or await self.admin.is_upgraded()
         if queue is None or queue.busy:
             return
-        if self._relay is None or queue.closed or upgraded != self._upgraded:
+        if self._relay is None or queue.closed:
             await self._stop_relay(_RESTART_TIMEOUT)
             queue.reopen()
-            self._upgraded = upgraded
             try:
                 await self.prepare_relay()
             except Exception:
@@ -486,10 +472,9 @@ class OutboxTransport(PreparesRelay, Monitored):
 
     async def _clean_up(self) -> None:
         await self.admin.purge(status="completed", older_than=self._config.completed_ttl)
-        if self._upgraded:
-            await self._expiry.run()
-            if self._database.dialect == "sqlite" and not self._is_on_demand:
-                await self._claim_cleanup()
+        await self._expiry.run()
+        if self._database.dialect == "sqlite" and not self._is_on_demand:
+            await self._claim_cleanup()
 
     @unit_of_work
     async def _claim_cleanup(self) -> None:

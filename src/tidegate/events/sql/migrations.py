@@ -15,7 +15,7 @@ from tidegate.backends.postgres.schema import (
     quote_name,
 )
 from tidegate.backends.sql.database import DIALECTS, Database
-from tidegate.backends.sql.missing_tables import TablesMissing
+from tidegate.backends.sql.missing_tables import EventTablesMissing, TablesMissing
 from tidegate.errors import SchemaMismatch
 from tidegate.events.sql.publish_function import build_publish_function
 from tidegate.events.sql.sequences import advance_sequences
@@ -99,24 +99,28 @@ async def check_schema(database: Database) -> None:
         raise database.missing_tables(search_path) from error
 
 
-async def is_upgraded(database: Database, tables: Tables) -> bool:
-    """Return whether `Tables.added` exist. Raises `SchemaMismatch` if they are too new."""
+async def check_outbox_schema(database: Database, tables: Tables) -> None:
+    """Like `check_schema`, and also for `Tables.added`, which an inbox does not use."""
 
-    def check(connection: sa.Connection) -> bool:
-        inspector = sa.inspect(connection)
-        if not all(inspector.has_table(table.name, table.schema) for table in tables.added):
-            return False
+    def check(connection: sa.Connection) -> None:
+        has_table = sa.inspect(connection).has_table
+        missing = [table.name for table in tables.added if not has_table(table.name, table.schema)]
+        if missing:
+            raise EventTablesMissing(
+                f"Some of Tidegate's tables are missing in {database}: {', '.join(missing)}.",
+                database.migration_advice,
+            )
         _read_version(connection, database, tables.relay_version, RELAY_VERSION)
-        return True
 
+    await check_schema(database)
     async with database.connect() as connection:
-        return await connection.run_sync(check)
+        await connection.run_sync(check)
 
 
 def schema_sql(dialect: str, *, schema: str | None = None, upgrade: bool = False) -> str:
     """Return the SQL that creates the tables in ``postgresql``, ``mysql`` or ``sqlite``.
 
-    With ``upgrade``, it creates only the tables that a database of an earlier release lacks.
+    With ``upgrade``, it adds only what an existing outbox may lack, and keeps what exists.
     """
     tables = Tables(sa.MetaData(schema=schema))
     return _render(_statements(tables, DIALECTS[dialect], upgrade=upgrade), dialect)

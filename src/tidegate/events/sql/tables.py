@@ -38,7 +38,7 @@ class Tables:
     """Defines Tidegate's tables in ``metadata``.
 
     Attributes:
-        added: the tables that a database of the first outbox release lacks.
+        added: the tables that `RELAY_VERSION` covers. ``db upgrade`` adds them to an older outbox.
     """
 
     def __init__(self, metadata: sa.MetaData) -> None:
@@ -80,7 +80,8 @@ class Tables:
             sa.Column("pid_namespace", sa.String(255), nullable=False),
             sa.Column("expires_at", _TIME, nullable=False),
         )
-        self.slot = self._table(
+        # Only relays of 0.12.0 use this table, and they fail without it.
+        self._table(
             "tidegate_outbox_slot",
             sa.Column("slot", sa.SmallInteger, primary_key=True, autoincrement=False),
             sa.Column("owner", sa.String(32)),

@@ -18,8 +18,6 @@ The other modules:
 Module             Part
 =================  =================================================================
 ``lease.py``       The relay's registration, on which its claims depend
-``slot_lease.py``  Adds the slot table, which legacy relays read, to that lease
-``legacy.py``      Supports legacy relays, and databases that have not been upgraded
 ``liveness.py``    Tells whether a registered relay's process still runs
 ``durations.py``   The lease's duration and the retry policy, from the settings
 ``lane.py``        The three steps, and the pauses between them

@@ -33,7 +33,7 @@ class Holder(NamedTuple):
     slots: frozenset[int]
     # "member" offers to do the work. "standby" has another broker than the owner. "spare" is a
     # fallback or is leaving. "busy" and `RECOVERING` have no free call. These values are stored,
-    # and earlier releases read them: they divide the free slots among the members.
+    # and the other relays read them to divide the free slots among the members.
     role: str
     destination: str  # the id of its broker; empty if unknown
 
@@ -45,7 +45,6 @@ class Claim:
         name: the same in all processes that can do this work.
         exclusive: one relay gets all slots; otherwise they get equal shares.
         is_fallback: take the work only while no other relay offers to do it.
-        outbox: the work is on outbox rows, whose slots relays of the first release also lease.
 
     Attributes:
         slots: the slots in which work may start.
@@ -62,13 +61,10 @@ class Claim:
         leaving: no more work will start, so only the busy slots are kept.
     """
 
-    def __init__(
-        self, name: str, *, exclusive: bool = False, is_fallback: bool = False, outbox: bool = False
-    ) -> None:
+    def __init__(self, name: str, *, exclusive: bool = False, is_fallback: bool = False) -> None:
         self.name = name
         self.exclusive = exclusive or is_fallback
         self.is_fallback = is_fallback
-        self.outbox = outbox
         self.slots: frozenset[int] = frozenset()
         self.busy: Callable[[], Iterable[int]] = tuple
         self.changed: Callable[[], None] = lambda: None

@@ -32,7 +32,7 @@ class DelayedRows:
     def __init__(
         self, database: OutboxDatabase, outbox: sa.Table, writer: Writer, lease: Lease
     ) -> None:
-        self.claim = lease.join("(delayed rows)", is_fallback=True, outbox=True)
+        self.claim = lease.join("(delayed rows)", is_fallback=True)
         self._database = database
         self._outbox = outbox
         self._writer = writer

@@ -436,8 +436,7 @@ class Lane:
             self._outdated = False
             store.assign(claim.slots, self._lease.id)
             self._sender.reset(store.lease_id)
-            by_channel = self._sender.has_channels and self._lease.orders_channels(claim)
-            self._holds = Holds(store, by_channel=by_channel)
+            self._holds = Holds(store, by_channel=self._sender.has_channels)
         if claim.after_crash:
             claim.after_crash = False
             self._crash_candidates = self._sizer.max_rows

@@ -5,8 +5,6 @@ its registration is deleted, and every write by a relay locks its registration f
 
 A lease is usable from a renewal until most of its time has passed. After that no send starts, and
 the next `rebalance` either finds the registration or creates a new one, with no claims.
-
-Relays use the subclass in ``slot_lease.py``, which adds what relays of the first schema need.
 """
 
 from __future__ import annotations
@@ -51,13 +49,13 @@ if TYPE_CHECKING:
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
-ALL_SLOTS: Final = frozenset(range(SLOTS))
+_ALL_SLOTS: Final = frozenset(range(SLOTS))
 _NOTHING: Final = Holder(frozenset(), "", "")
-ID_PREFIX: Final = "v1"
-"""Tells the registration of a relay with claims from that of a legacy relay."""
+_ID_PREFIX: Final = "v1"
+"""Starts every relay's id. A relay of 0.12.0 sets slots aside for any id without this prefix."""
 
-_ANNOUNCING_PREFIX: Final = ID_PREFIX + "n"
-"""Starts the id of a relay that notifies workers of new jobs. Releases up to 0.7 do not."""
+_ANNOUNCING_PREFIX: Final = _ID_PREFIX + "n"
+"""Starts the id of a relay that notifies workers of new jobs."""
 
 _USABLE: Final = 0.8
 """No send starts after this fraction of the lease."""
@@ -79,7 +77,6 @@ class View(NamedTuple):
     """One snapshot of all relays."""
 
     live: set[str]  # the ids of those that are running
-    owners: dict[int, str | None]  # the slot table, if it was selected
     holders: _Holders
     long_leases: list[LongLease]
 
@@ -208,22 +205,16 @@ class Lease:
         self._stale_leases.observe(
             lease for lease in view.long_leases if self._waits_behind(lease.relay, view)
         )
-        await self._distribute(view)
+        await self._update_claims(view)
 
     def _waits_behind(self, relay_id: str, view: View) -> bool:
         """Return whether another relay keeps this relay from some of its work."""
-        if not relay_id.startswith(ID_PREFIX):
-            return True  # a legacy relay has a share of every target
         for name, claim in self._claims.items():
             holder = view.holders.get(name, {}).get(relay_id, _NOTHING)
             has_share = holder.role == "member" and not claim.exclusive
             if holder.slots or has_share:
                 return True
         return False
-
-    def orders_channels(self, claim: Claim) -> bool:  # noqa: ARG002
-        """Return whether a failed row may hold back its channels, and not only its key."""
-        return True
 
     async def release(self) -> None:
         """Free all slots and unregister."""
@@ -261,13 +252,14 @@ class Lease:
             if keep is None:
                 await connection.execute(relay.delete().where(relay.c.id == self.id))
             elif self._extended:
-                # Earlier releases know nothing of the lock. They see that the process has exited
-                # only within its PID namespace, and otherwise wait for this time.
+                # The lock replaces the renewals, so the lease has to outlast the longest sleep.
                 until = self._database.now(1.2 * MAX_SLEEP)
                 host = socket.gethostname() + _ASLEEP
                 extend = relay.update().where(relay.c.id == self.id)
                 await connection.execute(extend.values(expires_at=until, host=host))
-            await self._release_claims(connection, keep)
+            claim = self._tables.claim
+            others = sa.true() if keep is None else claim.c.name != keep.name
+            await connection.execute(claim.delete().where(claim.c.relay == self.id, others))
         await self._announce(announcement)
 
     async def _announce(self, payload: str) -> None:
@@ -277,16 +269,8 @@ class Lease:
                 async with self._database.begin() as connection:
                     await connection.execute(sa.select(sa.func.pg_notify(CLAIMS_CHANNEL, payload)))
 
-    async def _release_claims(self, connection: AsyncConnection, keep: Claim | None) -> None:
-        claim = self._tables.claim
-        others = sa.true() if keep is None else claim.c.name != keep.name
-        await connection.execute(claim.delete().where(claim.c.relay == self.id, others))
-
-    async def _distribute(self, view: View) -> None:
-        await self._update_claims(view, ALL_SLOTS)
-
-    async def _update_claims(self, view: View, reserved: frozenset[int]) -> None:
-        """Move each claim towards its plan. Those for outbox rows may use only ``reserved`` slots.
+    async def _update_claims(self, view: View) -> None:
+        """Move each claim towards its plan.
 
         Work in a slot stops before the table releases it, and starts after the table grants it.
         """
@@ -301,8 +285,7 @@ class Lease:
             others = [
                 holders[relay] for relay in view.live if relay in holders and relay != self.id
             ]
-            allowed = reserved if claim.outbox else ALL_SLOTS
-            plan = claim.plan(stored.slots, allowed, others)
+            plan = claim.plan(stored.slots, _ALL_SLOTS, others)
             claim.assign(plan.slots & stored.slots)
             wanted[claim] = plan.slots
             # A slot with work in flight stays in the table until a later call.
@@ -323,7 +306,7 @@ class Lease:
             # Another relay changed some of these claims first, so plan again.
             view = await self._read()
             if self.id in view.live:
-                await self._update_claims(view, reserved)
+                await self._update_claims(view)
 
     @unit_of_work
     async def _write_claims(self, view: View, changes: dict[str, Holder]) -> dict[str, bool]:
@@ -383,9 +366,10 @@ class Lease:
     async def _register(self) -> None:
         self._usable_until = 0.0
         asked = monotonic()
-        self.id = self._create_id()
+        prefix = _ANNOUNCING_PREFIX if self.notifies else _ID_PREFIX
+        self.id = (prefix + uuid.uuid4().hex)[:32]
         async with self._transaction() as connection:
-            await self._prepare_tables(connection)
+            await self._insert_version(connection)
             await connection.execute(
                 self._relay.insert().values(
                     id=self.id,
@@ -397,28 +381,20 @@ class Lease:
             )
         self._usable_until = asked + self.seconds * _USABLE
 
-    def _create_id(self) -> str:
-        prefix = _ANNOUNCING_PREFIX if self.notifies else ID_PREFIX
-        return (prefix + uuid.uuid4().hex)[:32]
-
-    async def _prepare_tables(self, connection: AsyncConnection) -> None:
-        """Insert the fixed rows, which the application's own migration leaves out."""
-        version = frozenset([RELAY_VERSION])
-        await self._insert_missing(connection, self._tables.relay_version, version)
-
-    async def _insert_missing(
-        self, connection: AsyncConnection, table: sa.Table, keys: frozenset[int]
-    ) -> None:
+    async def _insert_version(self, connection: AsyncConnection) -> None:
+        """Insert the row that `_write_claims` locks. An application's migration leaves it out."""
+        table = self._tables.relay_version
+        if RELAY_VERSION in (await connection.scalars(sa.select(table))).all():
+            return
         insert = self._database.insert_new(table)
-        if self._database.dialect == "mysql":  # the driver would log each row that IGNORE skips
-            insert = mysql.insert(table).on_duplicate_key_update({table.c[0].name: table.c[0]})
-        if missing := keys.difference(await connection.scalars(sa.select(table))):
-            await connection.execute(insert.values([{table.c[0].name: n} for n in sorted(missing)]))
+        if self._database.dialect == "mysql":  # the driver would log a row that IGNORE skips
+            insert = mysql.insert(table).on_duplicate_key_update(version=table.c.version)
+        await connection.execute(insert.values(version=RELAY_VERSION))
 
     def _select_view(self) -> sa.Executable:
         """Select the relays and what they hold in one statement, and so from one snapshot.
 
-        Each row has its kind, a relay id, a number and four texts.
+        Each row has its kind, a relay id, a pid and four texts.
         """
         relay = self._relay
         expired = relay.c.expires_at < self._database.now()
@@ -438,26 +414,21 @@ class Lease:
         implausible_end = sa.case((end > plausible_end, end_text))
         process = relay.c["id", "pid", "pid_namespace", "host"]
         relays = sa.select(kind, *process, implausible_end, sa.null())
-        return sa.union_all(relays, *self._select_holdings())
-
-    def _select_holdings(self) -> list[sa.Select[*tuple[Any, ...]]]:
         claim = self._tables.claim
         texts = claim.c["name", "slots", "role", "destination"]
-        return [sa.select(sa.literal_column("'claim'"), claim.c.relay, sa.null(), *texts)]
+        claims = sa.select(sa.literal_column("'claim'"), claim.c.relay, sa.null(), *texts)
+        return sa.union_all(relays, claims)
 
     @unit_of_work
     async def _read(self) -> View:
         """Return the current view, after unregistering the relays that have expired or exited."""
-        view = View(live=set(), owners={}, holders={}, long_leases=[])
+        view = View(live=set(), holders={}, long_leases=[])
         neighbors = []
-        for kind, relay, number, *texts in await self._database.fetch(self._view):
-            if kind == "slot":
-                view.owners[number] = relay
-            elif kind == "claim":
+        for kind, relay, pid, *texts in await self._database.fetch(self._view):
+            if kind == "claim":
                 name, slots, role, destination = texts
                 view.holders.setdefault(name, {})[relay] = _parse_holder(slots, role, destination)
             else:  # a registration, which is "live" or "late"
-                pid = number
                 namespace, host, implausible_end, _ = texts
                 if await self._evict(relay, pid, namespace, host, expired=kind == "late"):
                     continue
@@ -467,7 +438,7 @@ class Lease:
                 if namespace == self._pid_namespace:
                     neighbors.append(pid)
         self._neighbors = neighbors
-        return view._replace(owners=dict(sorted(view.owners.items())))
+        return view
 
     async def _evict(
         self, relay_id: str, pid: int, namespace: str, host: str, *, expired: bool

@@ -46,7 +46,7 @@ class StagingSender(CheckpointSender):
     async def verify(self) -> None:
         """Also find out whether the target is in the outbox's database."""
         await super().verify()
-        if not self._probed and self._journal is not None:
+        if not self._probed:
             store = self._transport.direct_store
             if isinstance(store, StagingStore):
                 async with self._database.begin() as connection:
