@@ -35,7 +35,7 @@ OTHER_SETTINGS = pytest.mark.parametrize(
 )
 AGE = """UPDATE tidegate_outbox_history
 SET created_at = datetime('now', :age), completed_at = datetime('now', :age)"""
-# What a relay of 0.2.0 leaves behind after it has sent the outbox's rows.
+# What a relay without a reader leaves behind after it has sent the outbox's rows.
 ARCHIVE = """
 INSERT INTO tidegate_outbox_history
     (slot, event_id, event_type, frame, targets, channels, created_at, completed_at)

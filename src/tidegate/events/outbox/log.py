@@ -13,8 +13,6 @@ The first writer also adds the row ``@log`` to ``tidegate_outbox_target``:
 
 A relay that always runs deletes old rows itself, by its own ``completed_ttl`` and only once they
 are delivered. Writers do not prune until the Unix time that it stores in the row ``@cleanup``.
-
-Release 0.2.0 lists and replays logged rows as completed ones, and ignores these two rows.
 """
 
 # ruff: noqa: S608 - the statements are built from constants
@@ -45,7 +43,7 @@ if TYPE_CHECKING:
 
 TARGET: Final = "live"
 LOGGED_TARGETS: Final = f" {TARGET}"
-"""The ``targets`` of a logged row. Every release splits at spaces."""
+"""The ``targets`` of a logged row. A split at spaces ignores the leading one."""
 
 IS_LOGGED: Final = f"targets = '{LOGGED_TARGETS}'"
 FROM_LOG_ROW: Final = "FROM main.tidegate_outbox_target WHERE name = '@log'"
@@ -62,7 +60,7 @@ _CLEANUP_SECONDS: Final = 7 * 86400
 
 _PRUNE_EVERY: Final = 64
 _POSITION_PREFIX: Final = "0:0:::"
-"""Release 0.2.0 parses this as an empty batch, and so keeps the history and the revocations."""
+"""Starts every stored position. It has the format of a relay's checkpoint for an empty batch."""
 
 _STORE_LOG_ROW: Final = """
 INSERT INTO main.tidegate_outbox_target (name, source, destination, batch, partitions)
@@ -174,7 +172,7 @@ class LogWriter:
 
 
 class Process(msgspec.Struct, frozen=True):
-    """A process that is awake and uses the history file. Release 0.2.0 stores no ``pid``."""
+    """A process that is awake and uses the history file. Its ``pid`` is 0 if none is stored."""
 
     host: str = ""
     pid: int = 0

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 NOTIFY_CHANNEL: Final = "tidegate_outbox"
 SINGLE_COMMIT: Final = "single"
-"""After any other payload, such as that of earlier releases, commits may follow unannounced."""
+"""After any other payload, such as an empty one, commits may follow unannounced."""
 
 CLAIMS_CHANNEL: Final = "tidegate_claims"
 """Notified when a relay has changed its claims, with `WAKE_UP` if sleeping relays should know."""

@@ -6,7 +6,7 @@
 - ``TARGET>CHANNEL``: one of several channels has.
 - ``TARGET=STATUS:ATTEMPTS:DUE``: the target's own state, if the remaining targets differ. The other
   columns then summarize the states, and ``blocked_key`` is the row's `mixed_key`. Without that key
-  these words are outdated, because the row was requeued or a relay of an earlier release has it.
+  these words are outdated, as after a requeue.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MIXED: Final = b"\xff"
 """Sorts after every event key, because those are UTF-8."""
 
 REQUEUED: Final = " "
-"""Ends the ``targets`` of a history row that a requeue wrote. Every release splits at spaces."""
+"""Ends the ``targets`` of a history row that a requeue wrote. A split at spaces ignores it."""
 
 _PRECEDENCE: Final = ("pending", "failed", "blocked", "dead")
 _NOT_ASCII: Final = re.compile(r"[^\x01-\x7f]")

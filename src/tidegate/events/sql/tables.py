@@ -18,7 +18,7 @@ RELAY_VERSION: Final = 1
 CREATED_BY_DJANGO: Final = 0
 """An extra row in ``tidegate_relay_schema``, which allows Django's migration to drop the tables.
 
-The migration inserts it if it creates them, and ``tidegate db upgrade`` deletes it. Every release
+The migration inserts it if it creates them, and ``tidegate db upgrade`` deletes it. The schema check
 reads only the highest version, and so ignores it.
 """
 
@@ -123,7 +123,7 @@ class Tables:
             sa.Column("entries", _BLOB, nullable=False),  # MessagePack, without payloads
         )
         # Not every row is a subscription. An ended row without a target, whose id is "ID:named",
-        # says that subscription ID has an explicit name. Released workers read that mark.
+        # says that subscription ID has an explicit name. Workers of 0.12.0 read that mark.
         self.handler = self._table(  # see outbox/handlers/registry.py
             "tidegate_outbox_handler",
             sa.Column("id", sa.String(32), primary_key=True),
@@ -134,7 +134,7 @@ class Tables:
             sa.Column("state", sa.String(16), nullable=False),  # active, replaced or ended
             sa.Column("successors", sa.Text, nullable=False),  # ids, separated by spaces
             sa.Column("revision", sa.String(32), nullable=False),  # changes with each new job
-            # In the lock row, the last job of all. Elsewhere, how far 0.12.0 has copied its jobs.
+            # In the lock row, the last job of all. Elsewhere, the last job that was copied.
             sa.Column("last_job", sa.BigInteger, nullable=False, server_default="0"),
             sa.Column("created_at", _TIME, nullable=False),
             sa.Column("seen_at", _TIME, nullable=False),
@@ -148,7 +148,7 @@ class Tables:
             sa.Column("crashes", sa.Integer, nullable=False, server_default="0"),
             # Until the job fails, this is no error: "Not queued for ID ID" lists the matching
             # subscriptions that got no job for its event. It is empty if there are none, and NULL
-            # if they are unknown. That is a released format; see outbox/handlers/skipped.py.
+            # if they are unknown. See outbox/handlers/skipped.py.
             sa.Column("last_error", sa.Text),
             sa.Column("due_at", _TIME),  # failed jobs
             sa.Column("failed_key", _KEY),  # likewise

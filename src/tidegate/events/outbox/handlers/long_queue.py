@@ -5,7 +5,7 @@ found by their due time. The cursor only proposes jobs: the statement that reads
 again. So the one danger is a job that the cursor lacks, or wrongly takes for blocked.
 
 Relays commit jobs in the order of their ids, so a publish adds none behind a cursor. But copies
-keep their ids, and a process of an earlier release may make them:
+keep their ids, and not every process stamps the lock row when it makes them:
 
 - An inheritance changes the predecessor's row in the transaction of each copy. `_Marks` has those
   rows. They are read last, so a cursor is discarded before any job that is newer than a copy runs.

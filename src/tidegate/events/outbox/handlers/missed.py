@@ -55,7 +55,7 @@ def match_missed(
     first_steps = [handlers[step] for step in way if step in old.successors.split()]
     passed_on = {name for step in first_steps for name in select_types(step, types)}
     was_left_out = sa.and_(has_skipped(job, way), *map(has_missed, way))
-    # An earlier release may have copied the jobs up to `last_job`, without recording to whom.
+    # The jobs up to `last_job` may have been copied, and nothing records to whom.
     return (job.c.id > old.last_job) & sa.or_(
         job.c.event_type.in_(set(types) - passed_on) & has_missed(heir.id),
         job.c.event_type.in_(passed_on) & was_left_out,

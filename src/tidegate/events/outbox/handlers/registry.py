@@ -73,8 +73,8 @@ class Registry:
 
     Time never ends an active subscription, because a removed handler looks like a stopped service.
     A stopped subscription is ``replaced`` when another version of its handler takes its jobs; see
-    ``owners.py``. Releases up to 0.12.0 add a job for every version, and copy jobs to guessed
-    successors. So a subscription can hold jobs that its successors have had.
+    ``owners.py``. The table can also have an event's job once for every version, and copies for
+    successors, as 0.12.0 stores them. So a subscription can hold jobs that its successors have had.
 
     Attributes:
         local: this bus's subscriptions, and whether each has an explicit name.
@@ -224,7 +224,7 @@ class Registry:
                     )
                     break
         handled = job.c.event_type.in_(types)
-        # The earlier jobs that remain are those that an earlier release has copied.
+        # The earlier jobs that remain have ids up to `last_job`, and were already copied.
         is_known = (job.c.created_at <= heir.created_at) | has_note(job)
         is_known &= job.c.id > old.last_job
         await self.purge(own, handled, is_known, ~has_skipped(job, [heir_id]))

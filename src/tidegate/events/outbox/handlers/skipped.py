@@ -5,7 +5,7 @@ skips those in which it did not fail.
 A finished job leaves no trace, so only this note tells later whether a successor had the event.
 
 The note is the job's first ``last_error``, and is empty if nobody was skipped. A job has no note
-once it has failed or was copied, or if a relay of 0.9.0 or earlier created it.
+once it has failed or was copied. NULL also means that the skipped subscriptions are unknown.
 """
 
 from __future__ import annotations

@@ -14,9 +14,10 @@ So there is no leader, and any process may die at any time.
 A new history file, as on a host that has restored the database, skips rows that are over an hour
 old. It has no client that could resume from them.
 
-``tidegate_outbox`` can have rows for the same channels, as from a writer of release 0.2.0. The
-reader waits for older ones, and makes this release's relay hold back newer ones (`keep_older`). A
-relay of 0.2.0 does not wait. If it has overtaken a logged row, a gap takes that row's place.
+``tidegate_outbox`` can have rows for the same channels, as from a writer with routes. The reader
+waits for older ones, and makes the relay in its process hold back newer ones (`keep_older`). A
+relay that reaches the history file over HTTP has no reader, and does not wait. If it has overtaken
+a logged row, a gap takes that row's place.
 
 The history file can also lack rows that a relay has sent, because they went to another broker or
 the file was restored. If that relay has a checkpoint here, it runs and repairs the history. If not,

@@ -68,7 +68,10 @@ class RelayDemand:
 
 
 class Overtakers:
-    """Finds the rows that a relay of 0.2.0 has sent ahead of older logged ones.
+    """Finds the rows that a relay has sent ahead of older logged ones.
+
+    A relay that reaches the history file over HTTP has no `LogReader` to hold it back. Without this
+    search, the older row would follow the newer one, and no gap would tell the clients.
 
     Attributes:
         scanned: the id up to which the log has been searched, so that no page searches it again.
