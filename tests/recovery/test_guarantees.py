@@ -10,7 +10,6 @@ from contextlib import ExitStack, closing
 
 import httpx
 import pytest
-import sqlalchemy as sa
 from msgspec.structs import replace
 
 from tests.chaos.deployment import SOURCE
@@ -35,7 +34,6 @@ from tidegate import EventBus, Gateway
 from tidegate.cli.app import run
 from tidegate.events import RawEvent
 from tidegate.events.sql import upgrade
-from tidegate.events.sql.tables import Tables
 from tidegate.events.transports import LiveTransport, RedisStreamTransport
 from tidegate.metrics import Metrics
 

@@ -2,13 +2,10 @@
 
 import asyncio
 import re
-import sqlite3
 import subprocess
-from contextlib import closing
 from pathlib import Path
 
 import pytest
-import sqlalchemy as sa
 
 from tests.chaos.deployment import SOURCE
 from tests.chaos.processes import Process, start
@@ -21,7 +18,6 @@ from tidegate._internal.health import Health, Stall
 from tidegate.cli.app import run
 from tidegate.events import RawEvent
 from tidegate.events.sql import upgrade
-from tidegate.events.sql.tables import Tables
 from tidegate.events.transports import RedisStreamTransport
 from tidegate.metrics import METRICS, Metrics
 from tidegate.server.health_report import build_health_report, list_faults

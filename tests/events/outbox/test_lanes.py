@@ -22,7 +22,6 @@ from tests.events.outbox.support import (
     until_history,
     until_status,
 )
-from tests.support.redis_servers import redis_cluster
 from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.cli.app import run

@@ -18,8 +18,8 @@ RELAY_VERSION: Final = 1
 CREATED_BY_DJANGO: Final = 0
 """An extra row in ``tidegate_relay_schema``, which allows Django's migration to drop the tables.
 
-The migration inserts it if it creates them, and ``tidegate db upgrade`` deletes it. The schema check
-reads only the highest version, and so ignores it.
+The migration inserts it if it creates them, and ``tidegate db upgrade`` deletes it. The schema
+check reads only the highest version, and so ignores it.
 """
 
 _ID: Final = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
