@@ -16,7 +16,7 @@ import sqlalchemy as sa
 
 from tests.live.helpers import count_waiting, on_sqlite
 from tests.live.outside_writes import count_rows, read
-from tests.support.servers import eventually
+from tests.support.servers import eventually, serve_app
 from tidegate import EventBus
 from tidegate.errors import SchemaMismatch
 from tidegate.events import RawEvent, event
@@ -243,6 +243,23 @@ async def test_only_an_overtaken_channel_resyncs(start, say, execute):
     assert await read_next(service, cursor) == "resync"
     assert await list_history(service, "user:1") == ["first", "resync"]
     assert await list_history(service, "user:2") == ["in order"]
+
+
+@slow
+async def test_a_relay_over_http_that_overtakes_the_log_causes_a_resync(
+    start, say, engine, database, database_url, monkeypatch
+):
+    # Otherwise the relay might adopt the logged row first, depending on the machine's speed.
+    monkeypatch.setattr("tidegate.events.outbox.relay.adoption._READERS_TURN", 3600)
+    await stop_after_one_event(start, say)
+    say("older")
+    await asyncio.sleep(0.002)  # the order is that of their milliseconds
+    say("newer", routes=ROUTES)
+    history = f"sqlite:///{database}-tidegate-history?shared=true"
+    with serve_app(Gateway(history, allow_unauthenticated=True, drain_seconds=0)) as url:
+        async with EventBus(transports=[OutboxTransport(database_url), LiveTransport(url=url)]):
+            await eventually(lambda: count_rows(engine, "outbox") == 0, 60)
+    assert await list_history(await start(), "user:1") == ["first", "newer", "resync"]
 
 
 @slow
