@@ -6,7 +6,7 @@ from contextlib import closing, contextmanager
 
 import httpx
 
-from tests.chaos.deployment import ALL_CLIENTS, SOURCE, Deployment
+from tests.chaos.deployment import ALL_CLIENTS, Deployment
 from tests.chaos.member_control import MemberControl
 from tests.chaos.oracle import Violation
 from tests.chaos.processes import TIMEOUT
@@ -48,9 +48,8 @@ class LiveDeployment(Deployment):
 
     def __init__(self, *args, **options):
         super().__init__(*args, **options)
-        if self.source == SOURCE:  # The releases of the rolling upgrades lack the guarantee.
-            self.members = MemberControl(self._add_program("members", self.url))
-            self._configure(self.members.process, relay=False)
+        self.members = MemberControl(self._add_program("members", self.url))
+        self._configure(self.members.process, relay=False)
 
     def _add_services(self, live):
         in_memory = self.broker.url == "memory:"
@@ -77,20 +76,16 @@ class LiveDeployment(Deployment):
         super().start()
         if self.on_postgres:
             self.query(TRIGGER)
-        if self.members:
-            self.members.connect(list(self.urls.values()))
+        self.members.connect(list(self.urls.values()))
 
     def set_load(self, *, busy, touch=False):
         """The load includes changes of membership."""
         super().set_load(busy=busy, touch=touch)
-        if self.members:
-            self.members.set_load(busy=busy)
+        self.members.set_load(busy=busy)
 
     def set_offline(self, clients, nodes=None):
         """The members use the same nodes as the clients, and leave with the last of those."""
         super().set_offline(clients, nodes)
-        if not self.members:
-            return
         if set(clients) == set(ALL_CLIENTS):
             self.members.connect([])
         else:

@@ -45,7 +45,6 @@ class Oracle:
         self.totals = Counter()
         self.resyncs = Counter()
         self.loss, self.offline, self.stopped = Loss.NONE, (), ()
-        self.may_overtake = False  # an event may come early, if a resync follows
         self._acknowledged_by = {}
         self._committed = set()
         self._for_workers = set()
@@ -150,8 +149,6 @@ class Oracle:
                 raise violation("resync instead of repair")
         elif number <= reader.last:
             raise violation("disorder")
-        elif number > reader.last + 1 and self.may_overtake and not direct:
-            reader.skipped |= set(range(reader.last + 1, number)) - self._gaps[channel]
         elif number > reader.last + 1:
             if not direct or self.loss is Loss.NONE:
                 raise violation("silent gap or disorder")

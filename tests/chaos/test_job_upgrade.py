@@ -1,4 +1,4 @@
-"""Durable handlers on PostgreSQL, in an upgrade from 0.12.0 and its rollback."""
+"""Durable handlers on PostgreSQL, in an upgrade from the last release and its rollback."""
 
 import asyncio
 import os
@@ -11,14 +11,13 @@ from pathlib import Path
 import pytest
 
 from tests.chaos.deployment import SOURCE
-from tests.chaos.processes import check_out
 from tests.events.transports.durable.support import until
+from tests.support.releases import LAST_RELEASE, check_out
 from tidegate import EventBus
 from tidegate.events import RawEvent
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-BEFORE_VERSIONS = "c8a40d6b"
 PROGRAM = Path(__file__).with_name("programs") / "job_worker.py"
 EVENTS_PER_STEP = 200
 
@@ -40,7 +39,7 @@ def run_worker(source, *arguments):
 
 @pytest.mark.parametrize("pattern", ["order.paid", "order.*"], ids=["same", "wider"])
 async def test_an_old_worker_beside_new_ones_loses_nothing(postgres_url, tmp_path, pattern):
-    old = check_out(BEFORE_VERSIONS, tmp_path), postgres_url, tmp_path, "order.paid"
+    old = check_out(LAST_RELEASE, tmp_path), postgres_url, tmp_path, "order.paid"
     new = SOURCE, postgres_url, tmp_path, pattern
     web = EventBus.durable(postgres_url, relay=False)
     admin = web.transports["outbox"].admin

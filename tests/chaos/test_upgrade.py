@@ -1,6 +1,5 @@
-"""Rolling upgrades under load, from earlier commits."""
+"""Rolling upgrades under load, from the last release."""
 
-import json
 import random
 import time
 from contextlib import ExitStack
@@ -9,27 +8,23 @@ from functools import partial
 import pytest
 
 from tests.chaos.checker import Checker
-from tests.chaos.deployment import SOURCE, SUBSCRIPTIONS, Deployment
+from tests.chaos.deployment import SOURCE, Deployment
 from tests.chaos.faults import RedisFaults
 from tests.chaos.live_deployment import LiveDeployment
 from tests.chaos.oracle import Loss
-from tests.chaos.processes import check_out, start
+from tests.chaos.processes import start
 from tests.chaos.programs.application import SLEEP_AFTER
 from tests.chaos.sleep_faults import PostgresSleepFaults
 from tests.chaos.worker_faults import WorkerFaults
 from tests.support.redis_servers import redis_server
+from tests.support.releases import LAST_RELEASE, check_out
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-BEFORE_CHECKPOINTS = "b845c70"
-BEFORE_SLEEP = "6d90cc0"
-BEFORE_HISTORY_FILE = "a7f89c3"
-BEFORE_LOG = "829b22e"
 
-
-def restart_from(source, checker, *processes, loss=Loss.NONE):
-    with checker.round(loss):
+def restart_from(source, checker, *processes):
+    with checker.round(Loss.NONE):
         for process in processes:
             process.source = source
             if process.popen:
@@ -41,11 +36,10 @@ def restart_from(source, checker, *processes, loss=Loss.NONE):
 @pytest.mark.parametrize("last", ["relays", "nodes"])
 @pytest.mark.parametrize("live", ["broker", "http"])
 def test_a_rolling_upgrade_loses_nothing(live, last, tmp_path):
-    rng, released = random.Random(0), check_out(BEFORE_CHECKPOINTS, tmp_path)
+    rng = random.Random(0)
+    released = check_out(LAST_RELEASE, tmp_path)
     with redis_server() as broker, ExitStack() as stack:
         deployment = Deployment(stack, tmp_path, broker, source=released, live=live)
-        for writer in deployment.writers:
-            writer.env["CHAOS_LEGACY"] = "1"  # The release has no Live, gaps or order per channel.
         checker = Checker(deployment, rng)
         upgrade = partial(restart_from, SOURCE, checker)
         nodes, relays = deployment.nodes, deployment.relays
@@ -59,17 +53,14 @@ def test_a_rolling_upgrade_loses_nothing(live, last, tmp_path):
         upgrade(*deployment.workers[1:], deployment.writers[1])
         upgrade(late[1])
 
-        # The new guarantees start without another restart of the relays.
         wait_until(deployment.find_active_relay, 90)
-        for writer in deployment.writers:
-            del writer.env["CHAOS_LEGACY"]
-        upgrade(*deployment.writers)
         with checker.round(Loss.TAIL):
             RedisFaults(deployment, rng).restore_backup()
 
 
-def test_live_applications_that_sleep_work_beside_those_that_do_not(tmp_path):
-    rng, released = random.Random(0), check_out(BEFORE_SLEEP, tmp_path)
+def test_live_applications_sleep_and_wake_beside_those_of_the_last_release(tmp_path):
+    rng = random.Random(0)
+    released = check_out(LAST_RELEASE, tmp_path)
     with PostgresSleepFaults.run_broker() as broker, ExitStack() as stack:
         deployment = LiveDeployment(stack, tmp_path, broker, source=released)
         faults, checker = PostgresSleepFaults(deployment, rng), Checker(deployment, rng)
@@ -77,7 +68,7 @@ def test_live_applications_that_sleep_work_beside_those_that_do_not(tmp_path):
         nodes = deployment.nodes
 
         def leave_and_resume_on(node, *, killed=()):
-            """The new nodes fall asleep, while the old ones keep the database busy."""
+            """The nodes fall asleep before the next write."""
             with checker.quiet_round(Loss.NONE, [node]):
                 time.sleep(SLEEP_AFTER + 3)
                 for process in killed:
@@ -105,56 +96,14 @@ def test_live_applications_that_sleep_work_beside_those_that_do_not(tmp_path):
         faults.run_round(checker, ["restore_backup"])
 
 
-def test_workers_on_sqlite_change_to_the_history_file_with_one_resync(tmp_path):
-    rng, released = random.Random(0), check_out(BEFORE_HISTORY_FILE, tmp_path)
-    with WorkerFaults.run_broker() as broker, ExitStack() as stack:
-        deployment = LiveDeployment(stack, tmp_path, broker, source=released)
-        owner, *others = deployment.nodes
-        # Only one of the old workers serves, so direct publishes have to go there.
-        deployment.publisher.arguments[-1] = json.dumps({owner.name: deployment.urls[owner.name]})
-        deployment.processes = [
-            process for process in deployment.processes if process not in others
-        ]
-        checker = Checker(deployment, rng)
-        start(*others)
-        deployment.processes += others
-        restart_from(SOURCE, checker, others[0])
-        restart_from(SOURCE, checker, owner, loss=Loss.ANY)  # The other old one must not take over.
-        restart_from(SOURCE, checker, others[1], *deployment.writers)
-        WorkerFaults(deployment, rng).run_round(checker, ["kill_all"])
-        assert checker.oracle.resyncs.total() == sum(map(len, SUBSCRIPTIONS))  # one per channel
-
-
-def test_workers_on_sqlite_change_to_the_log_without_a_resync(tmp_path):
-    rng, released = random.Random(0), check_out(BEFORE_LOG, tmp_path)
+def test_workers_on_sqlite_upgrade_and_roll_back_without_a_resync(tmp_path):
+    rng = random.Random(0)
+    released = check_out(LAST_RELEASE, tmp_path)
     with WorkerFaults.run_broker() as broker, ExitStack() as stack:
         deployment = LiveDeployment(stack, tmp_path, broker, source=released)
         checker = Checker(deployment, rng)
         for process in *deployment.nodes, *deployment.writers:
             restart_from(SOURCE, checker, process)
-
-        def has_no_relay():
-            return not deployment.query("SELECT 1 FROM tidegate_outbox_relay")
-
-        # The relays for the old writers' rows must stop first. A killed relay's row only expires.
-        wait_until(has_no_relay, 60)
         WorkerFaults(deployment, rng).run_round(checker, ["kill_all"])
-        wait_until(has_no_relay, 60)
+        assert not deployment.query("SELECT 1 FROM tidegate_outbox_relay")
         restart_from(released, checker, deployment.nodes[0])  # a rollback keeps the history
-
-
-def test_an_old_relay_that_overtakes_the_log_causes_a_resync(tmp_path):
-    rng, released = random.Random(0), check_out(BEFORE_LOG, tmp_path)
-    with WorkerFaults.run_broker() as broker, ExitStack() as stack:
-        deployment = LiveDeployment(stack, tmp_path, broker, source=released)
-        checker = Checker(deployment, rng)
-        wait_until(deployment.find_active_relay, 60)
-        relay = deployment.find_active_relay()
-        first, second = (node for node in deployment.nodes if node is not relay)
-        restart_from(SOURCE, checker, first)
-        checker.oracle.may_overtake = True
-        for process in deployment.writers[0], second, deployment.writers[1]:
-            restart_from(SOURCE, checker, process, loss=Loss.ANY)
-        checker.oracle.may_overtake = False
-        restart_from(SOURCE, checker, relay)  # no resync follows the last old writer
-        WorkerFaults(deployment, rng).run_round(checker, ["kill_all"])

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from tests.live.helpers import on_sqlite, read_stream
 from tests.queries.query_clients import CLIENT, ROOT, TIMEOUT, on_each_writer, receive, serve
+from tests.support.releases import LAST_RELEASE
 from tests.support.servers import open_stream, read_until, unchunked, wait_until
 from tidegate.queries.evaluation.difference import compute_edit
 from tidegate.stream import DetachProtocol
@@ -157,8 +158,8 @@ def test_a_client_that_lacks_the_base_reconnects(engine):
 @on_sqlite
 @pytest.mark.long  # it needs the Git history
 @pytest.mark.parametrize("mode", ["", "polls"])
-def test_the_released_client_gets_whole_results(engine, tmp_path, mode):
-    source = f"829b22e:{CLIENT.relative_to(ROOT)}"
+def test_the_released_client_follows_a_query(engine, tmp_path, mode):
+    source = f"{LAST_RELEASE}:{CLIENT.relative_to(ROOT)}"
     (client := tmp_path / "client.mjs").write_bytes(
         subprocess.check_output(["git", "show", source], cwd=ROOT)
     )
@@ -171,7 +172,8 @@ def test_the_released_client_gets_whole_results(engine, tmp_path, mode):
         for price in range(3):
             site.change(build_rows(price))
             value, [(kind, _)] = released()
-            assert (value, current()[0], kind) == (build_rows(price), value, "query_result")
+            assert value == current()[0] == build_rows(price)
+            assert kind == ("query_diff" if price else "query_result")
 
 
 @on_sqlite

@@ -2,14 +2,13 @@
 
 import asyncio
 import os
-from contextlib import suppress
 from dataclasses import dataclass
-from importlib import import_module
 
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from tests.chaos.programs.control import record
 from tidegate import EventBus, event
+from tidegate._internal import activity
 
 MAX_EVENT_BYTES = 4096
 SLEEP_AFTER = 1.0
@@ -53,8 +52,5 @@ def build_worker():
 
 
 def sleep_early():
-    """Make this process sleep after `SLEEP_AFTER`, whichever release it runs."""
-    # Releases up to 0.2.0 have the module at the top level, and the first ones do not sleep.
-    for module in ("tidegate._internal.activity", "tidegate.activity"):
-        with suppress(ModuleNotFoundError):
-            import_module(module).SLEEP_AFTER = SLEEP_AFTER
+    """Make this process sleep after `SLEEP_AFTER`."""
+    activity.SLEEP_AFTER = SLEEP_AFTER

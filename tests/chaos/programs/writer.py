@@ -37,17 +37,13 @@ INSERT = text(
 
 
 class Writer:
-    """A ``legacy`` writer relies only on what the first release guarantees."""
-
-    def __init__(self, url, config, *, legacy=False, **options):
+    def __init__(self, url, config, **options):
         pool = NullPool if "CHAOS_UNPOOLED" in os.environ else None
         self.engine = create_engine(url, poolclass=pool)
-        self.legacy = legacy
         self.bus = tidegate.EventBus.from_config(config)
-        if not legacy:
-            options["broker"] = options.get("broker") or os.environ.get("CHAOS_BROKER")
-            self.live = tidegate.Live(self.engine, **options)
-            self.live.watch(Change, "{channel}", fields=["id", "padding"])
+        options["broker"] = options.get("broker") or os.environ.get("CHAOS_BROKER")
+        self.live = tidegate.Live(self.engine, **options)
+        self.live.watch(Change, "{channel}", fields=["id", "padding"])
         if "CHAOS_LIVE_BUS" in os.environ:
             self.bus = self.live.bus
 
@@ -68,10 +64,7 @@ class Writer:
         api = api or random.choice(APIS)
         shape = shape or random.choices(list(SHAPES), list(SHAPES.values()))[0]
         keys = [None, "a", "b", "c", secrets.token_hex(4)]
-        if self.legacy:
-            api, shape = "bus.publish", "single" if shape == "single" else "batch"
-            keys = channels = channels[:1]
-        elif api != "bus.publish":
+        if api != "bus.publish":
             channels = channels[:1]
         elif event_id:
             keys = [event_id]  # Only the channel keeps later events behind this one.
@@ -138,5 +131,5 @@ def write_shape(shape, tx, publish):
 
 
 if __name__ == "__main__":
-    writer = Writer(sys.argv[1], os.environ["CHAOS_CONFIG"], legacy="CHAOS_LEGACY" in os.environ)
+    writer = Writer(sys.argv[1], os.environ["CHAOS_CONFIG"])
     generate_load(writer.commit)

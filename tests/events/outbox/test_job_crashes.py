@@ -12,8 +12,8 @@ from tests.events.outbox.durable import make_bus
 from tests.events.outbox.support import item, postgres_only, sql, until_status
 from tests.events.transports.durable.support import until
 from tests.support.manual import ROOT
+from tests.support.releases import LAST_RELEASE, check_out
 
-BEFORE_NOTIFICATIONS = "3bd9e2c"
 KEYS = 100
 ROUNDS = 4
 
@@ -85,18 +85,12 @@ class Workers(ExitStack):
         return {relay.pid for relay in status.relays if relay.targets} == set(self.running)
 
 
-def check_out(commit, folder):
-    archive = subprocess.check_output(["git", "archive", commit, "src"], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
-    return folder / "src"
-
-
 @postgres_only
 @pytest.mark.parametrize(
     ("events", "commit"),
     [
         pytest.param(2000, None, marks=pytest.mark.matrix),
-        pytest.param(20_000, BEFORE_NOTIFICATIONS, marks=pytest.mark.long),
+        pytest.param(20_000, LAST_RELEASE, marks=pytest.mark.long),
     ],
 )
 @pytest.mark.timeout(300)

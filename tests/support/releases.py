@@ -1,0 +1,16 @@
+"""The source of earlier releases, from the Git history."""
+
+import subprocess
+from pathlib import Path
+
+FIRST_RELEASE = "a7f89c30"  # 0.1.0
+LAST_RELEASE = "d96d589a"  # 0.12.0
+
+ROOT = Path(__file__).parents[2]
+
+
+def check_out(commit, folder):
+    """Export a commit's source, and return the directory for ``PYTHONPATH``."""
+    archive = subprocess.check_output(["git", "archive", commit, "src"], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
+    return folder / "src"
