@@ -1,7 +1,6 @@
-"""The released names that the API reference leaves out.
+"""The names that the API reference leaves out, and that may therefore change in any release.
 
-They were released without an underscore, so they keep working, but they are not meant for users.
-tests/test_internal_members.py refuses new members.
+Prefer an underscore. Many of these cannot have one, because asyncio or Django calls them.
 """
 
 # The members of a class, and the optional arguments of a class or a method.
