@@ -90,8 +90,8 @@ test-long: venv-backends ## run the full-size randomized, load and soak tests
 	$(SEEDED_PY) $(PYTEST) --dist worksteal -m "long or hypothesis" --hypothesis-profile=long --timeout=600 $(ARGS)
 
 .PHONY: test-released
-test-released: venv-backends ## run the last release's quick, slow and backend tests against the working tree
-	$(SEEDED_PY) -m scripts.released --seed=$(SEED_NUMBER) $(ARGS)
+test-released: venv-backends ## run the last release's README, manual programs and examples on the working tree
+	$(SEEDED_PY) -m scripts.released -n $(WORKERS) --dist loadfile $(SEED_OPTIONS) $(ARGS)
 
 .PHONY: test-windows
 test-windows: ## run the README's programs, the tutorials and the commands on Windows CPython under Wine

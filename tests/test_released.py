@@ -1,4 +1,4 @@
-"""`make test-released`, on a small project whose release has tests of its own."""
+"""`make test-released` accepts only the failures that an upgrade step explains."""
 
 import os
 import subprocess
@@ -7,18 +7,26 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
+from scripts.released.__main__ import CHANGELOG, SETTINGS, Break, find_problems, read_release
 
 ROOT = Path(__file__).parents[1]
-SETTINGS = """
-[tool.pytest.ini_options]
-pythonpath = ["src"]
-markers = ["slow", "backends", "matrix", "long"]
-addopts = "-p xdist -p randomly -p hypothesispytest"
-"""
-CONFTEST = """
-def pytest_addoption(parser):
-    parser.addoption("--ignore-slow-files", action="store_true")
+CHANGES = """
+## Unreleased
+
+### Upgrade steps
+
+- Pay the new price.
+- Count the new stock.
+
+### Changed
+
+- The shop is faster.
+
+## 1.0 (2027-01-01)
+
+### Upgrade steps
+
+- Open an account.
 """
 RELEASED_TESTS = """
 import pytest
@@ -27,98 +35,106 @@ import shop
 def test_price():
     assert shop.PRICE == 1
 
-@pytest.mark.slow
 def test_name():
     assert shop.__name__ == "shop"
 
-@pytest.mark.backends
 def test_stock():
-    assert shop.STOCK == 1
+    pytest.skip("The stock is not installed.")
 
-@pytest.mark.matrix
-def test_left_out():
+def test_unit():
     raise AssertionError
 """
 PRICE = "tests/test_shop.py::test_price"
+NAME = "tests/test_shop.py::test_name"
 STOCK = "tests/test_shop.py::test_stock"
 
 
-@pytest.fixture
-def project(tmp_path):
-    """A repository whose only commit is the release."""
+def write_settings(project, *, version="1.0", step="new price", error="assert 2 == 1"):
+    (project / "tests").mkdir(exist_ok=True)
+    (project / CHANGELOG).write_text(CHANGES)
+    (project / SETTINGS).write_text(
+        f"""
+        version = {version!r}
+        commit = "HEAD"
+        programs = {[PRICE, NAME, STOCK]!r}
+
+        [[break]]
+        step = {step!r}
+        error = {error!r}
+        tests = [{PRICE!r}]
+        """
+    )
+
+
+def test_each_break_of_this_repository_quotes_an_upgrade_step():
+    read_release(ROOT / SETTINGS, ROOT / CHANGELOG)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"step": "The shop is faster."}, "which 0 upgrade steps contain"),
+        ({"step": "Open an account."}, "which 0 upgrade steps contain"),
+        ({"step": "the new"}, "which 2 upgrade steps contain"),
+        ({"error": ""}, "needs its `error`"),
+        ({"version": "0.9"}, "has no release 0.9"),
+    ],
+    ids=["no step", "released step", "ambiguous", "no error", "unknown release"],
+)
+def test_a_break_must_quote_one_new_upgrade_step(tmp_path, settings, message):
+    write_settings(tmp_path, **settings)
+    with pytest.raises(SystemExit, match=message):
+        read_release(tmp_path / SETTINGS, tmp_path / CHANGELOG)
+
+
+@pytest.mark.parametrize(
+    ("reports", "message"),
+    [
+        ({PRICE: "too cheap", NAME: "too cheap"}, f"{NAME} does not pass"),
+        ({PRICE: None}, f"{PRICE} passes"),
+        ({PRICE: "ImportError"}, f"{PRICE} fails without 'too cheap'"),
+        ({NAME: None}, f"{PRICE} is in a break, but did not run"),
+    ],
+    ids=["unlisted", "passes", "other cause", "unknown"],
+)
+def test_the_failures_must_equal_the_breaks(reports, message):
+    breaks = [Break("new price", "too cheap", [PRICE])]
+    (problem,) = find_problems(reports, breaks, is_partial=False)
+    assert problem.startswith(message)
+
+
+def test_a_partial_run_may_leave_out_a_break():
+    breaks = [Break("new price", "too cheap", [PRICE])]
+    assert find_problems({NAME: None}, breaks, is_partial=True) == []
+
+
+@pytest.mark.slow
+def test_the_released_programs_run_on_the_working_tree(tmp_path):
+    write_settings(tmp_path)
+    (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = src")
     (tmp_path / "src").mkdir()
-    (tmp_path / "tests").mkdir()
-    (tmp_path / "pyproject.toml").write_text(SETTINGS)
-    (tmp_path / "src/shop.py").write_text("PRICE = STOCK = 1")
-    (tmp_path / "tests/conftest.py").write_text(CONFTEST)
+    (tmp_path / "src/shop.py").write_text("PRICE = 1")
     (tmp_path / "tests/test_shop.py").write_text(RELEASED_TESTS)
     git = ["git", "-c", "user.name=test", "-c", "user.email=", "-c", "commit.gpgsign=false"]
     for arguments in (["init"], ["add", "."], ["commit", "-m", "Release"]):
         subprocess.run([*git, *arguments], cwd=tmp_path, check=True, capture_output=True)
-    # The working tree's tests must not count.
-    (tmp_path / "tests/test_shop.py").write_text("def test_price(): pass")
-    return tmp_path
+    (tmp_path / "src/shop.py").write_text("PRICE = 2")
+    (tmp_path / "tests/test_shop.py").unlink()
 
+    def run(*arguments):
+        return subprocess.run(
+            [sys.executable, "-m", "scripts.released", *arguments],
+            cwd=tmp_path,
+            env=os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
 
-def check(project, *arguments, source=None, listed=(), reason="corrected", release="HEAD"):
-    if source:
-        (project / "src/shop.py").write_text(source)
-    lines = [f'release = "{release}"']
-    if listed:
-        lines += ["[[failure]]", f"tests = {list(listed)!r}", f'{reason} = "It was too cheap."']
-    (project / "tests/released.toml").write_text("\n".join(lines))
-    return subprocess.run(
-        [sys.executable, "-m", "scripts.released", *arguments],
-        cwd=project,
-        env=os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-        capture_output=True,
-        text=True,
-        timeout=110,
-        check=False,
-    )
-
-
-def test_a_listed_failure_passes(project):
-    result = check(project, source="PRICE = 2; STOCK = 1", listed=[PRICE])
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert "2 passed, 1 failed as listed, and 0 regressed" in result.stdout
-
-
-def test_an_unlisted_failure_is_a_regression(project):
-    result = check(project, "-n0", source="PRICE = STOCK = 2", listed=[PRICE])
-    assert result.returncode == 1
-    assert f"does not list them:\n  {STOCK}\nOf" in result.stdout
-
-
-def test_a_file_that_cannot_be_imported_is_a_regression(project):
-    result = check(project, "-n0", source="raise ImportError")
-    assert result.returncode == 1
-    assert "does not list them:\n  tests/test_shop.py\nOf" in result.stdout
-
-
-def test_an_entry_that_passes_or_does_not_exist_is_an_error(project):
-    result = check(project, listed=[PRICE, "tests/test_shop.py::test_typo"])
-    assert result.returncode == 1
-    assert f"released.toml:\n  {PRICE}\n  tests/test_shop.py::test_typo\nOf" in result.stdout
-
-
-def test_a_selection_checks_only_the_entries_that_it_runs(project):
-    result = check(project, "-n0", "-k", "price", listed=[PRICE, STOCK])
-    assert result.returncode == 1
-    assert f"released.toml:\n  {PRICE}\nOf" in result.stdout
-
-
-@pytest.mark.parametrize(
-    ("arguments", "options", "message"),
-    [
-        ((), {"listed": [PRICE], "reason": "note"}, "Entry 1 of tests/released.toml is incomplete"),
-        ((), {"release": "0123abcd"}, "Git cannot export 0123abcd"),
-        (("--no-such-option",), {}, "pytest did not finish"),
-        (("-n0", "-k", "nothing"), {}, "No test of HEAD ran"),
-    ],
-    ids=["no reason", "unknown commit", "usage error", "no test"],
-)
-def test_a_run_without_a_verdict_fails(project, arguments, options, message):
-    result = check(project, *arguments, **options)
-    assert result.returncode == 1
-    assert message in result.stderr
+    whole = run()
+    assert whole.returncode == 1
+    assert whole.stderr == f"{STOCK} does not pass, and matches no upgrade step.\n"
+    part = run("--only", PRICE, NAME)
+    assert part.returncode == 0, part.stderr
+    assert part.stdout.endswith("Of 2 tests of 1.0, 1 need an upgrade step.\n")
+    assert "pytest did not finish" in run("--no-such-option").stderr

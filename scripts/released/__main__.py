@@ -1,145 +1,136 @@
-"""Run the last release's own tests against the working tree's product.
+"""Run the last release's README, manual programs and examples on the working tree's product.
 
-tests/released.toml names that release, and lists the tests that may fail. The exit status is 1 if
-another test fails, or if a listed test does not. Further arguments go to pytest.
+tests/released.toml names the release and its tests that run those programs. A program may fail
+only because of an upgrade step in CHANGELOG.md. Further arguments go to pytest.
 """
 
 import argparse
-import json
-import shutil
+import re
 import subprocess
 import sys
+import tempfile
 import tomllib
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
+from xml.etree import ElementTree as ET
 
 import pytest
 
-LIST = Path("tests/released.toml")
-TREE = Path("build/released")
+SETTINGS = Path("tests/released.toml")
+CHANGELOG = Path("CHANGELOG.md")
 # These come from the working tree. The tests, the manual and the examples come from the release.
 LINKED = ("src", ".venv", ".tools", "js/node_modules", "tests/interop/node_modules")
-# Node would resolve a link, and then find the working tree's tests beside it.
-COPIED = ("pyproject.toml", "setup.py", "requirements/*", "js/*.js", "js/*.json", "js/src")
-# An entry gives one of these as its reason.
-REASONS = ("unnoticeable", "corrected")
-FINISHED = {pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED}
+# Node would resolve a link, and then find the working tree's files beside it.
+COPIED = ("js/*.js", "js/*.json", "js/src")
+FINISHED = {pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED}
 
 
-class Tier(NamedTuple):
-    markers: str
-    workers: int
-    options: tuple[str, ...] = ()
+class Break(NamedTuple):
+    """The tests that fail until their programs follow an upgrade step."""
+
+    step: str  # a quotation from the step
+    error: str  # a quotation from each test's report, which shows that the step is the cause
+    tests: list[str]
 
 
-# Each runs in its own processes, as in the Makefile, because the release passed only that way.
-TIERS = (
-    Tier(
-        "not slow and not backends and not matrix and not long",
-        workers=4,
-        options=("--ignore-slow-files",),
-    ),
-    Tier("slow and not backends and not matrix and not long", workers=4),
-    Tier("backends and not matrix and not long", workers=2),  # a failover test needs a core
-)
+class Release(NamedTuple):
+    version: str
+    commit: str
+    programs: list[str]
+    breaks: list[Break]
 
 
-@dataclass
-class Outcomes:
-    passed: set[str] = field(default_factory=set)
-    failed: set[str] = field(default_factory=set)
+def read_release(settings: Path, changelog: Path) -> Release:
+    """Read the settings, and exit unless each break quotes one upgrade step since the release."""
+    document = tomllib.loads(settings.read_text("utf-8"))
+    breaks = [Break(**entry) for entry in document.get("break", [])]
+    release = Release(document["version"], document["commit"], document["programs"], breaks)
+    newer, heading, _ = changelog.read_text("utf-8").partition(f"\n## {release.version} ")
+    if not heading:
+        sys.exit(f"{changelog} has no release {release.version}. Correct {settings}.")
+    sections = re.findall(r"^### Upgrade steps$(.*?)(?=^#|\Z)", newer, re.MULTILINE | re.DOTALL)
+    steps = "".join(sections).split("\n- ")[1:]
+    for entry in breaks:
+        count = sum(entry.step in step for step in steps)
+        if count != 1:
+            sys.exit(f"{settings} quotes {entry.step!r}, which {count} upgrade steps contain.")
+        if not entry.error or not entry.tests:
+            sys.exit(f"The break {entry.step!r} in {settings} needs its `error` and its `tests`.")
+    return release
 
 
-def read_list() -> tuple[str, set[str]]:
-    """Return the release's commit, and the ids of the tests that may fail."""
-    document = tomllib.loads(LIST.read_text("utf-8"))
-    accepted: set[str] = set()
-    for number, entry in enumerate(document.get("failure", []), 1):
-        has_reason = any(entry.get(key, "").strip() for key in REASONS)
-        if not has_reason or not entry.get("tests"):
-            sys.exit(
-                f"Entry {number} of {LIST} is incomplete. List its `tests`, and say why no program "
-                "can notice the change (`unnoticeable`) or which result was wrong (`corrected`)."
-            )
-        accepted.update(entry["tests"])
-    return document["release"], accepted
-
-
-def remove(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)
-
-
-def build_tree(commit: str) -> None:
+def export_release(commit: str, tree: Path) -> None:
     """Export the release, and replace its product with the working tree's."""
     archive = subprocess.run(["git", "archive", commit], stdout=subprocess.PIPE, check=False)
     if archive.returncode != 0:
         sys.exit(f"Git cannot export {commit}. In a shallow clone, run `git fetch --unshallow`.")
-    remove(TREE)
-    TREE.mkdir(parents=True)
-    subprocess.run(["tar", "-xf", "-"], input=archive.stdout, cwd=TREE, check=True)
+    unpack = ["tar", "-xf", "-", "--anchored", "--exclude=src", "--exclude=js/src"]
+    subprocess.run(unpack, input=archive.stdout, cwd=tree, check=True)
     for path in map(Path, LINKED):
-        remove(TREE / path)
         if path.exists():
-            (TREE / path).symlink_to(path.absolute())
+            (tree / path).symlink_to(path.absolute())
     for pattern in COPIED:
         for path in Path().glob(pattern):
-            remove(TREE / path)
-            if path.is_dir():
-                shutil.copytree(path, TREE / path)
-            else:
-                shutil.copy(path, TREE / path)
-    shutil.copy(Path(__file__).with_name("record_outcomes.py"), TREE)
+            path.copy(tree / path)
 
 
-def run_tiers(pytest_arguments: list[str]) -> Outcomes:
-    outcomes = Outcomes()
-    for number, tier in enumerate(TIERS):
-        record = (TREE / f"outcomes-{number}.json").absolute()
-        command = [sys.executable, "-m", "pytest", "-p", "record_outcomes", f"--outcomes={record}"]
-        command += ["-n", str(tier.workers), "--dist", "loadfile", "--no-loadscope-reorder"]
-        command += ["-m", tier.markers, *tier.options, "--continue-on-collection-errors"]
-        command += pytest_arguments
-        status = subprocess.run(command, cwd=TREE, check=False).returncode
-        if status not in FINISHED:
-            sys.exit(f"pytest did not finish (exit status {status}), so there is no verdict.")
-        recorded = json.loads(record.read_text("utf-8"))
-        outcomes.passed.update(recorded["passed"])
-        outcomes.failed.update(recorded["failed"])
-    return outcomes
+def run_tests(tree: Path, arguments: list[str]) -> dict[str, str | None]:
+    """Return each test's id with the report of its failure, or with None if it passed."""
+    command = [sys.executable, "-m", "pytest", "-m", "not matrix and not long"]
+    command += ["--junitxml=report.xml", "-o", "junit_family=xunit1", "-o", "junit_logging=all"]
+    status = subprocess.run([*command, *arguments], cwd=tree, check=False).returncode
+    if status not in FINISHED:
+        sys.exit(f"pytest did not finish (exit status {status}), so there is no verdict.")
+    reports: dict[str, str | None] = {}
+    for case in ET.parse(tree / "report.xml").iter("testcase"):
+        test = f"{case.get('file')}::{case.get('name')}"
+        if any(part.tag in ("failure", "error", "skipped") for part in case):
+            reports[test] = (reports.get(test) or "") + "".join(case.itertext())
+        else:
+            reports.setdefault(test, None)
+    return reports
 
 
-def print_tests(heading: str, tests: set[str]) -> None:
-    if tests:
-        print(heading, *sorted(tests), sep="\n  ")
+def find_problems(
+    reports: dict[str, str | None], breaks: list[Break], *, is_partial: bool
+) -> list[str]:
+    """Compare the reports with the breaks. A partial run may leave out a break's tests."""
+    problems = []
+    expected = {test: entry for entry in breaks for test in entry.tests}
+    for test, report in reports.items():
+        entry = expected.get(test)
+        if entry is None:
+            if report is not None:
+                problems.append(f"{test} does not pass, and matches no upgrade step.")
+        elif report is None:
+            problems.append(f"{test} passes. Remove it from its break in {SETTINGS}.")
+        elif entry.error not in report:
+            problems.append(f"{test} fails without {entry.error!r}, so it has another cause.")
+    if not is_partial:
+        problems += [f"{test} is in a break, but did not run." for test in expected - reports.keys()]
+    return sorted(problems)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
-    parser.add_argument("--seed", default="1", help="of the test order and the random inputs")
-    options, selection = parser.parse_known_args()
-    commit, accepted = read_list()
-    build_tree(commit)
-    seeds = [f"--randomly-seed={options.seed}", f"--hypothesis-seed={options.seed}"]
-    outcomes = run_tiers(seeds + selection)
-    if not outcomes.passed and not outcomes.failed:
-        sys.exit(f"No test of {commit} ran.")
-
-    regressions = outcomes.failed - accepted
-    outdated = accepted - outcomes.failed
-    if selection:
-        outdated &= outcomes.passed  # the arguments may have left out the other entries
-    print_tests(f"These tests fail, and {LIST} does not list them:", regressions)
-    print_tests(f"These tests did not fail, so remove them from {LIST}:", outdated)
-    print(
-        f"Of the tests of {commit}, {len(outcomes.passed)} passed, "
-        f"{len(outcomes.failed & accepted)} failed as listed, and {len(regressions)} regressed."
+    parser.add_argument(
+        "--only", nargs="+", metavar="PREFIX", help="run a part, such as tests/browser"
     )
-    if regressions or outdated:
-        sys.exit(1)
+    options, pytest_arguments = parser.parse_known_args()
+    release = read_release(SETTINGS, CHANGELOG)
+    programs = release.programs
+    if options.only:
+        programs = [program for program in programs if program.startswith(tuple(options.only))]
+    if not programs:
+        sys.exit(f"No program in {SETTINGS} starts with {options.only}.")
+    with tempfile.TemporaryDirectory() as folder:
+        tree = Path(folder)
+        export_release(release.commit, tree)
+        reports = run_tests(tree, [*programs, *pytest_arguments])
+    if problems := find_problems(reports, release.breaks, is_partial=bool(options.only)):
+        sys.exit("\n".join(problems))
+    failed = sum(report is not None for report in reports.values())
+    print(f"Of {len(reports)} tests of {release.version}, {failed} need an upgrade step.")
 
 
 if __name__ == "__main__":
