@@ -20,8 +20,14 @@ SETTINGS = Path("tests/released.toml")
 CHANGELOG = Path("CHANGELOG.md")
 # These come from the working tree. The tests, the manual and the examples come from the release.
 LINKED = ("src", ".venv", ".tools", "js/node_modules", "tests/interop/node_modules")
-# Node would resolve a link, and then find the working tree's files beside it.
-COPIED = ("js/*.js", "js/*.json", "js/src")
+COPIED = (
+    # Node would resolve a link, and then find the working tree's files beside it.
+    "js/*.js",
+    "js/*.json",
+    "js/src",
+    # It locates Node.js, which the working tree has installed.
+    "tests/integration/followers.py",
+)
 FINISHED = {pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED}
 
 
@@ -107,7 +113,8 @@ def find_problems(
         elif entry.error not in report:
             problems.append(f"{test} fails without {entry.error!r}, so it has another cause.")
     if not is_partial:
-        problems += [f"{test} is in a break, but did not run." for test in expected - reports.keys()]
+        missing = expected.keys() - reports.keys()
+        problems += [f"{test} is in a break, but did not run." for test in missing]
     return sorted(problems)
 
 
