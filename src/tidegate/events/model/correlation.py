@@ -18,8 +18,6 @@ Inside a handler it is that of the handled event, so follow-up events inherit it
 _Scope = MutableMapping[str, Any]
 _Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
 _Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
-_App = Callable[[_Scope, _Receive, _Send], Awaitable[None]]
-"""An ASGI application."""
 
 
 def sanitize_id(given: object) -> str:
@@ -31,7 +29,7 @@ def sanitize_id(given: object) -> str:
 class CorrelationMiddleware:
     """ASGI middleware that sets `correlation_id` from a request header, or generates one."""
 
-    def __init__(self, app: _App, header: str = "X-Request-ID") -> None:
+    def __init__(self, app: Callable[..., Awaitable[None]], header: str = "X-Request-ID") -> None:
         self._app = app
         self._header = header.lower().encode("latin-1")
 
