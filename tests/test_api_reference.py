@@ -3,17 +3,24 @@
 import importlib
 import inspect
 import re
-from pathlib import Path
+import sys
+from typing import Any
 
 import pytest
 
-from scripts.reference.internal import INTERNAL_MEMBERS, INTERNAL_NAMES
-from scripts.reference.unexported import UNEXPORTED_TYPES, Unexported
+from scripts.reference.internal import (
+    INTERNAL_MEMBERS,
+    INTERNAL_NAMES,
+    PUBLIC_MEMBERS,
+    SUBCLASSABLE,
+)
+from tests.support.manual import ROOT, run
 
 # The generator needs griffe, which the quick tests' environment lacks.
 pytestmark = pytest.mark.slow
 
-DOCS = Path(__file__).parent.parent / "docs"
+DOCS = ROOT / "docs"
+PAGES = sorted(path.name for path in DOCS.glob("api/*.md"))
 
 PACKAGE = '''
 """A shop.
@@ -225,38 +232,35 @@ def test_the_check_fails_for_an_attribute_without_a_text(project):
         update_pages(project, check=True)
 
 
-def test_an_unexported_type_shows_only_its_listed_members(project, monkeypatch):
+def export(project, statement):
+    (project / "src/shop/__init__.py").write_text(f"{PACKAGE}\n{statement}\n", "utf-8")
+
+
+def test_an_import_under_its_own_name_is_an_export(project):
     write_cart(project, "def pay(self, on_paid: OnPaid) -> None: ...")
-    types = [Unexported("payment.OnPaid")]
-    monkeypatch.setitem(UNEXPORTED_TYPES, "shop", types)
+    export(project, "from shop.payment import OnPaid as OnPaid, Receipt")
     with pytest.raises(SystemExit, match=r"OnPaid names shop\.payment\.Receipt"):
         update_pages(project, check=False)
 
-    types.append(Unexported("payment.Receipt", "number cancel"))
+
+def test_a_mostly_internal_class_shows_only_its_listed_members(project, monkeypatch):
+    write_cart(project, "def pay(self) -> Receipt: ...")
+    export(project, "from shop.payment import Receipt as Receipt")
+    monkeypatch.setitem(PUBLIC_MEMBERS, "shop.payment.Receipt", "number cancel")
     update_pages(project, check=False)
     page = (project / "docs/api/shop.md").read_text("utf-8")
-    assert "Types: [`OnPaid`](#onpaid)." in page
+    assert "Types: [`Receipt`](#class-receipt)." in page
     entry = page.partition("## class `Receipt`")[2]
-    assert "You only receive instances" in entry
+    assert "You do not create the instances" in entry
     assert "- `number`: counts from 1." in entry
     assert "### `Receipt.cancel`" in entry
     assert "print" not in entry
 
 
-def test_an_unexported_type_cannot_list_an_unknown_member(project, monkeypatch):
-    write_cart(project, "def pay(self) -> Receipt: ...")
-    monkeypatch.setitem(UNEXPORTED_TYPES, "shop", [Unexported("payment.Receipt", "refund")])
+def test_a_class_cannot_list_an_unknown_member(project, monkeypatch):
+    monkeypatch.setitem(PUBLIC_MEMBERS, "shop.cart.Cart", "refund")
     with pytest.raises(ValueError, match="refund"):
         update_pages(project, check=False)
-
-
-def test_each_import_that_an_entry_gives_works():
-    for types in UNEXPORTED_TYPES.values():
-        for path, _, import_from in types:
-            if import_from:
-                module, _, name = path.rpartition(".")
-                definition = getattr(importlib.import_module(f"tidegate.{module}"), name)
-                assert getattr(importlib.import_module(import_from), name) is definition
 
 
 def list_methods(cls):
@@ -290,18 +294,55 @@ def read_members(page, class_name):
     return members
 
 
-@pytest.mark.parametrize("page", sorted(path.name for path in DOCS.glob("api/*.md")))
+def read_exports(page):
+    """Return the names that a page lists as exports, and the page of each name's entry."""
+    text = (DOCS / "api" / page).read_text("utf-8")
+    links = re.findall(r"\[`(\w+)`\]\(([\w.]*)#", re.search(r"\) exports .*", text)[0])
+    return {name: home or page for name, home in links}
+
+
+def test_every_name_imports_from_the_path_shown():
+    lines = []
+    for page in PAGES:
+        text = (DOCS / "api" / page).read_text("utf-8")
+        entries = re.findall(r"(?m)^## (?:class |constant )?`(\w+)`", text)
+        names = ", ".join([*read_exports(page), *entries])
+        lines.append(f"from {page.removesuffix('.md')} import {names}")
+    run([sys.executable, "-c", "\n".join(lines)], DOCS)
+
+
+def test_the_manual_imports_only_what_the_reference_shows():
+    exports = {page.removesuffix(".md"): read_exports(page) for page in PAGES}
+    files = [ROOT / "README.md", *DOCS.rglob("*.md"), *ROOT.glob("examples/**/*.py")]
+    for file in files:
+        text = file.read_text("utf-8")
+        for module, names in re.findall(r"(?m)^\W*from (tidegate[\w.]*) import (\w[\w, ]*)", text):
+            for name in re.findall(r"(?:^|, )(\w+)", names):
+                is_module = f"{module}.{name}" in exports
+                assert is_module or name in exports.get(module, ()), f"{file}: {module}.{name}"
+
+
+def test_only_the_listed_entries_allow_subclasses():
+    allowed = set()
+    for page in PAGES:
+        for entry in (DOCS / "api" / page).read_text("utf-8").split("\n## class `")[1:]:
+            if "You may subclass this class." in entry:
+                allowed.add(entry.partition("`")[0])
+    assert allowed == SUBCLASSABLE
+
+
+@pytest.mark.parametrize("page", PAGES)
 def test_the_reference_shows_what_is_public_at_run_time(page):
     """The generator only reads the source, so it could miss what an import creates."""
     module = importlib.import_module(page.removesuffix(".md"))
-    text = (DOCS / "api" / page).read_text("utf-8")
-    exports = dict(re.findall(r"\[`(\w+)`\]\(([\w.]*)#", re.search(r"\) exports .*", text)[0]))
+    exports = read_exports(page)
     internal_names = INTERNAL_NAMES.get(module.__name__, "").split()
-    assert set(exports) == set(module.__all__) - set(internal_names)
+    assert set(exports) >= set(module.__all__) - set(internal_names)
     for name, home in exports.items():
         value = getattr(module, name)
-        if inspect.isclass(value):
-            shown = read_members(home or page, name)
+        is_class = inspect.isclass(value) and value is not Any
+        if is_class and f"{value.__module__}.{name}" not in PUBLIC_MEMBERS:
+            shown = read_members(home, name)
             internal = list_hidden_members(value)
             assert list_methods(value) - internal <= shown, name
             assert not internal & shown, name

@@ -34,6 +34,9 @@ def run_without(modules, code, *arguments):
     ("modules", "code", "package", "extras"),
     [
         (OPTIONAL, "from tidegate import Gateway", "starlette", "server"),
+        (OPTIONAL, "from tidegate import HostedGateway", "starlette", "server"),
+        (OPTIONAL, "from tidegate.gateway import Authorize", "starlette", "server"),
+        (OPTIONAL, "from tidegate.events.transports import RelayInfo", "sqlalchemy", "sql"),
         (OPTIONAL, "from tidegate.integrations import ai_sdk", "starlette", "server"),
         (OPTIONAL, "from tidegate import StandaloneRuns", "starlette", "runs"),
         (f"{OPTIONAL} flask", "from tidegate import Live", "sqlalchemy", "fastapi"),

@@ -28,7 +28,6 @@ from scripts.reference.settings import (
     describe_live_arguments,
     describe_settings,
 )
-from scripts.reference.unexported import UNEXPORTED_TYPES
 
 ROOT = Path(__file__).parents[2]
 GENERATED_PART = re.compile(
@@ -66,7 +65,7 @@ def generate_pages(root: Path) -> dict[Path, str | None]:
         else:
             pages[page] = GENERATED_PART.sub(generate_part, page.read_text("utf-8"))
     modules = list_public_modules(root / "docs/reference/api.md")
-    reference = Reference(root / "src", modules, UNEXPORTED_TYPES)
+    reference = Reference(root / "src", modules)
     if gaps := reference.find_gaps():
         sys.exit("\n".join(gaps))
     for module in modules:

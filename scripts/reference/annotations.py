@@ -42,8 +42,6 @@ def list_annotations(definition: Object, hidden: list[str]) -> list[str | Expr |
     if not isinstance(definition, Attribute):
         return []
     if is_type_alias(definition):
-        if definition.name.startswith("_"):
-            return []  # its value is not shown
         # The value can have forward references, which griffe resolves only in annotations.
         value = ast.parse(str(definition.value), mode="eval").body
         return [griffe.get_expression(value, definition.module, parse_strings=True)]

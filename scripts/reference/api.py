@@ -3,6 +3,7 @@
 griffe reads the source without importing it, so the pages do not depend on what is installed.
 """
 
+import ast
 import itertools
 import re
 from collections import Counter
@@ -12,21 +13,26 @@ from typing import TYPE_CHECKING
 lazy from pathlib import Path
 
 import griffe
-from griffe import Alias, Attribute, Class, ExprCall, Function, Object
+from griffe import Alias, Attribute, Class, ExprCall, Function, Module, Object
 
 from scripts.reference import signatures
-from scripts.reference.annotations import NamedType, find_types, follow_alias, is_type_alias
+from scripts.reference.annotations import NamedType, find_types, follow_alias
 from scripts.reference.docstrings import (
     convert_docstring,
     filter_sections,
     format_entry,
     list_section,
 )
-from scripts.reference.internal import INTERNAL_CONSTRUCTORS, INTERNAL_MEMBERS, INTERNAL_NAMES
-lazy from scripts.reference.unexported import Unexported
+from scripts.reference.internal import (
+    INTERNAL_CONSTRUCTORS,
+    INTERNAL_MEMBERS,
+    INTERNAL_NAMES,
+    PUBLIC_MEMBERS,
+    SUBCLASSABLE,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
 # A page has its module's names in the order of `__all__`, but these come first.
 FIRST_NAMES = ("Live", "broadcasts")
@@ -42,29 +48,19 @@ class Entry:
     module: str
     name: str
     definition: Object
-    unexported: Unexported | None = None
     members: list[Entry] = field(default_factory=list)
 
     @property
     def hidden(self) -> list[str]:
         """The names of its internal members and arguments."""
-        return [] if self.unexported else INTERNAL_MEMBERS.get(self.name, "").split()
-
-    @property
-    def fields(self) -> list[str]:
-        """The names of its fields, if it is a struct or a named tuple."""
-        if not isinstance(self.definition, Class):
-            return []
-        return [attribute.name for attribute in signatures.list_fields(self.definition)]
+        if self.definition.path in PUBLIC_MEMBERS:
+            return []  # the class may have a namesake in INTERNAL_MEMBERS
+        return INTERNAL_MEMBERS.get(self.name, "").split()
 
     @property
     def has_signature(self) -> bool:
-        """False for a constructor that only Tidegate calls, and for a private alias's value."""
-        if self.unexported is None:
-            return self.name not in INTERNAL_CONSTRUCTORS
-        if is_type_alias(self.definition):
-            return not self.name.startswith("_")
-        return bool(self.unexported.import_from or self.fields)
+        """False for a constructor that only Tidegate calls."""
+        return self.name not in INTERNAL_CONSTRUCTORS and self.shows_member("__init__")
 
     @property
     def docstring(self) -> str:
@@ -79,8 +75,8 @@ class Entry:
         return filter_sections(docstring, is_shown)
 
     def shows_member(self, name: str) -> bool:
-        if self.unexported:
-            return name in self.unexported.members.split() or name in self.fields
+        if self.definition.path in PUBLIC_MEMBERS:
+            return name in PUBLIC_MEMBERS[self.definition.path].split()
         return name not in self.hidden
 
     @property
@@ -130,12 +126,21 @@ def find_private_class(definition: Object) -> Object | None:
     return None
 
 
+def list_optional_exports(module: Module) -> list[str]:
+    """Return the names that a module exports with `from ... import Name as Name`.
+
+    They need an extra. In `__all__`, they would make `import *` fail without that extra.
+    """
+    nodes = ast.walk(ast.parse(module.source))
+    return [node.name for node in nodes if isinstance(node, ast.alias) and node.asname == node.name]
+
+
 def select_closest(namesakes: list[Entry], module: str) -> list[Entry]:
-    """Select the class on a module's own page, or else the only exported one."""
+    """Select the class on a module's own page, or else the only one that is public as a whole."""
     if local := [entry for entry in namesakes if entry.module == module]:
         return local
-    exported = [entry for entry in namesakes if entry.unexported is None]
-    return exported if len(exported) == 1 else []
+    others = [entry for entry in namesakes if entry.definition.path not in PUBLIC_MEMBERS]
+    return others if len(others) == 1 else []
 
 
 def format_signature(entry: Entry) -> str:
@@ -152,26 +157,22 @@ def format_signature(entry: Entry) -> str:
     raise TypeError(f"The API reference cannot describe {definition.path}.")
 
 
-def describe_origin(entry: Entry) -> str:
-    """Say how users get a type. The top of the page already lists what its module exports."""
-    if entry.unexported is None:
-        return "" if entry.has_signature else "Tidegate creates the instances of this class."
-    if entry.unexported.import_from:
-        return f"Import it from `{entry.unexported.import_from}`."
-    is_protocol = isinstance(entry.definition, Class) and any(
-        str(base).startswith("Protocol") for base in entry.definition.bases
-    )
-    if is_protocol or is_type_alias(entry.definition):
-        return "This name only describes a type in signatures, so you do not import it."
-    return "You only receive instances from Tidegate, so you do not import this class."
+def describe_use(entry: Entry) -> str:
+    """Say whether users may subclass a class, or only receive its instances."""
+    if not isinstance(entry.definition, Class):
+        return ""
+    if entry.name in SUBCLASSABLE:
+        return "You may subclass this class."
+    is_protocol = any(str(base).startswith("Protocol") for base in entry.definition.bases)
+    if entry.has_signature or is_protocol:
+        return ""
+    return "You do not create the instances of this class yourself."
 
 
 class Reference:
     """The pages of a package's public modules, which link to each other."""
 
-    def __init__(
-        self, source: Path, modules: list[str], unexported: Mapping[str, list[Unexported]]
-    ) -> None:
+    def __init__(self, source: Path, modules: list[str]) -> None:
         package = griffe.load(modules[0], search_paths=[source], allow_inspection=False)
         self._collection = package.modules_collection
         self._exports = {module: dict(self._find_exports(module)) for module in modules}
@@ -186,20 +187,17 @@ class Reference:
                 earlier = self._entries.get(key)
                 if earlier is None or (is_around and not earlier.module.startswith(f"{module}.")):
                     self._entries[key] = Entry(module, name, definition)
-        for module in modules:
-            for item in unexported.get(module, []):
-                definition = package[item.path]
-                entry = Entry(module, definition.name, definition, item)
-                if unknown := set(item.members.split()) - set(definition.all_members):
-                    raise ValueError(f"{definition.path} has no members named {sorted(unknown)}.")
-                self._entries[entry.name, definition.path] = entry
         for entry in self._entries.values():
+            public = PUBLIC_MEMBERS.get(entry.definition.path, "").split()
+            if unknown := [name for name in public if name not in entry.definition.all_members]:
+                raise ValueError(f"{entry.definition.path} has no members named {unknown}.")
             for name, member in self._find_members(entry).items():
                 if is_method(member):
                     entry.members.append(Entry(entry.module, f"{entry.name}.{name}", member))
 
     def _find_exports(self, module: str) -> Iterator[tuple[str, Object]]:
-        names = map(str, self._collection[module].exports)
+        names = [str(name) for name in self._collection[module].exports]
+        names += list_optional_exports(self._collection[module])
         for name in sorted(names, key=lambda name: name not in FIRST_NAMES):
             if name not in INTERNAL_NAMES.get(module, "").split():
                 yield name, follow_alias(self._collection[module].members[name])
@@ -293,7 +291,7 @@ class Reference:
                     if self._find_entry(definition) is None:
                         gaps.append(
                             f"{entry.name} names {definition.path}, which has no entry. "
-                            "Add that type to scripts/reference/unexported.py."
+                            "Export that type from a public module."
                         )
             documented = list_section(top.docstring, "Attributes")
             for name, attribute in self._find_attributes(top).items():
@@ -336,7 +334,7 @@ class Reference:
         yield self._link_types(entry)
         if bases:
             yield f"Inherits from {bases}."
-        yield describe_origin(entry)
+        yield describe_use(entry)
         yield text
         yield self._describe_attributes(entry, signature, text)
         for member in entry.members:
@@ -344,8 +342,7 @@ class Reference:
 
     def describe_module(self, module: str) -> str:
         exports = [self._entries[name, item.path] for name, item in self._exports[module].items()]
-        unexported = [entry for entry in self._entries.values() if entry.unexported]
-        own = [entry for entry in [*exports, *unexported] if entry.module == module]
+        own = [entry for entry in exports if entry.module == module]
         anchors = Counter(item.anchor for entry in own for item in [entry, *entry.members])
         if repeated := [anchor for anchor, count in anchors.items() if count > 1]:
             raise ValueError(f"Several names of {module} would share the anchors {repeated}.")
@@ -354,8 +351,6 @@ class Reference:
         parts = [f"# `{module}`", self._convert("\n\n".join(introduction), module)]
         links = ", ".join(entry.link_from(module, entry.name) for entry in exports)
         parts.append(f"This [public module](../reference/api.md) exports {links}.")
-        if others := [entry.link_from(module, entry.name) for entry in own if entry.unexported]:
-            parts.append(f"The page also describes {', '.join(others)}.")
         for entry in own:
             parts += self._describe_entry(entry, "##")
         return "\n\n".join(filter(None, parts))

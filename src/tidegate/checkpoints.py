@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
+__all__ = ["Append", "ChannelNames", "Checkpoint", "CheckpointStore"]
+
 MAX_CHECKPOINT: Final = 16_384
 """The most characters in a checkpoint's value."""
 

@@ -34,7 +34,16 @@ if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric as Family
     from starlette.requests import Request
 
-__all__ = ["BACKLOG_BYTES", "BACKLOG_FRAMES", "METRICS", "Metric", "Metrics", "Reading", "Readings"]
+__all__ = [
+    "BACKLOG_BYTES",
+    "BACKLOG_FRAMES",
+    "METRICS",
+    "Histogram",
+    "Metric",
+    "Metrics",
+    "Reading",
+    "Readings",
+]
 
 BACKLOG_FRAMES: Final = (0, 1, 4, 16, 64, 128, 192, 256, 512, 1024)
 """Histogram buckets for backlog length, in frames."""

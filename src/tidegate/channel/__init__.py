@@ -20,7 +20,7 @@ Module               Part
 ``statistics.py`` has the counters.
 """
 
-from tidegate.channel.budget import history_budget
+from tidegate.channel.budget import MemoryBudget, history_budget
 from tidegate.channel.channel import Channel
 from tidegate.channel.diagnostics import DiagnosticCallback, DiagnosticKind
 from tidegate.channel.event import ChannelEvent
@@ -36,6 +36,7 @@ __all__ = [
     "ChannelSubscription",
     "DiagnosticCallback",
     "DiagnosticKind",
+    "MemoryBudget",
     "SubscriptionStatistics",
     "history_budget",
     "is_event_type",

@@ -45,7 +45,7 @@ Module                    Part
 """
 
 from tidegate.client.channel_publisher import Publisher
-from tidegate.client.channel_view import ChannelView
+from tidegate.client.channel_view import ChannelView, Snapshot
 from tidegate.client.control import (
     ChannelSnapshot,
     ChannelStart,
@@ -58,6 +58,7 @@ from tidegate.client.control import (
     StreamError,
     StreamOpen,
 )
+from tidegate.client.cursor import Cursor
 from tidegate.client.events import StreamEvent
 from tidegate.client.follow import Following, SyncFollowing
 from tidegate.client.items import Published, PublishItem
@@ -72,7 +73,14 @@ from tidegate.client.load import (
 from tidegate.client.publisher import SessionInfo, SessionPublisher
 from tidegate.client.publisher_sync import SyncPublisher
 from tidegate.client.schema import BadPayload, EventSchema, TypedEvent
-from tidegate.client.state import Applied, StreamState, StreamStatistics
+from tidegate.client.state import (
+    Applied,
+    EndReason,
+    Phase,
+    StateCallback,
+    StreamState,
+    StreamStatistics,
+)
 from tidegate.client.stream import ClientStream, connect
 from tidegate.client.stream_sync import SyncClientStream, connect_sync
 from tidegate.client.views import SessionView
@@ -85,11 +93,14 @@ __all__ = [
     "ChannelView",
     "ClientEvicted",
     "ClientStream",
+    "Cursor",
+    "EndReason",
     "EventSchema",
     "EventUnserializable",
     "Following",
     "Loaded",
     "LoadedChannel",
+    "Phase",
     "PublishItem",
     "Published",
     "Publisher",
@@ -98,6 +109,8 @@ __all__ = [
     "SessionPublisher",
     "SessionView",
     "SlowClientWarning",
+    "Snapshot",
+    "StateCallback",
     "StateResyncRequired",
     "StreamCursor",
     "StreamError",

@@ -28,6 +28,8 @@ from tidegate.live.wsgi.uwsgi_requests import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+__all__ = ["isolate_uwsgi_request"]
+
 UWSGI_MIDDLEWARE: Final = "tidegate.django.requests.isolate_uwsgi_request"
 
 

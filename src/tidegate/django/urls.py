@@ -7,6 +7,8 @@ from tidegate.django.views import serve_script, serve_stream
 __all__ = ["app_name", "urlpatterns"]
 
 app_name = "tidegate"
+"""The namespace of the URLs' names."""
+
 urlpatterns = [
     path("", serve_stream, name="stream"),
     path("live.js", serve_script, {"script": "live.js"}, name="script"),

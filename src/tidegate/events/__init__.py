@@ -68,7 +68,9 @@ from tidegate.events.publish.publisher import SendResult
 if TYPE_CHECKING:
     from tidegate.events.bus import EventBus
     from tidegate.events.consume.handler_subscription import HandlerSubscription
-    from tidegate.events.dlq_admin import DeadLetter
+    from tidegate.events.consume.handlers import Handler
+    from tidegate.events.dlq_admin import DeadLetter, DeadLetterQueue
+    from tidegate.events.inspector import Inspector, StreamInspector
     from tidegate.events.sql import outbox_metadata as outbox_metadata
 
 __all__ = [
@@ -79,6 +81,7 @@ __all__ = [
     "CorrelationMiddleware",
     "DatabaseUnavailable",
     "DeadLetter",
+    "DeadLetterQueue",
     "Declaration",
     "DelayUnsupported",
     "Delivery",
@@ -87,11 +90,13 @@ __all__ = [
     "EventBus",
     "EventBusError",
     "GroupRequired",
+    "Handler",
     "HandlerCrashed",
     "HandlerSubscription",
     "InboxInProgress",
     "InboxLockLost",
     "InboxRetentionTooShort",
+    "Inspector",
     "InvalidConfig",
     "InvalidEventClass",
     "InvalidEventType",
@@ -107,6 +112,7 @@ __all__ = [
     "SchemaMismatch",
     "SendResult",
     "ShutdownTimeout",
+    "StreamInspector",
     "SubscribeUnsupported",
     "TransportNotFound",
     "TransportUnavailable",
@@ -121,8 +127,12 @@ __all__ = [
 # SQLAlchemy.
 _MODULES: Final = {
     "DeadLetter": "tidegate.events.dlq_admin",
+    "DeadLetterQueue": "tidegate.events.dlq_admin",
     "EventBus": "tidegate.events.bus",
+    "Handler": "tidegate.events.consume.handlers",
     "HandlerSubscription": "tidegate.events.consume.handler_subscription",
+    "Inspector": "tidegate.events.inspector",
+    "StreamInspector": "tidegate.events.inspector",
     "outbox_metadata": "tidegate.events.sql",
 }
 

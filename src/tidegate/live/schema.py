@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from tidegate.live.outbox import Outbox
 
+__all__ = ["downgrade", "install", "uninstall", "upgrade"]
 
 _LOCK: Final = sa.text("SELECT pg_advisory_xact_lock(hashtext('tidegate_schema'))")
 

@@ -31,9 +31,25 @@ from importlib import import_module
 import_module("tidegate.stream")  # raises MissingExtra without Starlette
 
 from tidegate.errors import RunFailed
+from tidegate.runs.blocking import SyncOnEnd
 from tidegate.runs.claims import User
-from tidegate.runs.runs import Run, Runs
+from tidegate.runs.producer import Merge, OnEnd
+from tidegate.runs.runs import HasScope, Run, Runs
 from tidegate.runs.sources import Source
 from tidegate.runs.streams import RunProtocol
+from tidegate.runs.sync import SyncRun, SyncRuns
 
-__all__ = ["Run", "RunFailed", "RunProtocol", "Runs", "Source", "User"]
+__all__ = [
+    "HasScope",
+    "Merge",
+    "OnEnd",
+    "Run",
+    "RunFailed",
+    "RunProtocol",
+    "Runs",
+    "Source",
+    "SyncOnEnd",
+    "SyncRun",
+    "SyncRuns",
+    "User",
+]

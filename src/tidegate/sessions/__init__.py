@@ -26,8 +26,19 @@ with needs_extra("server"):
     import_module("starlette")
 
 from tidegate.sessions.app import Sessions
-from tidegate.sessions.registry import SnapshotProvider
+from tidegate.sessions.registry import SessionDiagnosticCallback, SnapshotProvider
+from tidegate.sessions.routes import Authorize, StreamArguments
 from tidegate.sessions.run import Run
 from tidegate.sessions.session import Loaded, Session, Snapshot
 
-__all__ = ["Loaded", "Run", "Session", "Sessions", "Snapshot", "SnapshotProvider"]
+__all__ = [
+    "Authorize",
+    "Loaded",
+    "Run",
+    "Session",
+    "SessionDiagnosticCallback",
+    "Sessions",
+    "Snapshot",
+    "SnapshotProvider",
+    "StreamArguments",
+]

@@ -12,13 +12,7 @@ from starlette.routing import Route
 if TYPE_CHECKING:
     from starlette.requests import Request
 
-__all__ = [
-    "PUBLIC_PATHS",
-    "build_blocks_route",
-    "build_client_routes",
-    "build_page_routes",
-    "build_patch_route",
-]
+__all__ = ["build_client_routes"]
 
 _ROOT: Final = Path(__file__).parent
 _CLIENT: Final = {"/v1/client.js": "client/index.js", "/v1/client-shared.js": "client/shared.js"}

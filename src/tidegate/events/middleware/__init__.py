@@ -6,6 +6,7 @@ from tidegate.events.middleware.metrics import (
     Metrics,
     MetricsRecorder,
     OpenTelemetryRecorder,
+    Outcome,
     PrometheusRecorder,
 )
 from tidegate.events.middleware.recover import Recover
@@ -20,6 +21,7 @@ __all__ = [
     "MetricsRecorder",
     "Middleware",
     "OpenTelemetryRecorder",
+    "Outcome",
     "PrometheusRecorder",
     "Recover",
     "Send",

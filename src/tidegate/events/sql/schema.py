@@ -14,6 +14,8 @@ from tidegate.events.alembic_plugin import MIGRATION_VERSION
 from tidegate.events.sql.migrations import build_postgres_schema, create_missing_tables
 from tidegate.events.sql.tables import Tables
 
+__all__ = ["downgrade", "upgrade"]
+
 
 def upgrade(op: Any, *, version: int, schema: str | None = None) -> None:
     """In an Alembic migration, create the bus's tables of a version. Safe to repeat.
