@@ -49,7 +49,7 @@ NAME = "tests/test_shop.py::test_name"
 STOCK = "tests/test_shop.py::test_stock"
 
 
-def write_settings(project, *, version="1.0", step="new price", error="assert 2 == 1"):
+def write_settings(project, *, version="1.0", step="new price", error="2 == 1", test=PRICE):
     (project / "tests").mkdir(exist_ok=True)
     (project / CHANGELOG).write_text(CHANGES)
     (project / SETTINGS).write_text(
@@ -61,7 +61,7 @@ def write_settings(project, *, version="1.0", step="new price", error="assert 2 
         [[break]]
         step = {step!r}
         error = {error!r}
-        tests = [{PRICE!r}]
+        tests = [{test!r}]
         """
     )
 
@@ -77,9 +77,10 @@ def test_each_break_of_this_repository_quotes_an_upgrade_step():
         ({"step": "Open an account."}, "which 0 upgrade steps contain"),
         ({"step": "the new"}, "which 2 upgrade steps contain"),
         ({"error": ""}, "needs its `error`"),
+        ({"test": f"{PRICE}_list"}, "in none of its `programs`"),
         ({"version": "0.9"}, "has no release 0.9"),
     ],
-    ids=["no step", "released step", "ambiguous", "no error", "unknown release"],
+    ids=["no step", "released step", "ambiguous", "no error", "unknown test", "unknown release"],
 )
 def test_a_break_must_quote_one_new_upgrade_step(tmp_path, settings, message):
     write_settings(tmp_path, **settings)
@@ -93,19 +94,23 @@ def test_a_break_must_quote_one_new_upgrade_step(tmp_path, settings, message):
         ({PRICE: "too cheap", NAME: "too cheap"}, f"{NAME} does not pass"),
         ({PRICE: None}, f"{PRICE} passes"),
         ({PRICE: "ImportError"}, f"{PRICE} fails without 'too cheap'"),
-        ({NAME: None}, f"{PRICE} is in a break, but did not run"),
+        ({NAME: None}, f"{PRICE} did not run"),
     ],
     ids=["unlisted", "passes", "other cause", "unknown"],
 )
 def test_the_failures_must_equal_the_breaks(reports, message):
     breaks = [Break("new price", "too cheap", [PRICE])]
-    (problem,) = find_problems(reports, breaks, is_partial=False)
+    (problem,) = find_problems(reports, breaks, programs=["tests/test_shop.py"])
     assert problem.startswith(message)
 
 
 def test_a_partial_run_may_leave_out_a_break():
     breaks = [Break("new price", "too cheap", [PRICE])]
-    assert find_problems({NAME: None}, breaks, is_partial=True) == []
+    assert find_problems({NAME: None}, breaks, programs=[NAME]) == []
+
+
+def test_every_program_must_run():
+    assert find_problems({f"{NAME}[a]": None}, [], [NAME, STOCK]) == [f"{STOCK} did not run."]
 
 
 @pytest.mark.slow

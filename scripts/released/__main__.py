@@ -19,7 +19,7 @@ import pytest
 SETTINGS = Path("tests/released.toml")
 CHANGELOG = Path("CHANGELOG.md")
 # These come from the working tree. The tests, the manual and the examples come from the release.
-LINKED = ("src", ".venv", ".tools", "js/node_modules", "tests/interop/node_modules")
+LINKED = ("src", ".venv", ".tools", "js/node_modules")
 COPIED = (
     # Node would resolve a link, and then find the working tree's files beside it.
     "js/*.js",
@@ -35,7 +35,7 @@ class Break(NamedTuple):
     """The tests that fail until their programs follow an upgrade step."""
 
     step: str  # a quotation from the step
-    error: str  # a quotation from each test's report, which shows that the step is the cause
+    error: str  # a quotation from each test's report, so that another failure does not match
     tests: list[str]
 
 
@@ -62,6 +62,9 @@ def read_release(settings: Path, changelog: Path) -> Release:
             sys.exit(f"{settings} quotes {entry.step!r}, which {count} upgrade steps contain.")
         if not entry.error or not entry.tests:
             sys.exit(f"The break {entry.step!r} in {settings} needs its `error` and its `tests`.")
+        for test in entry.tests:
+            if not any(is_part_of(test, program) for program in release.programs):
+                sys.exit(f"{test} is in a break of {settings}, but in none of its `programs`.")
     return release
 
 
@@ -78,6 +81,10 @@ def export_release(commit: str, tree: Path) -> None:
     for pattern in COPIED:
         for path in Path().glob(pattern):
             path.copy(tree / path)
+    # The release's pages and tests name the versions of their JavaScript libraries.
+    if (tree / "tests/interop").exists():
+        install = ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]
+        subprocess.run(install, cwd=tree / "tests/interop", check=True)
 
 
 def run_tests(tree: Path, arguments: list[str]) -> dict[str, str | None]:
@@ -97,10 +104,14 @@ def run_tests(tree: Path, arguments: list[str]) -> dict[str, str | None]:
     return reports
 
 
+def is_part_of(test: str, program: str) -> bool:
+    return test == program or test.startswith((f"{program}::", f"{program}["))
+
+
 def find_problems(
-    reports: dict[str, str | None], breaks: list[Break], *, is_partial: bool
+    reports: dict[str, str | None], breaks: list[Break], programs: list[str]
 ) -> list[str]:
-    """Compare the reports with the breaks. A partial run may leave out a break's tests."""
+    """Compare the reports of the programs' tests with the breaks."""
     problems = []
     expected = {test: entry for entry in breaks for test in entry.tests}
     for test, report in reports.items():
@@ -112,9 +123,11 @@ def find_problems(
             problems.append(f"{test} passes. Remove it from its break in {SETTINGS}.")
         elif entry.error not in report:
             problems.append(f"{test} fails without {entry.error!r}, so it has another cause.")
-    if not is_partial:
-        missing = expected.keys() - reports.keys()
-        problems += [f"{test} is in a break, but did not run." for test in missing]
+    required = set(programs)
+    for program in programs:
+        required.update(test for test in expected if is_part_of(test, program))
+    missing = [name for name in required if not any(is_part_of(test, name) for test in reports)]
+    problems += [f"{name} did not run." for name in missing]
     return sorted(problems)
 
 
@@ -134,7 +147,7 @@ def main() -> None:
         tree = Path(folder)
         export_release(release.commit, tree)
         reports = run_tests(tree, [*programs, *pytest_arguments])
-    if problems := find_problems(reports, release.breaks, is_partial=bool(options.only)):
+    if problems := find_problems(reports, release.breaks, programs):
         sys.exit("\n".join(problems))
     failed = sum(report is not None for report in reports.values())
     print(f"Of {len(reports)} tests of {release.version}, {failed} need an upgrade step.")
