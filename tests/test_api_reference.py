@@ -10,7 +10,6 @@ import pytest
 
 from scripts.reference.internal import (
     INTERNAL_MEMBERS,
-    INTERNAL_NAMES,
     PUBLIC_MEMBERS,
     SUBCLASSABLE,
 )
@@ -336,8 +335,7 @@ def test_the_reference_shows_what_is_public_at_run_time(page):
     """The generator only reads the source, so it could miss what an import creates."""
     module = importlib.import_module(page.removesuffix(".md"))
     exports = read_exports(page)
-    internal_names = INTERNAL_NAMES.get(module.__name__, "").split()
-    assert set(exports) >= set(module.__all__) - set(internal_names)
+    assert set(exports) >= set(module.__all__)
     for name, home in exports.items():
         value = getattr(module, name)
         is_class = inspect.isclass(value) and value is not Any

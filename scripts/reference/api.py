@@ -26,7 +26,6 @@ from scripts.reference.docstrings import (
 from scripts.reference.internal import (
     INTERNAL_CONSTRUCTORS,
     INTERNAL_MEMBERS,
-    INTERNAL_NAMES,
     PUBLIC_MEMBERS,
     SUBCLASSABLE,
 )
@@ -199,8 +198,7 @@ class Reference:
         names = [str(name) for name in self._collection[module].exports]
         names += list_optional_exports(self._collection[module])
         for name in sorted(names, key=lambda name: name not in FIRST_NAMES):
-            if name not in INTERNAL_NAMES.get(module, "").split():
-                yield name, follow_alias(self._collection[module].members[name])
+            yield name, follow_alias(self._collection[module].members[name])
 
     def _find_entry(self, definition: Object) -> Entry | None:
         return self._entries.get((definition.name, definition.path))

@@ -98,13 +98,6 @@ PUBLIC_MEMBERS = {
     "tidegate.stream.deliveries.Histogram": "bounds counts sum",
     "tidegate.stream.gunicorn.GunicornWorker": "",
 }
-INTERNAL_NAMES = {
-    "tidegate.testing": """
-        Appended At BadRelay FaultyBroker FaultySink FaultyStore LossyBroker ManualClock
-        MessageFaults RecordingSink Resync SimulatedClock SimulatedLoop StoreFaults StreamWatch
-        run_simulated
-    """,
-}
 # The classes whose entries say that users may subclass them.
 SUBCLASSABLE = {
     "Broker",

@@ -1,12 +1,13 @@
 """The source of earlier releases, from the Git history."""
 
 import subprocess
+import tomllib
 from pathlib import Path
 
-FIRST_RELEASE = "a7f89c30"  # 0.1.0
-LAST_RELEASE = "d96d589a"  # 0.12.0
-
 ROOT = Path(__file__).parents[2]
+
+FIRST_RELEASE = "a7f89c30"  # 0.1.0
+LAST_RELEASE = tomllib.loads((ROOT / "tests" / "released.toml").read_text("utf-8"))["commit"]
 
 
 def check_out(commit, folder):
