@@ -25,7 +25,7 @@ from tidegate.errors import UnknownPayload
 from tidegate.events.model.declaration import Declaration
 from tidegate.events.model.envelope import Envelope
 
-__all__ = ["encode"]
+__all__ = ["decode", "encode"]
 
 CONTENT_TYPE: Final = "application/cloudevents+json"
 """The media type of a frame."""
