@@ -7,6 +7,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import StrEnum
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple, TypedDict
+from unittest.mock import Mock
 from uuid import UUID, uuid4
 
 import msgspec
@@ -16,6 +17,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PlainSerializ
 from pydantic.alias_generators import to_camel
 
 from tidegate.errors import InvalidEventClass, UnknownPayload
+from tidegate.events.model import round_trip
 from tidegate.events.model.declaration import Declaration
 
 AT = datetime(2027, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -101,6 +103,8 @@ def build(hint, value):
         (Either[Refund], REFUND, "$.value"),
         (list[Entry], [Charge(cents=1), REFUND], "$.value[1]"),
         (list[Charge] | list[Refund], [REFUND], "$.value[0]"),
+        (list[Booking], [Booking(Charge(cents=1)), Booking(REFUND)], "$.value[1].entry"),
+        (list[Row | list[Entry]], [{"entry": Charge(cents=1)}, [REFUND]], "$.value[1][0]"),
         (deque[Entry], [REFUND], "$.value[0]"),
         (Price, Price(amount=Decimal(5)), "$.value.amount"),
         (tuple[int, Entry], (1, REFUND), "$.value[1]"),
@@ -155,6 +159,17 @@ def test_a_changed_value_is_refused_with_its_path(hint, value, path):
 )
 def test_an_unchanged_value_is_accepted(hint, value):
     assert encode(build(hint, value))
+
+
+def test_hints_are_resolved_once_for_all_items(monkeypatch):
+    list_members = Mock(wraps=round_trip._list_members)
+    monkeypatch.setattr(round_trip, "_list_members", list_members)
+    counts = []
+    for length in 1, 50:
+        list_members.reset_mock()
+        encode(build(list[dict[str, list[int | str]]], [{"sizes": [1, "XL"]}] * length))
+        counts.append(list_members.call_count)
+    assert counts[0] == counts[1]
 
 
 def test_a_default_that_nothing_has_validated_is_accepted():
