@@ -42,47 +42,47 @@ def test_a_worker_is_busy_after_one_second_and_yields_after_three(claim, clock):
     ]:
         clock.now = start + seconds
         claim.note_load(has_free_call=False)
-        assert claim.plan(OWN, ALL, [FREE_WORKER]) == Holder(slots, role, "")
+        assert claim.plan(OWN, [FREE_WORKER]) == Holder(slots, role, "")
 
 
 def test_a_backlog_stays_if_the_other_worker_is_free_only_briefly(claim, clock):
     for other in [FREE_WORKER, FREE_WORKER, FREE_WORKER, BUSY_WORKER] * 3:
-        assert claim.plan(OWN, ALL, [other]).slots == OWN
+        assert claim.plan(OWN, [other]).slots == OWN
         clock.now += 1
 
 
 def test_a_free_call_restarts_the_second_and_asks_for_a_plan_only_if_busy(claim, clock):
-    claim.plan(OWN, ALL, [FREE_WORKER])
+    claim.plan(OWN, [FREE_WORKER])
     clock.now += 5
     assert claim.note_load(has_free_call=True)
     claim.note_load(has_free_call=False)
     clock.now += 0.5
-    assert claim.plan(IN_FLIGHT, ALL, [FREE_WORKER]) == Holder(OWN, "member", "")
+    assert claim.plan(IN_FLIGHT, [FREE_WORKER]) == Holder(OWN, "member", "")
     assert not claim.note_load(has_free_call=True)
 
 
 def test_a_lone_worker_keeps_its_claim_unchanged(claim, clock):
     clock.now += 5
-    assert claim.plan(ALL, ALL, []) == Holder(ALL, "member", "")
+    assert claim.plan(ALL, []) == Holder(ALL, "member", "")
 
 
 def test_a_new_worker_gets_an_equal_share_at_once(claim, clock):
     clock.now += 5
-    assert claim.plan(ALL, ALL, [Holder(frozenset(), "member", "")]).slots == OWN
+    assert claim.plan(ALL, [Holder(frozenset(), "member", "")]).slots == OWN
 
 
 @pytest.mark.parametrize(("role", "slots"), [("busy", OWN), ("recovering", OWN), ("spare", ALL)])
 def test_free_slots_get_an_owner_when_no_worker_has_a_free_call(claim, clock, role, slots):
     clock.now += 5
-    assert claim.plan(IN_FLIGHT, ALL, [Holder(frozenset(), role, "")]).slots == slots
+    assert claim.plan(IN_FLIGHT, [Holder(frozenset(), role, "")]).slots == slots
 
 
 def test_busy_workers_exchange_no_slots(claim, clock):
     clock.now += 5
     held = ALL - {63}
-    assert claim.plan(held, ALL, [Holder(frozenset([63]), "busy", "")]).slots == held
+    assert claim.plan(held, [Holder(frozenset([63]), "busy", "")]).slots == held
 
 
 def test_a_free_worker_takes_all_that_a_busy_one_has_released():
-    plan = Claim("@handler").plan(ALL - OWN, ALL, [Holder(IN_FLIGHT, "busy", "")])
+    plan = Claim("@handler").plan(ALL - OWN, [Holder(IN_FLIGHT, "busy", "")])
     assert plan == Holder(ALL - IN_FLIGHT, "member", "")

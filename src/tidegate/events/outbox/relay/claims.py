@@ -7,10 +7,13 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from tidegate._internal.clock import monotonic
+from tidegate.events.outbox.writer import SLOTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+
+_ALL_SLOTS: Final = frozenset(range(SLOTS))
 
 _BUSY_AFTER: Final = 1.0
 """A worker that has had no free call for this many seconds says so in its claim."""
@@ -103,21 +106,18 @@ class Claim:
         """Return whether an id is known to be that of another broker."""
         return bool(destination and self.destinations) and destination not in self.destinations
 
-    def plan(
-        self, held: frozenset[int], allowed: frozenset[int], others: Sequence[Holder]
-    ) -> Holder:
+    def plan(self, held: frozenset[int], others: Sequence[Holder]) -> Holder:
         """Return what to hold, and update `other_broker` and `contested`.
 
         Args:
             held: the slots of this relay's stored claim.
-            allowed: the slots that it may take.
             others: the claims of the other running relays.
         """
         if self.leaving:
             return Holder(frozenset(), "spare", self.destination)
         if not held and self.is_foreign(self.reader):
             # Processes that read the log have no claim, but they count as the owner.
-            others = [*others, Holder(allowed, "member", self.reader)]
+            others = [*others, Holder(_ALL_SLOTS, "member", self.reader)]
         owners = [holder for holder in others if holder.slots]
         members = [holder for holder in others if holder.role == "member"]
         # Between two owners, the broker stays the one that the remaining members use.
@@ -127,14 +127,14 @@ class Claim:
         self._members_since = min(self._members_since, monotonic()) if members else math.inf
         if others and self._is_busy():
             role = RECOVERING if self.suspects_jobs() else "busy"
-            return Holder(self._choose_while_busy(held, allowed, others), role, self.destination)
+            return Holder(self._choose_while_busy(held, others), role, self.destination)
 
         if not self.exclusive:
-            slots = self._choose_share(held, allowed, owners, len(members) + 1)
+            slots = self._choose_share(held, owners, len(members) + 1)
         elif owners or self.other_broker or self._defers_to(members):
             slots = frozenset()
         else:
-            slots = allowed
+            slots = _ALL_SLOTS
 
         if self.is_fallback:
             role = "spare"
@@ -147,14 +147,12 @@ class Claim:
     def _is_busy(self) -> bool:
         return monotonic() >= self._full_since + _BUSY_AFTER
 
-    def _choose_while_busy(
-        self, held: frozenset[int], allowed: frozenset[int], others: Sequence[Holder]
-    ) -> frozenset[int]:
+    def _choose_while_busy(self, held: frozenset[int], others: Sequence[Holder]) -> frozenset[int]:
         """Return the slots of a worker that has no free call."""
         if monotonic() >= self._members_since + _PROVEN_FREE:
             return held.intersection(self.busy())
         workers = [holder for holder in others if holder.role in WORKING_ROLES]
-        share = self._choose_share(held, allowed, others, len(workers) + 1)
+        share = self._choose_share(held, others, len(workers) + 1)
         if any(holder.role == "member" for holder in workers):
             return held & share
         return held | share  # nobody would start a job sooner, but each slot needs an owner
@@ -166,14 +164,13 @@ class Claim:
         return ""
 
     def _choose_share(
-        self, held: frozenset[int], allowed: frozenset[int], owners: Sequence[Holder], relays: int
+        self, held: frozenset[int], owners: Sequence[Holder], relays: int
     ) -> frozenset[int]:
         """Return up to an equal share of the slots: first those already held, then free ones."""
-        free = allowed.difference(held, *(holder.slots for holder in owners))
-        share = math.ceil(len(allowed) / relays)
+        free = _ALL_SLOTS.difference(held, *(holder.slots for holder in owners))
+        share = math.ceil(SLOTS / relays)
         busy = set(self.busy())  # nobody could work in such a slot until it is idle
-        kept = held & allowed
-        preferred = sorted(kept & busy) + sorted(kept - busy) + sorted(free)
+        preferred = sorted(held & busy) + sorted(held - busy) + sorted(free)
         return frozenset(preferred[:share])
 
     def _is_successor(self, others: Sequence[Holder]) -> bool:

@@ -35,7 +35,6 @@ from tidegate.events.outbox.relay.stale_leases import (
     LongLease,
     StaleLeases,
 )
-from tidegate.events.outbox.writer import SLOTS
 from tidegate.events.sql.database import unit_of_work
 from tidegate.events.sql.tables import RELAY_VERSION
 
@@ -49,7 +48,6 @@ if TYPE_CHECKING:
 
 
 _LOG: Final = logging.getLogger("tidegate.events")
-_ALL_SLOTS: Final = frozenset(range(SLOTS))
 _NOTHING: Final = Holder(frozenset(), "", "")
 _ID_PREFIX: Final = "v1"
 """Starts every relay's id. A relay of 0.12.0 sets slots aside for any id without this prefix."""
@@ -285,7 +283,7 @@ class Lease:
             others = [
                 holders[relay] for relay in view.live if relay in holders and relay != self.id
             ]
-            plan = claim.plan(stored.slots, _ALL_SLOTS, others)
+            plan = claim.plan(stored.slots, others)
             claim.assign(plan.slots & stored.slots)
             wanted[claim] = plan.slots
             # A slot with work in flight stays in the table until a later call.
