@@ -198,7 +198,7 @@ def _replace_operations(context: Any, ops: list[Any], outbox: Table) -> None:
     if not {"tidegate_publish", "tidegate_broker_append"} <= functions.keys():
         ops.append(call(module, "install", "uninstall", schema))
     elif "tidegate_broker_store" not in functions and all(functions.values()):
-        # The installed functions work with or without this one, so nothing is to be undone.
+        # This only adds a function, so a downgrade has nothing to undo.
         # `install` skips it for other users, who would get this migration again and again.
         ops.append(call(module, "install", None, schema))
 

@@ -250,8 +250,8 @@ BEGIN
     RETURN array_append(results, int8send(previous));
 END $$;
 
--- For nodes of earlier releases, which do not notify by themselves. An upgrade keeps their own
--- version, because their user may lack the permission to call a new function.
+-- Alembic's plugin recognizes an installation by this function. An upgrade keeps the existing
+-- version, because its callers may lack the permission to call a new function.
 IF to_regproc('tidegate_broker_append') IS NULL THEN
     CREATE OR REPLACE FUNCTION tidegate_broker_append(
         channels text[], keys bytea[], versions bigint[], headers bytea[], payloads bytea[],

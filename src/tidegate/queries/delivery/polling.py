@@ -5,7 +5,7 @@ for any process. The time is one by which that result had been read. Another res
 if its evaluation started after that.
 
 The route may choose another binding for the same URL, as after a switch of teams. So a hash of the
-result's binding follows the digest, without a separator, which processes of 0.4.0 would reject.
+result's binding follows the digest, without a separator.
 """
 
 from __future__ import annotations

@@ -3,9 +3,9 @@
 The client replaces its stream or poll with a request that asks for a new evaluation. So the route
 authorizes it, any process can serve it, and no second connection can bring an older result.
 
-The response starts with a ``query_sync`` frame that is "pending", which earlier releases do not
-send. Another follows the evaluation's outcome. If a poll ends before that, the next poll repeats
-the first frame's ``since``. Otherwise a slow query would always be one evaluation behind.
+The response starts with a ``query_sync`` frame that is "pending". Another follows the
+evaluation's outcome. If a poll ends before that, the next poll repeats the first frame's ``since``.
+Otherwise a slow query would always be one evaluation behind.
 """
 
 from __future__ import annotations

@@ -70,7 +70,7 @@ class Outcome:
 
 def compute_digest(encoded: bytes) -> str:
     """Return the `Outcome.digest` of a result's JSON."""
-    # Cursors from 0.4.0 have the whole hash, so their start still matches.
+    # Clients' cursors hold this digest, and another `digest_size` would change all of it.
     return hashlib.blake2b(encoded, digest_size=12).hexdigest()[:DIGEST_CHARS]
 
 
