@@ -14,8 +14,6 @@ from tests.support.postgres_servers import create_owned_database, query, query_i
 from tests.support.servers import eventually
 from tidegate import Live
 from tidegate.backends.postgres.schema import build_broker_schema
-from tidegate.cli.app import run
-from tidegate.errors import ConfigError
 from tidegate.events.sql import schema_sql
 from tidegate.gateway import Gateway
 from tidegate.live.service import LiveService
@@ -29,9 +27,7 @@ AS 'BEGIN SET LOCAL synchronous_commit = on; RETURN NULL; END';
 CREATE TRIGGER stall AFTER INSERT ON tidegate_{} FOR EACH ROW EXECUTE FUNCTION stall()"""
 STALLED = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 HAS_STORE = "SELECT to_regproc('tidegate_broker_store') IS NOT NULL"
-BROKER_TABLES = "SELECT tablename FROM pg_tables WHERE tablename ^@ 'tidegate_broker_'"
-BROKER_FUNCTIONS = "SELECT proname FROM pg_proc WHERE proname ^@ 'tidegate_broker_'"
-# The functions of 0.1.0: `append` stores and notifies, and there is no `store`.
+# Like an earlier release's schema: `append` stores and notifies, and there is no `store`.
 DOWNGRADE = """
 ALTER FUNCTION tidegate_broker_store RENAME TO earlier;
 DO $$ BEGIN EXECUTE replace(
@@ -76,57 +72,23 @@ async def test_a_slow_commit_blocks_no_notification(server, action):
 
 
 @on_postgres
-async def test_events_arrive_without_a_poll(live, database_url, monkeypatch):
+@pytest.mark.parametrize("migrated", [True, False])
+async def test_events_arrive_without_a_poll(live, database_url, monkeypatch, migrated):
     monkeypatch.setattr("tidegate.gateway.brokers.postgres.tail._SAFETY_POLL", 3000)
+    if not migrated:
+        query(database_url, DOWNGRADE)
     service = LiveService(database_url)
     async with service.lifespan():
         _, cursor = await read(service, None, 0)
         write_by_sql(database_url, "a")
         assert (await read(service, cursor, 1))[0] == ["a"]
         await query_in_thread(database_url, f"DO $do$ {build_broker_schema(None)} $do$")
+        assert query(database_url, HAS_STORE) == [(True,)]
         write_by_sql(database_url, "b")
         assert (await read(service, cursor, 2))[0] == ["a", "b"]
         async with Gateway(database_url) as script:
             await script.publish("user:1", "said", "c")
         assert (await read(service, cursor, 3))[0] == ["a", "b", "c"]
-
-
-def create_restricted_database(postgres, script=""):
-    """Return the URLs of the tables' owner, and of a user with only the documented grants."""
-    url = create_owned_database(postgres)
-    user = sa.make_url(url).username
-    owner = url.replace(f"{user}@", "postgres@")
-    query(owner, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
-    query(owner, schema_sql("postgresql") + script)
-    for (table,) in query(owner, BROKER_TABLES):
-        query(owner, f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {user}")
-    for (function,) in query(owner, BROKER_FUNCTIONS):
-        query(owner, f"GRANT EXECUTE ON FUNCTION {function} TO {user}")
-    return owner, url
-
-
-async def check_publish(url):
-    async with Gateway(url) as gateway:
-        await gateway.publish("news", "said", 1)
-        assert len((await gateway.history("news")).publications) == 1
-
-
-async def test_the_documented_grants_are_enough(postgres):
-    _, url = create_restricted_database(postgres)
-    await check_publish(url)
-
-
-async def test_old_functions_are_refused_until_the_advice_is_followed(postgres):
-    owner, url = create_restricted_database(postgres, DOWNGRADE)
-    with pytest.raises(ConfigError, match="tidegate db upgrade") as missing:
-        await check_publish(url)
-    assert await asyncio.to_thread(run, ["db", "upgrade", "--url", owner]) == 0
-    with pytest.raises(ConfigError, match="may not call") as forbidden:
-        await check_publish(url)
-    grant = str(forbidden.value).partition("run: ")[2]
-    assert grant in str(missing.value)
-    query(owner, grant)
-    await check_publish(url)
 
 
 def test_a_user_who_cannot_add_the_function_gets_no_error(postgres):

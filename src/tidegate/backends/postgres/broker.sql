@@ -250,7 +250,7 @@ BEGIN
     RETURN array_append(results, int8send(previous));
 END $$;
 
--- Alembic's plugin recognizes an installation by this function. An upgrade keeps the existing
+-- For nodes whose user may not call tidegate_broker_store. An upgrade keeps the existing
 -- version, because its callers may lack the permission to call a new function.
 IF to_regproc('tidegate_broker_append') IS NULL THEN
     CREATE OR REPLACE FUNCTION tidegate_broker_append(

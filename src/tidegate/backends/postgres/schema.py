@@ -30,8 +30,8 @@ def build_broker_schema(schema: str | None) -> str:
     """Return a PL/pgSQL block that creates what is missing. A repeat blocks no running node.
 
     It also replaces an earlier release's functions that return a table's row type. Their callers
-    select columns by name, so they keep working. A user who may not add ``tidegate_broker_store``
-    gets no error, so that the application's migrations still run. The broker refuses to start.
+    select columns by name, so they keep working. Nodes can do without ``tidegate_broker_store``,
+    so a user who may not add it gets no error.
     """
     script = _read_script()
     start = script.index("CREATE OR REPLACE FUNCTION")  # after the tables

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import secrets
 from contextlib import contextmanager, nullcontext
@@ -67,6 +68,7 @@ if TYPE_CHECKING:
     from tidegate.gateway.brokers.base import BrokerSink
 
 
+_LOG: Final = logging.getLogger("tidegate.gateway")
 _REFUSED_LOGIN: Final = ("28000", "28P01", "3D000")  # for its user, password or database
 _MISSING_PRIVILEGE: Final = "42501"
 _IDENTIFY_DATABASE: Final = "SELECT current_database(), pg_postmaster_start_time()"
@@ -74,9 +76,7 @@ _FIND_SCHEMA: Final = """
 SELECT current_setting('server_version_num')::integer / 10000, (
     SELECT nspname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE c.oid = to_regclass($1))"""
-# The result is NULL if the function does not exist.
-_CAN_CALL: Final = """
-SELECT has_function_privilege(to_regproc($1)::oid, 'EXECUTE'), quote_ident(current_user)"""
+_CAN_CALL: Final = "SELECT has_function_privilege(to_regproc($1)::oid, 'EXECUTE')"
 _SHARES_DATABASE: Final = """
 SELECT CASE WHEN pg_try_advisory_xact_lock($1) THEN false
             ELSE pg_has_role($2::name, current_user, 'USAGE') END"""
@@ -109,7 +109,8 @@ class _Running(NamedTuple):
 
     def note_append(self, commit: Commit | None = None) -> None:
         self.tail.note_append(commit)
-        self.notifier.notify_soon(encode_summary(self.tail.server, commit) if commit else "")
+        if self.publisher.function == "store":  # the older function notifies by itself
+            self.notifier.notify_soon(encode_summary(self.tail.server, commit) if commit else "")
         self.sweeper.note_append()
 
 
@@ -207,7 +208,7 @@ class PostgresBroker(
             if self._listen_url is not None:
                 await self._check_listen_url(pool, self._listen_url)
             tail_pool.schema = read_pool.schema = direct_pool.schema = pool.schema
-            await self._check_store_function(pool)
+            state.publisher.function = await self._choose_function(pool)
             await state.tail.start()
         except BaseException as error:
             await self.stop()
@@ -234,23 +235,16 @@ class PostgresBroker(
             state.tasks.spawn(queue.run())
         state.sweeper.start()
 
-    async def _check_store_function(self, pool: Pool) -> None:
-        """Refuse at the start what would otherwise fail every publish."""
-        function = f"{pool.schema}.tidegate_broker_store"
-        ((can_call, user),) = await pool.fetch(_CAN_CALL, function)
-        grant = f"GRANT EXECUTE ON FUNCTION {function} TO {user}"
-        if can_call is None:
-            raise BrokerTablesMissing(
-                f"The broker's functions in {self._database} are outdated: tidegate_broker_store "
-                "is missing, and only their owner can add it.",
-                "As that owner, run `tidegate db upgrade --url URL`. If you revoke EXECUTE from "
-                f"PUBLIC, also run: {grant}",
-            )
-        if not can_call:
-            raise ConfigError(
-                f"The broker's user may not call tidegate_broker_store in {self._database}. "
-                f"As the function's owner, run: {grant}"
-            )
+    async def _choose_function(self, pool: Pool) -> str:
+        ((can_store,),) = await pool.fetch(_CAN_CALL, f"{pool.schema}.tidegate_broker_store")
+        if can_store:
+            return "store"
+        _LOG.info(
+            "The function tidegate_broker_store is missing or forbidden in %s, so writes can wait "
+            "for the broker's commits. Run `tidegate db upgrade --url URL`, and restart.",
+            self._database,
+        )
+        return "append"
 
     async def _check_database(self, pool: Pool) -> None:
         prefix = self._schema and f"{quote_name(self._schema)}."
@@ -351,7 +345,7 @@ class PostgresBroker(
             return None
         state = self._running
         key = secrets.randbits(63)
-        stage = AppendStage(self, self._schema, state.note_append)
+        stage = AppendStage(self, self._schema, state.publisher.function, state.note_append)
         if state.pool.owns(connection):
             return stage  # the limit may leave no second connection for the test below
         lock = sa.func.pg_advisory_xact_lock(sa.literal(key, sa.BigInteger))
@@ -476,13 +470,13 @@ class AppendStage(Stage):
     """
 
     def __init__(
-        self, broker: object, schema: str, on_stored: Callable[[Commit | None], None]
+        self, broker: object, schema: str, function: str, on_stored: Callable[[Commit | None], None]
     ) -> None:
         self._broker = broker
         self._on_stored = on_stored
         # As text, because sa.Function does not quote a mixed-case schema.
         prefix = quote_name(schema).replace(":", r"\:")
-        call = sa.text(f"{prefix}.tidegate_broker_store(:{', :'.join(_STAGED_NAMES)})")
+        call = sa.text(f"{prefix}.tidegate_broker_{function}(:{', :'.join(_STAGED_NAMES)})")
         self._function = sa.type_coerce(call, sa.ARRAY(sa.LargeBinary))
         self._events: list[Event] = []
         self._fence: list[str] = []

@@ -32,9 +32,14 @@ _Result = PublishResult | PublishError
 
 
 class BatchPublisher:
-    """Keeps one batch in flight, which preserves the order of calls."""
+    """Keeps one batch in flight, which preserves the order of calls.
+
+    Attributes:
+        function: the SQL function to call, without its prefix.
+    """
 
     def __init__(self, pool: Pool, on_stored: Callable[[Commit | None], None]) -> None:
+        self.function = "store"
         self._pool = pool
         self._on_stored = on_stored
         self._loop = asyncio.get_running_loop()
@@ -64,7 +69,7 @@ class BatchPublisher:
     async def store(self, events: Sequence[Event], fence: Sequence[str] = ()) -> Sequence[_Result]:
         """Store all events or none, without queueing."""
         try:
-            ((replies,),) = await self._pool.call("store", *encode_batch(events, fence))
+            ((replies,),) = await self._pool.call(self.function, *encode_batch(events, fence))
         except BrokerUnavailable as error:
             certain = was_not_executed(error)
             return [build_error(event.request, str(error), certain=certain) for event in events]
