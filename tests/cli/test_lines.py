@@ -98,3 +98,15 @@ def _squeezed(text):
     while "\ufffd\ufffd" in text:
         text = text.replace("\ufffd\ufffd", "\ufffd")
     return text
+
+
+@pytest.mark.parametrize("encoding", [None, "utf-8", "utf-16-le", "utf-16-be"])
+def test_only_a_leading_byte_order_mark_is_skipped(encoding):
+    splitter = LineSplitter(encoding=encoding)
+    data = "\ufeffone\ufeff\n".encode(encoding or "utf-8")
+    lines = [line for byte in data for line in splitter.feed(bytes([byte]))]
+    assert lines == [Line("one\ufeff")]
+
+
+def test_output_that_ends_inside_a_byte_order_mark_is_not_dropped():
+    assert split(b"\xef") == [Line("\ufffd")]
