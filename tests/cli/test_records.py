@@ -191,3 +191,9 @@ def test_accepted_json_round_trips(value):
         return
     if unsendable(read_value) is None:
         assert msgspec.json.decode(msgspec.json.encode(read_value)) == value
+
+
+def test_utf_16_without_a_byte_order_mark_is_refused_before_the_input_ends():
+    records, problem = RecordReader(encoding="utf-16").feed("one\n".encode("utf-16-le"))
+    assert not records
+    assert "line 1 is not UTF-16" in str(problem)

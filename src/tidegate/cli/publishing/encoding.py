@@ -26,7 +26,7 @@ class Decoder:
         try:
             text = self._decoder.decode(chunk, final)
         except UnicodeError:  # utf-16 reports a missing byte order mark without calling the handler
-            return INVALID
+            return f"{INVALID}\n"  # it will never decode a line end, so do not wait for one
         if text and self._is_at_start:
             self._is_at_start = False
             return text.removeprefix("\ufeff")
