@@ -4,6 +4,7 @@ import json
 from dataclasses import dataclass
 
 import msgspec
+import pydantic
 import pytest
 import sqlalchemy as sa
 import sqlmodel
@@ -111,6 +112,18 @@ async def test_an_event_is_reduced_to_its_declared_fields(publish, broker, row):
     await publish(Joined(Account(**ANN, secret="private")))
     await publish(Joined(row))
     assert broker.sent == [{"member": ANN}] * 2
+
+
+async def test_a_pydantic_dataclass_event_does_not_hide_a_row(publish, broker):
+    @event("member.left")
+    @pydantic.dataclasses.dataclass
+    class Left:
+        member: PublicMember
+
+    with pytest.raises((InvalidEvent, TypeError), match=REFUSAL):
+        await publish(Left(SqlmodelMember(**ANN, secret="private")))
+    await publish(Left(PublicMember(**ANN)))
+    assert broker.sent == [{"member": ANN}]
 
 
 async def test_an_event_that_does_not_fit_its_class_is_invalid(broker):

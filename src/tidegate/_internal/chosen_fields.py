@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
 event_encoders: Final[dict[type, Callable[[Any], bytes] | None]] = {}
-"""For each ``@event`` class, what encodes its declared fields, or ``None`` if pydantic does."""
+"""The ``@event`` classes that send only their declared fields, each with its encoder.
+
+A pydantic model has ``None``, because it omits other fields itself.
+"""
 
 _SCALARS: Final = frozenset({NoneType, bool, int, float, str, date, datetime, Decimal, UUID})
 
