@@ -41,6 +41,14 @@ class DataclassMember(Base):
     secret: orm.Mapped[str]
 
 
+@orm.registry().mapped_as_dataclass
+class DecoratedMember:
+    __tablename__ = "member"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    name: orm.Mapped[str]
+    secret: orm.Mapped[str]
+
+
 @dataclass
 class Card:
     id: int
@@ -77,7 +85,7 @@ class RecordingBroker(MemoryBroker):
         return await super().publish(batch)
 
 
-@pytest.fixture(params=[SqlmodelMember, DataclassMember])
+@pytest.fixture(params=[SqlmodelMember, DataclassMember, DecoratedMember])
 def row(request):
     return request.param(**ANN, secret="private")
 
@@ -106,6 +114,20 @@ async def test_chosen_fields_are_sent(publish, broker, row):
     for data in ANN, Card(**ANN), PublicMember.model_validate(row):
         await publish(data)
     assert broker.sent == [ANN] * 3
+
+
+async def test_a_model_that_lists_its_own_fields_is_sent(publish, broker):
+    class Plain(orm.DeclarativeBase):
+        pass
+
+    @dataclass
+    class Member(Plain):
+        __tablename__ = "member"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)  # noqa: RUF009
+        secret = orm.mapped_column(sa.Text, default="private")
+
+    await publish(Member(id=1))
+    assert broker.sent == [{"id": 1}]
 
 
 async def test_an_event_is_reduced_to_its_declared_fields(publish, broker, row):

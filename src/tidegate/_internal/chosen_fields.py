@@ -46,7 +46,9 @@ def choose_fields(data: object) -> object:
 
 def refuse_rows(data: object) -> None:
     """Raise `TypeError` if data has a row that would be sent whole, unless it is an ``@event``."""
-    if type(data) in _SCALARS or not _may_have_tables() or type(data) in event_encoders:
+    if "sqlalchemy.orm" not in sys.modules:
+        return  # no table exists
+    if type(data) in _SCALARS or type(data) in event_encoders:
         return
     pending = [data]
     visited = set()  # the encoder reports a cycle
@@ -63,18 +65,8 @@ def has_all_columns(cls: type) -> bool:
     if not hasattr(cls, "__mapper__"):
         return False
     is_sqlmodel = bool(getattr(cls, "model_config", {}).get("table"))
-    return is_sqlmodel or _find_dataclass_base() in cls.__mro__
-
-
-def _may_have_tables() -> bool:
-    if "sqlmodel" in sys.modules:
-        return True
-    base = _find_dataclass_base()
-    return base is not None and bool(base.__subclasses__())
-
-
-def _find_dataclass_base() -> type | None:
-    return getattr(sys.modules.get("sqlalchemy.orm"), "MappedAsDataclass", None)
+    # `MappedAsDataclass` and the decorator `mapped_as_dataclass` have no public mark in common.
+    return is_sqlmodel or hasattr(cls, "_sa_apply_dc_transforms")
 
 
 def _list_parts(value: object) -> Collection[object]:
