@@ -1,8 +1,12 @@
 """A publish to browsers sends no field that its author has not chosen."""
 
 import json
+import subprocess
+import sys
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
+import httpx
 import msgspec
 import pydantic
 import pytest
@@ -95,11 +99,17 @@ def broker():
     return RecordingBroker()
 
 
-@pytest.fixture(params=["gateway", "publisher"])
+@pytest.fixture(params=["gateway", "publisher", "http"])
 async def publish(request, broker):
-    async with (
-        Gateway(broker) if request.param == "gateway" else Publisher(broker=broker) as sender
-    ):
+    async with AsyncExitStack() as stack:
+        if request.param == "publisher":
+            sender = await stack.enter_async_context(Publisher(broker=broker))
+        else:
+            sender = await stack.enter_async_context(Gateway(broker, allow_unauthenticated=True))
+        if request.param == "http":
+            client = httpx.AsyncClient(transport=httpx.ASGITransport(sender))
+            await stack.enter_async_context(client)
+            sender = Publisher("http://localhost", client=client)
         yield lambda data: sender.publish("news", "joined", data)
 
 
@@ -172,6 +182,42 @@ def test_live_refuses_a_row_before_it_touches_the_transaction(tmp_path, row):
             live.publish(connection, "news", "joined", {"member": row})
         live.publish(connection, "news", "joined", Joined(row))
     engine.dispose()
+
+
+DJANGO_SITE = """
+import django, sqlmodel
+from django.conf import settings
+
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}
+settings.configure(INSTALLED_APPS=["tidegate.django"], DATABASES={"default": database})
+django.setup()
+from django.core.management import call_command
+from django.db import transaction
+from tidegate.django import publish
+from tidegate.errors import UnknownPayload
+from tidegate.testing import capture_published
+
+class Member(sqlmodel.SQLModel, table=True):
+    id: int = sqlmodel.Field(primary_key=True)
+    secret: str
+
+call_command("migrate", verbosity=0)
+row = Member(id=1, secret="private")
+with capture_published() as published, transaction.atomic():
+    try:
+        publish("news", "joined", {"member": row})
+    except UnknownPayload as error:
+        print(error)
+    publish("news", "joined", {"id": row.id})
+assert published == [("news", "joined", {"id": 1})], published
+"""
+
+
+def test_django_refuses_a_row_and_its_transaction_continues(tmp_path):
+    command = [sys.executable, "-c", DJANGO_SITE]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert REFUSAL in done.stdout
 
 
 async def test_the_bus_refuses_a_row_only_on_its_way_to_browsers(broker, row):
