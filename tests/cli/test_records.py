@@ -197,3 +197,11 @@ def test_utf_16_without_a_byte_order_mark_is_refused_before_the_input_ends():
     records, problem = RecordReader(encoding="utf-16").feed("one\n".encode("utf-16-le"))
     assert not records
     assert "line 1 is not UTF-16" in str(problem)
+
+
+def test_each_concatenated_file_may_have_a_byte_order_mark():
+    assert feed_chunks("a\n".encode("utf-8-sig") + "b\n".encode("utf-8-sig")) == [["a", "b"]]
+
+
+def test_the_limit_counts_bytes_and_not_characters():
+    assert "line 1 is longer than 5 bytes" in str(read("€€\n".encode(), limit=5)[1])
