@@ -54,7 +54,9 @@ def read_release(settings: Path, changelog: Path) -> Release:
     newer, heading, _ = changelog.read_text("utf-8").partition(f"\n## {release.version} ")
     if not heading:
         sys.exit(f"{changelog} has no release {release.version}. Correct {settings}.")
-    sections = re.findall(r"^### Upgrade steps$(.*?)(?=^#{1,3} |\Z)", newer, re.MULTILINE | re.DOTALL)
+    sections = re.findall(
+        r"^### Upgrade steps$(.*?)(?=^#{1,3} |\Z)", newer, re.MULTILINE | re.DOTALL
+    )
     steps = "".join(sections).split("\n- ")[1:]
     for entry in breaks:
         count = sum(entry.step in step for step in steps)
