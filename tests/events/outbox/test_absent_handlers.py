@@ -53,9 +53,11 @@ async def test_an_unclaimed_event_of_an_ended_handler_is_kept(url, has_row):
         await until_status(web, unclaimed=1)
     if has_row:
         await sql(url, "UPDATE tidegate_outbox_job SET last_error = NULL")
+        # So the row is due for deletion before the job expires.
+        await sql(url, "UPDATE tidegate_outbox_handler SET seen_at = '2020-01-01 00:00:00'")
     else:
         await sql(url, "DELETE FROM tidegate_outbox_handler WHERE name = 'mail'")
-    async with make_bus(url, **SOON) as web:
+    async with make_bus(url, **SOON | {"unclaimed_ttl": 2}) as web:
         await until_status(web, dead=1, unclaimed=0, handlers=[])
 
 

@@ -16,7 +16,7 @@ from tidegate.events.outbox.database import bind_fetch
 from tidegate.events.outbox.handlers.missed import match_inherited
 from tidegate.events.outbox.handlers.owners import NAME_MARK, list_successors, select_types
 from tidegate.events.outbox.handlers.registry import LOCK
-from tidegate.events.outbox.handlers.skipped import has_skipped_any
+from tidegate.events.outbox.handlers.skipped import has_note, has_skipped_any
 from tidegate.events.outbox.writer import EVENT_COLUMNS
 from tidegate.events.sql.database import unit_of_work
 
@@ -141,6 +141,13 @@ class Expiry:
             sa.select(self._job.c.handler),
             sa.select(outbox.c.delivered).where(outbox.c.delivered.startswith("@")),
         )
+        job = self._job
+        lacks_note = job.c.last_error.is_(None) | ~has_note(job)
+        is_unclaimed = job.c.handler.not_in(sa.select(handler.c.id))
+        async with self._database.connect() as connection:
+            # Only a subscription's row shows that such a job is wanted, so the job expires first.
+            if await connection.scalar(sa.select(sa.exists().where(is_unclaimed, lacks_note))):
+                return
         async with self._database.begin() as connection:
             handlers = (await self._registry.lock(bind_fetch(connection))).handlers.values()
             # Nobody renews a stopped subscription's mark, but its name must stay explicit.
