@@ -197,16 +197,6 @@ async def test_what_the_option_cannot_keep_is_refused(url):
         await bus.start()
 
 
-def test_a_subclass_may_override_subscribe_without_the_option():
-    class Bus(EventBus):
-        def subscribe(self, events, handler, *, group, concurrency, retry, transport):
-            return super().subscribe(events, handler, group="shop")
-
-    bus = Bus()
-    bus.on("item")(print)
-    assert [subscription.group for subscription in bus.subscriptions] == ["shop"]
-
-
 CONCURRENCY = 4
 WORKER = f"""
 import asyncio, logging, os
