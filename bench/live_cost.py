@@ -37,8 +37,9 @@ from bench.harness import (
 )
 from bench.streams.place import raise_open_files
 from tests.support.databases import DatabaseServer, postgres_server
+from tests.support.ports import free_port
 from tests.support.postgres_servers import query
-from tests.support.redis_servers import HOST, free_port
+from tests.support.redis_servers import HOST
 from tests.support.servers import serve_command
 
 WORKERS = {"floor": 0, "1 worker": 1, "4 workers": 4}  # 0 is the application without Tidegate

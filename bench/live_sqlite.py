@@ -34,7 +34,8 @@ from bench.harness import (
     in_new_process,
     read_cpu_seconds,
 )
-from tests.support.redis_servers import HOST, free_port
+from tests.support.ports import free_port
+from tests.support.redis_servers import HOST
 from tests.support.servers import serve_command
 
 WORKERS = 3

@@ -19,7 +19,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from bench.harness import Benchmark, Goal, Options, Report, Table, read_cpu_seconds
 from tests.support.databases import postgres_server
-from tests.support.redis_servers import HOST, free_port
+from tests.support.ports import free_port
+from tests.support.redis_servers import HOST
 from tests.support.servers import serve_command
 from tidegate import Live, bind
 from tidegate.stream.descriptors import raise_limit

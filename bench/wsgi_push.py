@@ -16,7 +16,7 @@ from pathlib import Path
 
 from bench.harness import Benchmark, Figures, Options, Report, Table
 from tests.support.databases import postgres_server
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import ServedProcess, eventually, serve_command
 
 _SITE = "bench.wsgi_push_site"

@@ -16,7 +16,8 @@ from string import Template
 lazy from collections.abc import Iterator
 
 from tests.support.databases import postgres_server
-from tests.support.redis_servers import free_port, redis_server
+from tests.support.ports import free_port
+from tests.support.redis_servers import redis_server
 from tests.support.servers import wait_until
 from tidegate.demo.supervisor import Settings, supervise
 

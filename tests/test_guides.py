@@ -17,7 +17,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from tests.support.manual import ROOT, TIMEOUT, fences, lay_out, run
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -8,7 +8,8 @@ from redis import Redis
 
 from tests.events.transports.durable.support import until
 from tests.support.certificates import make_certificate
-from tests.support.redis_servers import HOST, free_port, redis_server
+from tests.support.ports import free_port
+from tests.support.redis_servers import HOST, redis_server
 from tidegate import EventBus, Gateway
 from tidegate.errors import BrokerUnavailable, TransportUnavailable
 from tidegate.events import RawEvent

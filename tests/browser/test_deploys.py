@@ -11,7 +11,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.support.manual import ROOT, fences
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(300)]

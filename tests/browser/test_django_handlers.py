@@ -10,7 +10,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.support.manual import ROOT, fences, run
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import eventually, serve_command
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(300)]

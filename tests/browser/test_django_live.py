@@ -12,7 +12,7 @@ from playwright.async_api import expect
 from tests.django_live.conftest import create_project  # noqa: F401
 from tests.django_live.project import SET_UP, log_in, post
 from tests.support.manual import ROOT, fences
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import eventually, serve_command
 
 # ruff: noqa: F811

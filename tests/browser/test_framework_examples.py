@@ -16,7 +16,7 @@ from playwright.async_api import expect
 from tests.browser.examples import TIMEOUT_MS, copy_example, run_python
 from tests.integration.proxy import proxy_to
 from tests.support.manual import ROOT
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import eventually, serve_app, serve_command, serve_process
 from tidegate.runs import RunFailed
 

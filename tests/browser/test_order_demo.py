@@ -13,7 +13,7 @@ import psycopg
 import pytest
 from playwright.async_api import expect
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command, wait_until
 from tests.support.wheels import build_wheel, create_environment
 from tidegate.cli.app import run

@@ -19,7 +19,7 @@ import httpx
 import pytest
 from playwright.async_api import Error as BrowserError
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]

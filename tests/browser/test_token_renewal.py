@@ -14,7 +14,7 @@ from fastapi import FastAPI
 from playwright.async_api import expect
 
 from tests.support.manual import ROOT
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_app, serve_command
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.slow, pytest.mark.timeout(400)]

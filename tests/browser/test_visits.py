@@ -12,7 +12,8 @@ from playwright.async_api import expect
 from tests.live.helpers import sync_url
 from tests.live.idle_site import serve_site
 from tests.support.nats_servers import nats_server
-from tests.support.redis_servers import free_port, redis_server
+from tests.support.ports import free_port
+from tests.support.redis_servers import redis_server
 from tests.support.servers import eventually
 
 pytestmark = [pytest.mark.browser, pytest.mark.server, pytest.mark.timeout(600)]

@@ -15,7 +15,7 @@ from playwright.async_api import expect
 
 from tests.django_live.project import SET_UP, Project, apply_diffs
 from tests.support.manual import ROOT
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import eventually, serve_command
 from tests.support.wheels import build_wheel, create_environment
 

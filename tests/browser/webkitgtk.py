@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 
 import httpx
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 
 TIMEOUT = 120
 SETTINGS = {

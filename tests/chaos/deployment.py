@@ -15,7 +15,8 @@ from tests.chaos.network import Network
 from tests.chaos.processes import TIMEOUT, Process, start
 from tests.chaos.programs.application import MAX_EVENT_BYTES, Change
 from tests.support.databases import postgres_server
-from tests.support.redis_servers import HOST, free_port
+from tests.support.ports import free_port
+from tests.support.redis_servers import HOST
 from tidegate.events.outbox.database import bind_execute
 from tidegate.events.outbox.log import IS_LOGGED, find_progress
 

@@ -13,7 +13,8 @@ from tests.chaos.processes import TIMEOUT
 from tests.chaos.programs import memberships
 from tests.chaos.programs.control import DONE
 from tests.chaos.programs.writer import APIS, SQL_APIS
-from tests.support.redis_servers import HOST, free_port
+from tests.support.ports import free_port
+from tests.support.redis_servers import HOST
 from tidegate.events.outbox.log import Log
 
 SILENCE = 2.5

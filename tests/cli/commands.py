@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.support import servers
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 
 COMMAND = [sys.executable, "-m", "tidegate"]
 

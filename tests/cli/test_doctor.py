@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.integration.reverse_proxies import CONFIGURATIONS, run_proxy
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.web.support import TOKEN, make_token, serve_secured
 from tidegate.cli.app import run
 

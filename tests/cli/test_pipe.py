@@ -14,7 +14,7 @@ import pytest
 
 from tests.cli.commands import end_of, eventually, gone, nowhere, process, redirected, wait_until
 from tests.integration.support import serve_in_thread
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_app, serve_process
 from tidegate.cli.commands.pipe import PipeSettings, exit_data, exit_status, run_pipe
 from tidegate.cli.names import SessionTarget

@@ -11,7 +11,7 @@ import pytest
 
 from tests.cli.commands import SECONDS, end_of, nowhere, process, redirected, wait_until
 from tests.integration.support import serve_in_thread
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_app, serve_process
 from tidegate.cli.commands.publish import publish_input
 from tidegate.cli.publishing.publisher import SessionTargetPublisher

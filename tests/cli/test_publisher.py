@@ -11,7 +11,7 @@ from starlette.routing import Mount
 from tests.cli.commands import nowhere
 from tests.gateway.access.support import SECRET
 from tests.gateway.access.support import token as signed
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_app
 from tidegate.cli.console import CommandFailed
 from tidegate.cli.publishing.publisher import (

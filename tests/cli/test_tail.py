@@ -13,7 +13,7 @@ import pytest
 
 from tests.cli.commands import end_of, nowhere, process, redirected, tidegate, wait_until
 from tests.cli.conftest import Served
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_app
 from tidegate.config import GatewayConfig
 from tidegate.server import ServerSettings, create_app

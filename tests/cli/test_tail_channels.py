@@ -4,7 +4,6 @@ import contextlib
 import json
 import re
 import signal
-import socket
 import sqlite3
 from functools import partial
 
@@ -13,6 +12,7 @@ import pytest
 
 from tests.cli.commands import end_of, process, wait_until
 from tests.integration.support import serve_in_thread
+from tests.support.ports import free_port
 from tests.support.servers import serve_app, serve_process
 from tidegate.gateway import Namespace
 from tidegate.server import ServerSettings, create_app
@@ -126,8 +126,7 @@ def test_closed_channels_error_names_server_options(cli):
 
 @pytest.fixture
 def port():
-    with socket.create_server(("127.0.0.1", 0)) as place:
-        return place.getsockname()[1]
+    return free_port()
 
 
 def publish(url, channel, numbers):

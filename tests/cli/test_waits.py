@@ -7,7 +7,7 @@ from io import StringIO
 import pytest
 
 from tests.integration.support import serve_in_thread
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tidegate.cli.publishing.waits import build_retry_callback, print_retry
 from tidegate.client import StreamState
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 
 from tests.support.manual import ROOT, fences
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command
 
 HERE = Path(__file__).parent

@@ -12,7 +12,7 @@ import pytest
 from tests.django_live.clients import connect
 from tests.django_live.project import TIMEOUT, find_stream, log_in, post
 from tests.support.manual import ROOT, fences
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import open_stream, read_until, serve_command, wait_until
 from tests.support.session_proxy import session_proxy
 

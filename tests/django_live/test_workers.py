@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from tests.django_live.clients import WRITE
 from tests.django_live.project import TIMEOUT, find_stream, log_in, post
 from tests.live.helpers import count_waiting, sync_url
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command, wait_until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]

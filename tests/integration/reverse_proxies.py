@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tests.support.certificates import make_certificate
+from tests.support.ports import free_port
 from tests.support.servers import wait_until
 
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ class ReverseProxy:
     def __init__(self, configuration: str, folder: Path, upstream: tuple[str, int]) -> None:
         self._folder = folder
         self._is_nginx = configuration.startswith("nginx/")
-        self._ports = _free_ports(2)
+        self._ports = [free_port(), free_port()]
         self._process: subprocess.Popen[bytes] | None = None
         self._upstream = f"{upstream[0]}:{upstream[1]}"
         self._source = (EXAMPLES / configuration).read_text(encoding="utf-8")
@@ -184,14 +185,6 @@ def _filled(text: str, changes: Mapping[str, str]) -> str:
         assert old in text, f"the example has no {old!r} any more"
         text = text.replace(old, new)
     return text
-
-
-def _free_ports(count: int) -> list[int]:
-    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports: list[int] = [listener.getsockname()[1] for listener in listeners]
-    for listener in listeners:
-        listener.close()
-    return ports
 
 
 def _listens(port: int) -> bool:

@@ -182,8 +182,3 @@ class RawReader:
             if int(size, 16) == 0:
                 self.ended = True
                 return False
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]

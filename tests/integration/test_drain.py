@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.integration.support import free_port
+from tests.support.ports import free_port
 from tests.support.servers import open_stream, read_to_end, read_until, serve_command, wait_until
 
 pytestmark = pytest.mark.server

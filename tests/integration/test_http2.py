@@ -6,7 +6,7 @@ import sys
 import httpx
 import pytest
 
-from tests.integration.support import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command, wait_until
 
 APP = "tests.integration.drained_app:app"

@@ -15,7 +15,7 @@ import uvicorn
 from starlette.applications import Starlette
 from starlette.routing import Route
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import (
     SOURCE,
     eventually,

@@ -11,7 +11,8 @@ import httpx
 import pytest
 
 from tests.cli.commands import gone, tidegate, wait_until
-from tests.support.redis_servers import free_port, redis_server
+from tests.support.ports import free_port
+from tests.support.redis_servers import redis_server
 from tests.support.servers import open_stream, read_until, serve_command, serve_process
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(180)]

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import sqlalchemy as sa
 
 from tests.live.helpers import sync_url
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command
 from tidegate.gateway import Grant
 

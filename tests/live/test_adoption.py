@@ -16,7 +16,7 @@ from playwright.async_api import expect
 
 from tests.browser.conftest import browser, page  # noqa: F401 - fixtures
 from tests.live.helpers import next_event, read_stream, sync_url
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import eventually, serve_command, wait_until
 from tests.support.wheels import build_wheel, create_environment
 

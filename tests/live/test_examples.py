@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 from tests.browser.conftest import browser, page  # noqa: F401 - fixtures
 from tests.live.helpers import async_url, on_sqlite
 from tests.support.manual import ROOT, TUTORIALS, fences, run
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_app, serve_command, wait_until
 from tests.support.wheels import build_wheel, create_environment
 

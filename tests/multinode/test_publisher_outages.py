@@ -7,7 +7,8 @@ import pytest
 
 from tests.integration.reverse_proxies import run_proxy
 from tests.multinode.support import http_client, serve_node
-from tests.support.redis_servers import free_port, redis_server
+from tests.support.ports import free_port
+from tests.support.redis_servers import redis_server
 from tests.support.servers import eventually
 from tidegate.client import Publisher
 

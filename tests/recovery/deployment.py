@@ -12,7 +12,8 @@ import httpx
 from tests.chaos.deployment import SOURCE
 from tests.chaos.processes import Process, start
 from tests.recovery.application import Queued, Relayed, Streamed
-from tests.support.redis_servers import HOST, free_port
+from tests.support.ports import free_port
+from tests.support.redis_servers import HOST
 from tidegate import EventBus
 from tidegate.client import Publisher
 from tidegate.errors import TidegateError

@@ -10,7 +10,8 @@ import pytest
 from tests.chaos.deployment import SOURCE
 from tests.chaos.processes import Process, start
 from tests.recovery.configuration import configure
-from tests.support.redis_servers import HOST, free_port, redis_server
+from tests.support.ports import free_port
+from tests.support.redis_servers import HOST, redis_server
 from tests.support.servers import eventually, wait_until
 from tests.web.support import TOKEN, api_client, make_token, serve_secured
 from tidegate import EventBus, Gateway

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.databases import postgres_server
 from tests.support.manual import ROOT, fences, run
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command, wait_until
 from tidegate import EventBus
 from tidegate.events import RawEvent

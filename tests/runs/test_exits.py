@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from tests.runs.support import Save, first_event, node, read, script
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command
 from tidegate.integrations import ag_ui, ai_sdk, openai
 

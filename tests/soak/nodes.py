@@ -10,7 +10,8 @@ import sys
 from contextlib import suppress
 
 from tests.soak.programs.census import COUNT, LEAK
-from tests.support.redis_servers import HOST, free_port
+from tests.support.ports import free_port
+from tests.support.redis_servers import HOST
 from tests.support.servers import SOURCE
 
 TIMEOUT = 120

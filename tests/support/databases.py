@@ -9,7 +9,6 @@ import pwd
 import secrets
 import shutil
 import signal
-import socket
 import stat
 import subprocess
 import tempfile
@@ -23,6 +22,8 @@ from urllib.parse import urlsplit
 
 import psycopg
 import pymysql
+
+from tests.support.ports import free_port
 
 TIMEOUT = 120
 
@@ -141,7 +142,7 @@ def postgres_server(durable: bool = False, initdb: str | None = None) -> Iterato
         data = str(directory / "data")
         options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale"]
         _run([initdb, *options, "--no-sync", data], directory)
-        port = _find_free_port()
+        port = free_port()
         command = [
             str(Path(initdb).with_name("postgres")),
             f"-D{data}",
@@ -185,7 +186,7 @@ def mariadb_server() -> Iterator[DatabaseServer]:
             [install, *options, "--auth-root-authentication-method=normal", "--skip-test-db"],
             directory,
         )
-        port = _find_free_port()
+        port = free_port()
         command = [
             _find_program("mariadbd", package="mariadb-server"),
             *options,
@@ -208,7 +209,7 @@ def mysql_server() -> Iterator[DatabaseServer]:
         if os.geteuid() == 0:
             command.append("--user=nobody")
         _run([*command, "--initialize-insecure"], directory)
-        port = _find_free_port()
+        port = free_port()
         command += [f"--port={port}", "--bind-address=127.0.0.1", "--socket=server.sock"]
         with _MariaDB([*command, "--mysqlx=OFF"], port, directory) as server:
             yield server
@@ -219,7 +220,7 @@ def pgbouncer(url: str) -> Iterator[str]:
     """Run PgBouncer in transaction mode in front of `url`, and yield the pooled URL."""
     target = urlsplit(url)
     with _create_directory() as directory:
-        port = _find_free_port()
+        port = free_port()
         config = directory / "pgbouncer.ini"
         config.write_text(
             "[databases]\n"
@@ -246,15 +247,6 @@ def _find_program(name: str, *, package: str) -> str:
     if found is None:
         raise RuntimeError(f"{name} was not found. Install the {package} package.")
     return found
-
-
-def _find_free_port() -> int:
-    # Below the ephemeral range, so that no outgoing connection takes the port during a restart.
-    for _ in range(100):
-        port = 20_000 + secrets.randbelow(12_000)
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
-    raise RuntimeError("No free loopback port was found between 20000 and 32000.")
 
 
 @contextmanager

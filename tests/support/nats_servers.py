@@ -14,7 +14,8 @@ import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from tests.support.redis_servers import HOST, free_port
+from tests.support.ports import free_port
+from tests.support.redis_servers import HOST
 
 BUILT = Path(__file__).parents[2] / ".tools" / "nats-server"
 ACCOUNTS = """

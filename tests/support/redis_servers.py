@@ -6,9 +6,7 @@ Set ``TEST_REDIS_SERVER`` to run another binary, such as ``valkey-server``.
 from __future__ import annotations
 
 import os
-import random
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -18,6 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import redis
 
+from tests.support.ports import free_port
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -25,14 +25,6 @@ if TYPE_CHECKING:
 HOST = "127.0.0.1"
 SERVICE = "tidegate"
 SLOTS = 16384
-
-
-def free_port() -> int:
-    """Pick a port below the ephemeral range, so no client takes it while a server restarts."""
-    while True:
-        port = random.SystemRandom().randrange(10_081, 32_000)  # browsers refuse port 10080
-        with suppress(OSError), socket.create_server((HOST, port)):
-            return port
 
 
 def _wait(condition: Callable[[], object], what: str) -> None:
@@ -280,7 +272,6 @@ def redis_cluster(*config: str) -> Iterator[RedisCluster]:
     """Run a `RedisCluster`; ``config`` applies to every server."""
     config = ("cluster-enabled yes", *config)
     with ExitStack() as stack:
-        # A port is chosen just before its server starts, or an earlier server could take it.
         servers = [
             stack.enter_context(redis_server(f"cluster-port {free_port()}", *config))
             for _ in range(3)

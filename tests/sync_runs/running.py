@@ -12,7 +12,7 @@ import httpx
 from sqlalchemy import make_url
 
 from tests.support.manual import ROOT, fences
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import SOURCE, serve_command
 from tests.wsgi_push.running import SERVERS as WSGI_SERVERS
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import eventually, serve_command
 from tests.sync_runs.format_site import ITEMS, build_question, encode, read_fence, write_site
 from tests.sync_runs.running import HELD, SERVERS, UVICORN, run_python

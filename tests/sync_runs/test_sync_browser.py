@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.agents.support import bundle
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import eventually, serve_command
 from tests.sync_runs.running import HELD, read_text, run_site, write_words
 

@@ -3,7 +3,7 @@
 import httpx
 import pytest
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command
 from tests.wsgi_push.running import SERVERS
 

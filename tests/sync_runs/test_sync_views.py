@@ -10,7 +10,7 @@ from sqlalchemy import MetaData, create_engine
 from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import read_to_end, unchunked, wait_until
 from tests.sync_runs.running import (
     HELD,

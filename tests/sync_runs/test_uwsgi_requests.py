@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 import httpx
 import pytest
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import open_stream, read_until, serve_command
 from tests.wsgi_push.running import SERVERS
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.leaks import ANCESTOR
 from tests.support.manual import ROOT
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import wait_until
 
 WINDOWS = ROOT / ".venv/windows"

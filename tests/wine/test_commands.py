@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.manual import TIMEOUT
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import wait_until
 
 SHOP_CONFIG = """[events]

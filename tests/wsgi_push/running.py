@@ -10,7 +10,7 @@ from pathlib import Path
 
 import httpx
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import SOURCE, open_stream, read_until, serve_command, wait_until
 
 PROGRAMS = Path(sys.executable).parent

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from tests.support.certificates import make_certificate
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import read_until, serve_command, wait_until
 from tests.wsgi_push.running import SERVERS, Site, create_site, run_site
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import psycopg
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import SOURCE, serve_command
 
 REQUEST_LIMIT = 200

@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import socket
 import subprocess
 import sys
 import time
@@ -15,6 +14,7 @@ import pytest
 import sqlalchemy as sa
 
 from tests.events.outbox.support import sql, with_driver
+from tests.support.ports import free_port
 from tests.support.servers import eventually
 from tidegate import EventBus, event
 from tidegate.client import connect
@@ -78,8 +78,7 @@ async def follow(http, base, shops, received, rng):
 async def test_clients_get_exactly_the_committed_orders(
     url, separate_relay, orders, clients, tmp_path
 ):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     base, config = f"http://127.0.0.1:{port}", tmp_path / "tidegate.toml"
     live = f', url = "{base}", token = "{TOKEN}"' * separate_relay
     config.write_text(f"""

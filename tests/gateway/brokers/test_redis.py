@@ -12,7 +12,8 @@ import pytest
 
 from tests.gateway.brokers.redis_support import running
 from tests.support.certificates import make_certificate
-from tests.support.redis_servers import free_port, redis_cluster, redis_sentinel, redis_server
+from tests.support.ports import free_port
+from tests.support.redis_servers import redis_cluster, redis_sentinel, redis_server
 from tests.support.servers import eventually
 from tidegate import Gateway
 from tidegate.backends.redis import connection

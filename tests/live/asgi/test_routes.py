@@ -24,7 +24,7 @@ from tests.live.helpers import (
     take_events,
 )
 from tests.live.routes import ADA, add_stream, login, publish, serve
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command, wait_until
 from tidegate import Live, event
 from tidegate.gateway import Grant

@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from tests.live.idle_site import serve_site
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.server, pytest.mark.timeout(300)]

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import eventually, open_stream, read_until, serve_command
 from tidegate.gateway.cluster.base import USER_GROUP
 from tidegate.live.service import LiveService

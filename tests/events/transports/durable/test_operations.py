@@ -19,7 +19,7 @@ from tests.events.transports.durable.support import (
     until,
 )
 from tests.support.manual import ROOT, lay_out
-from tests.support.redis_servers import free_port
+from tests.support.ports import free_port
 from tests.support.servers import serve_command, serve_process
 from tidegate import EventBus
 from tidegate.cli.app import run
