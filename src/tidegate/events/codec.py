@@ -140,8 +140,8 @@ def decode(
 ) -> Envelope:
     """Decode a CloudEvents JSON object from any producer.
 
-    Unknown attributes become headers. Naive times are read as UTC. The limits in
-    `tidegate.events.model.envelope` are not enforced.
+    Unknown attributes become headers. Naive times are read as UTC. The limits on a published
+    event's size, key and headers are not enforced.
 
     Args:
         frame: the JSON.

@@ -27,7 +27,7 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     """A stored dead letter, without its payload.
 
     Attributes:
-        id: ``TRANSPORT:ID``. A `DeadLetterStore` uses only the second part.
+        id: ``TRANSPORT:ID``.
         kind: a ``handler`` or the ``relay`` failed, or the entry is ``malformed``.
         event_id: the original event's id; ``None`` if it is unreadable.
         group: the consumer group that failed; ``None`` for the relay.

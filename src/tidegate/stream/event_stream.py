@@ -86,7 +86,7 @@ class EventStream(Response):
     and is released on channel close, eviction, disconnect, drain or cancellation.
 
     A client is refused temporarily at ``max_subscribers``, during a drain, while the broker is
-    unavailable or when file descriptors run low (see `tidegate.stream.refuse`). ``HEAD`` gets the
+    unavailable or when file descriptors run low. ``HEAD`` gets the
     same response without a body.
 
     Args:

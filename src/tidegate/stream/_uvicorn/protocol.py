@@ -64,9 +64,9 @@ _CYCLE_ATTRIBUTES: Final = (
 class DetachProtocol(BoundedProtocol):
     """uvicorn's HTTP/1.1 protocol with stream extensions and slow-client timeouts.
 
-    Use it as ``uvicorn app:app --http tidegate.stream:DetachProtocol``. It adds
-    `tidegate.stream.transport` and `tidegate.stream.detach` to every request's scope and applies
-    limits on slow clients, which a subclass may override. If the installed uvicorn fails a
+    Use it as ``uvicorn app:app --http tidegate.stream:DetachProtocol``. It lets streams take over
+    their sockets, and applies limits on slow clients, which a subclass may override.
+    If the installed uvicorn fails a
     self-check, it logs one warning and streams fall back to ASGI.
     """
 

@@ -73,7 +73,7 @@ class NatsBroker(CheckpointStore[PublishRequest, PublishResult | PublishError]):
     """A broker that any number of nodes share. Needs NATS 2.12 or later with JetStream.
 
     Args:
-        url: see `tidegate.backends.nats.connection.NatsUrl.parse`.
+        url: ``nats://HOST:PORT``, or another form from the manual's page on NATS.
         timeout: seconds without a response after which a server is considered unavailable.
 
     Raises:

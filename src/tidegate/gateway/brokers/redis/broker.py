@@ -71,7 +71,7 @@ class RedisBroker(CheckpointStore[PublishRequest, PublishResult | PublishError],
     """A broker that any number of nodes share. Needs Redis 7.0 or later, or Valkey.
 
     Args:
-        url: see `tidegate.backends.redis.client.RedisUrl.parse`.
+        url: ``redis://HOST:PORT``, or another form from the manual's page on Redis.
         timeout: seconds without a response after which a server is considered unavailable.
 
     Raises:
