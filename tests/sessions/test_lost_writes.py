@@ -366,6 +366,28 @@ async def test_the_starter_may_commit_after_the_work(engine):
     assert read(engine) == ["old", "new"]
 
 
+async def test_a_discriminator_that_is_no_attribute(engine, caplog):
+    class OtherBase(DeclarativeBase):
+        pass
+
+    class Note(OtherBase):
+        __table__ = Line.__table__.to_metadata(OtherBase.metadata)
+        __mapper_args__ = {  # noqa: RUF012
+            "polymorphic_on": sa.case((__table__.c.text == "", "blank"), else_="note"),
+            "polymorphic_identity": "note",
+        }
+
+    async def work():
+        note.text = "changed"
+
+    async with open_starter("task") as start:
+        with Session(engine) as db:
+            note = db.get(Note, 1)
+            succeeds = await start(work)
+        assert not await succeeds()
+    assert "nothing has saved the changes to a Note" in caplog.text
+
+
 async def test_an_async_session_is_checked(engine, caplog):
     async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
     has_paused, has_ended, waits = asyncio.Event(), asyncio.Event(), []

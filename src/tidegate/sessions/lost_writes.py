@@ -237,9 +237,14 @@ def _note_detached(session: Any, state: Any) -> None:
 def _listen_to_columns(mapper: Any) -> None:
     if mapper not in _heard:
         _heard.add(mapper)
-        for key in mapper.column_attrs.keys():  # noqa: SIM118 - it iterates over its values
-            attribute = getattr(mapper.class_, key)
+        for key in _list_columns(mapper):
+            attribute = mapper.class_manager[key]
             import_module("sqlalchemy.event").listen(attribute, "set", _note_assignment, raw=True)
+
+
+def _list_columns(mapper: Any) -> list[str]:
+    """A discriminator can be a column of the mapper without being an attribute of its class."""
+    return [column.key for column in mapper.column_attrs if column.key in mapper.class_manager]
 
 
 def _note_assignment(state: Any, *_: object) -> None:
@@ -265,7 +270,7 @@ def _list_lost_rows(history: _History, work: Work) -> list[Any]:
 def _list_changed(state: Any) -> list[str]:
     if not state.modified:
         return []
-    stored = (*state.mapper.column_attrs.keys(), *state.mapper.relationships.keys())
+    stored = (*_list_columns(state.mapper), *state.mapper.relationships.keys())
     return [key for key in stored if state.attrs[key].history.has_changes()]
 
 
