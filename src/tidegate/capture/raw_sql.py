@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("tidegate.live")
 _VERB: Final = re.compile(r"(?i)\b(?:INSERT|REPLACE|UPDATE|DELETE|TRUNCATE|MERGE|COPY)\b")
 _DEFINITION: Final = re.compile(r"(?i)\s*(?:CREATE|ALTER|DROP|GRANT|REVOKE|EXPLAIN|COMMENT)\b")
-_NOT_CODE: Final = re.compile(r"'[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
+NOT_CODE: Final = re.compile(r"'[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
 _PART: Final = r"""(?:"[^"]+"|`[^`]+`|\[[^\]]+\]|[\w$]+)"""
 _TABLE: Final = rf"{_PART}(?:\s*\.\s*{_PART})*"
 _MODIFIERS: Final = r"(?:\s+(?:OR\s+\w+|LOW_PRIORITY|HIGH_PRIORITY|QUICK|IGNORE))*"
@@ -42,16 +42,16 @@ SELECT coalesce(bool_and(may_insert) FILTER (WHERE is_visible), bool_and(may_ins
     WHERE relname = 'tidegate_outbox' AND relkind IN ('r', 'p')
         AND CAST(%s AS text) IN ('', CAST(nspname AS text))
         AND current_setting('transaction_read_only') = 'off'
+        AND has_database_privilege(current_database(), 'TEMPORARY') -- for keep_lastval
 ) AS outboxes"""
 _MYSQL_REFUSALS: Final = frozenset({1044, 1046, 1100, 1142, 1143, 1146, 1290, 1792, 1836})
 """The errors for a table that is forbidden, missing, read-only or left out of ``LOCK TABLES``."""
 _POSTGRES_ABORTED: Final = "25P02"
-_READS_LAST_WRITE: Final = re.compile(r"(?i)\s*SELECT\s+(lastval|changes|row_count)\s*\(\s*\)")
 
 
 def find_written_tables(sql: str) -> set[str]:
     """Return the tables that a statement writes, in lower case and without their schemas."""
-    if not _VERB.search(sql) or _DEFINITION.match(code := _NOT_CODE.sub(" ", sql)):
+    if not _VERB.search(sql) or _DEFINITION.match(code := NOT_CODE.sub(" ", sql)):
         return set()
     return {
         re.findall(_PART, table)[-1].strip('"`[]').lower()
@@ -62,7 +62,7 @@ def find_written_tables(sql: str) -> set[str]:
 
 def count_rows(sql: str, cursor: Any) -> int | None:
     """Return how many rows a statement has written, if its cursor certainly knows that."""
-    code = _NOT_CODE.sub(" ", sql)
+    code = NOT_CODE.sub(" ", sql)
     if cursor is None or not _COUNTED.match(code) or _NEXT_STATEMENT.search(code):
         return None
     if cursor.description is not None:  # some drivers count a returned row when it is fetched
@@ -86,7 +86,7 @@ def can_insert_events(database: Database, sql: str, schema: str | None = None) -
             return False  # the commit will roll back
     if database.vendor == "sqlite":
         return database.catalog.has_outbox(database, None)
-    if _NEXT_STATEMENT.search(_NOT_CODE.sub(" ", sql)):
+    if has_several_statements(sql):
         return False  # MySQL takes no statement until the caller has read all their results
     table = ".".join(map(database.quote, filter(None, [database.main_schema, "tidegate_outbox"])))
     try:
@@ -98,14 +98,14 @@ def can_insert_events(database: Database, sql: str, schema: str | None = None) -
     return True
 
 
-def refuse_overwritten_read(sql: str, suppress: str) -> None:
-    """Raise if the statement after the insert of an event would mistake that for its own write."""
-    if found := _READS_LAST_WRITE.match(sql):
-        raise RuntimeError(
-            f"{found[1]}() would describe the event that Tidegate has inserted for your raw SQL on "
-            "a watched table. Use RETURNING, currval() or the cursor's rowcount instead, or write "
-            f"inside `with {suppress}:`."
-        )
+def has_several_statements(sql: str) -> bool:
+    """Return whether a string has code after a semicolon."""
+    return bool(_NEXT_STATEMENT.search(NOT_CODE.sub(" ", sql)))
+
+
+def is_definition(sql: str) -> bool:
+    """Return whether a statement only stores or explains the SQL that it contains."""
+    return bool(_DEFINITION.match(NOT_CODE.sub(" ", sql)))
 
 
 def publishes_by_hand(sql: str) -> bool:

@@ -120,17 +120,33 @@ def test_a_transaction_can_ask_about_its_raw_write(fixed, engine):
     assert take_events(engine) == [changed(2)]
 
 
-def test_autocommit_does_not_mistake_the_event_for_the_raw_write(fixed, engine):
-    with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+@pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE"])
+def test_the_event_is_not_mistaken_for_the_raw_write(fixed, engine, level):
+    read = build_last_read(engine)
+    with engine.execution_options(isolation_level=level).connect() as connection:
         connection.execute(INSERT_TWO)
-        with pytest.raises(RuntimeError, match="Use RETURNING"):
-            connection.execute(build_last_read(engine))
+        if engine.name not in ("mysql", "mariadb"):  # where a commit resets the count
+            connection.commit()
+        assert dict(connection.execute(read).mappings().one()) in (
+            {"lastval": 2},
+            {"changes()": 2},
+            {"ROW_COUNT()": 2},
+        )
         connection.execute(INSERT_TWO)
         with fixed.suppress():
-            connection.execute(INSERT_TWO)
-        assert connection.scalar(build_last_read(engine)) == (
-            6 if engine.name == "postgresql" else 2
-        )
+            connection.execute(sa.text("INSERT INTO items (title) VALUES ('')"))
+        assert connection.scalar(read) == (5 if engine.name == "postgresql" else 1)
+        connection.commit()
+    assert sum(data["count"] for *_, data in take_events(engine)) == 4
+
+
+async def test_an_async_engine_can_ask_about_its_raw_write(fixed, engine):
+    async_engine = create_async_engine(async_url(engine.url), isolation_level="AUTOCOMMIT")
+    async with async_engine.connect() as connection:
+        await connection.execute(INSERT_TWO)
+        assert await connection.scalar(build_last_read(engine)) == 2
+    await async_engine.dispose()
+    assert take_events(engine) == [changed(2)]
 
 
 def test_a_loop_of_raw_sql_publishes_once(fixed, engine):
@@ -213,6 +229,22 @@ def test_raw_sql_succeeds_without_the_permission_to_publish(fixed, engine, caplo
         connection.execute(sa.text(INSERT))
     assert (count_items(engine), take_events(engine)) == (2, [])
     assert "watched table 'items'" in caplog.text
+
+
+@on_postgres
+@pytest.mark.parametrize("may_create", [True, False])
+def test_lastval_survives_under_another_role(fixed, engine, may_create):
+    with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+        for kind in "TABLES", "SEQUENCES":
+            connection.exec_driver_sql(f"GRANT ALL ON ALL {kind} IN SCHEMA public TO pg_monitor")
+        if not may_create:
+            connection.exec_driver_sql(f"REVOKE TEMP ON DATABASE {engine.url.database} FROM PUBLIC")
+        connection.execute(INSERT_TWO)
+        connection.exec_driver_sql("SET ROLE pg_monitor")
+        connection.execute(INSERT_TWO)
+        assert connection.scalar(build_last_read(engine)) == 4
+        connection.exec_driver_sql("RESET ROLE")
+    assert take_events(engine) == [changed(2)] * (2 if may_create else 1)
 
 
 @on_postgres

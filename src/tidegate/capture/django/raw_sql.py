@@ -17,6 +17,7 @@ from tidegate.capture.django.recording import AfterCommit
 from tidegate.capture.django.transactions import enclose_statement, in_orm, needs_own_transaction
 from tidegate.capture.django.unwatched import DjangoModels
 from tidegate.capture.graph import Link, Role
+from tidegate.capture.last_write import keep_lastval, read_row_count
 from tidegate.capture.misses import Cause, count_miss
 from tidegate.capture.raw_sql import (
     can_insert_events,
@@ -106,14 +107,15 @@ def _publish(connection: Any, watches: list[Watch], sql: str, cursor: Any) -> bo
     database = DjangoDatabase(connection, is_migrating=False)
     has_committed = needs_own_transaction(connection)
     token = in_orm.set(True)
+    row_count = None
     try:
+        row_count = read_row_count(database, sql)
         if not can_insert_events(database, sql):
             return False
         opens = _may_open_transaction(database)
         transaction = enclose_statement(connection) if opens else nullcontext()
-        with transaction, database.keep_last_insert_id():
+        with transaction, database.keep_last_insert_id(), keep_lastval(database):
             connection.tidegate_store(database, events, opens_transaction=opens)
-        connection.tidegate_has_inserted = True
     except ImproperlyConfigured:  # no relay reads this database
         return False
     except database.errors:
@@ -122,6 +124,7 @@ def _publish(connection: Any, watches: list[Watch], sql: str, cursor: Any) -> bo
         return False
     finally:
         in_orm.reset(token)
+        connection.tidegate_row_count = row_count
     return True
 
 

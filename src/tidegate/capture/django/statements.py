@@ -31,7 +31,7 @@ from tidegate.capture.django.transactions import (
 from tidegate.capture.django.writes import DjangoWrite
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
-from tidegate.capture.raw_sql import find_written_tables, refuse_overwritten_read
+from tidegate.capture.raw_sql import find_written_tables
 from tidegate.capture.returning import build_returning
 from tidegate.capture.suppression import is_suppressed
 
@@ -62,7 +62,7 @@ def install_compilers(store: Callable[..., None]) -> None:
 def _equip(store: object, connection: Any, **_: object) -> Any:
     if connection.vendor in VENDORS and not hasattr(connection, "tidegate_run"):
         connection.tidegate_run = None
-        connection.tidegate_has_inserted = False  # events for the last statement, a raw one
+        connection.tidegate_row_count = None  # a `RowCount` that our statements have overwritten
         connection.tidegate_store = store
         connection.execute_wrappers.insert(0, _execute)  # Django pops from the end
         find = connection.ops.compiler
@@ -98,9 +98,10 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
     connection = context["connection"]
     wrapper = context["cursor"]
     run = connection.tidegate_run
-    if connection.tidegate_has_inserted:
-        connection.tidegate_has_inserted = False
-        refuse_overwritten_read(str(sql), "tidegate.django.suppress()")
+    if (row_count := connection.tidegate_row_count) is not None and isinstance(sql, str):
+        if not row_count.outlasts(sql):
+            connection.tidegate_row_count = None
+        sql = row_count.substitute(sql)
     if isinstance(sql, str) and sql.startswith("SET ") and in_orm.get():
         # django-tenants sets the search path on each new cursor. In a retry, the write may follow.
         get_catalog(connection).notice_sql(sql)

@@ -15,12 +15,7 @@ from tidegate.backends.sql.statement_text import read_sent_text
 from tidegate.capture.catalog import may_change_search_path
 from tidegate.capture.misses import Cause, report_miss
 from tidegate.capture.observation import Observation
-from tidegate.capture.raw_sql import (
-    count_rows,
-    find_written_tables,
-    publishes_by_hand,
-    refuse_overwritten_read,
-)
+from tidegate.capture.raw_sql import count_rows, find_written_tables, publishes_by_hand
 from tidegate.capture.reads import record_query, recorders
 from tidegate.capture.returning import build_returning
 from tidegate.capture.sqlalchemy import internals, sessions, transactions
@@ -41,9 +36,6 @@ if TYPE_CHECKING:
     from tidegate.capture.changes import Changes
     from tidegate.capture.graph import Table
 
-
-_HAS_INSERTED: Final = "tidegate.has_inserted"
-"""A key in a connection's ``info``: events were inserted for its last statement, a raw one."""
 
 _reported: Final[set[str]] = set()
 """The logged causes of misses whose table is unknown."""
@@ -221,6 +213,11 @@ def _before_cursor_execute(
     _notice_schema_change(connection, sql, context)
     _keep_event_order(connection, sql, context)
     _notice_unseen_writes(sql, context)
+    if transactions.ROW_COUNT in connection.info:
+        row_count = connection.info[transactions.ROW_COUNT]
+        if not row_count.outlasts(sql):
+            del connection.info[transactions.ROW_COUNT]
+        sent = row_count.substitute(sql)
     return sent, parameters
 
 
@@ -283,13 +280,11 @@ def _expect_unseen_write(context: Any, tables: Iterable[str]) -> None:
 def _after_unseen_write(
     connection: sa.Connection, cursor: Any, sent: Any, _parameters: Any, context: Any, _: object
 ) -> None:
-    if connection.info.pop(_HAS_INSERTED, False):
-        refuse_overwritten_read(read_sent_text(sent, connection), "live.suppress()")
     if watches := getattr(context, "tidegate_unseen", None):
         sql = read_sent_text(sent, connection)
         count = count_rows(sql, cursor)
-        if count != 0 and transactions.publish_unseen_write(connection, watches, sql, count):
-            connection.info[_HAS_INSERTED] = True
+        if count != 0:
+            transactions.publish_unseen_write(connection, watches, sql, count)
 
 
 def _may_fire_trigger(context: Any) -> bool:

@@ -3,7 +3,7 @@
 import json
 import threading
 import tracemalloc
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from pathlib import Path
 from unittest import mock
@@ -520,16 +520,32 @@ class Commits(TransactionTestCase):
             cursor.executemany("INSERT INTO writes_shelf (id) VALUES (%s)", [[1], [1]])
         assert Shelf.objects.count() == 1
 
-    def test_the_event_is_not_mistaken_for_the_raw_write(self):
-        names = {"postgresql": "lastval", "sqlite": "changes", "mysql": "ROW_COUNT"}
-        read = f"SELECT {names[connection.vendor]}()"
-        execute("INSERT INTO writes_shelf (id) VALUES (1)")
-        with self.assertRaisesMessage(RuntimeError, "Use RETURNING"):
-            execute(read)
-        execute("INSERT INTO writes_shelf (id) VALUES (2)")
-        with suppress():
-            execute("INSERT INTO writes_shelf (id) VALUES (3)")
-        execute(read)
+    @tag("postgresql")
+    def test_lastval_is_the_key_of_the_raw_write(self):
+        execute("SELECT setval(pg_get_serial_sequence('writes_shelf', 'id'), 70000)")
+        for key, block in (70001, nullcontext()), (70002, transaction.atomic()):
+            with publishes(*["shelves shelf.changed"] * 2), block, connection.cursor() as cursor:
+                cursor.execute("INSERT INTO writes_shelf (id) VALUES (DEFAULT)")
+                cursor.execute("INSERT INTO writes_shelf (id) VALUES (-lastval())")
+                cursor.execute("SELECT lastval()")
+                assert cursor.fetchall() == [(key,)]
+            assert Shelf.objects.filter(pk=-key).exists()
+
+    @tag("sqlite", "mysql")
+    def test_the_row_count_is_that_of_the_raw_write(self):
+        call = "changes()" if connection.vendor == "sqlite" else "ROW_COUNT()"
+        for block in nullcontext(), transaction.atomic():
+            Shelf.objects.all().delete()
+            with block, connection.cursor() as cursor:
+                cursor.execute("INSERT INTO writes_shelf (id) VALUES (1), (2), (3)")
+                cursor.execute(f"SELECT 'the {call}', {call} + %s", [10])
+                assert list(cursor.fetchall()) == [(f"the {call}", 13)]
+                cursor.execute("DELETE FROM writes_shelf WHERE id < 3")
+                cursor.execute(f"INSERT INTO writes_shelf (id) VALUES (100 + {call})")
+                cursor.execute("DELETE FROM writes_log")
+                cursor.execute(f"SELECT {call}")
+                assert list(cursor.fetchall()) == [(0,)]
+            assert Shelf.objects.filter(pk=102).exists()
 
     def test_raw_sql_succeeds_without_the_outbox(self):
         execute("ALTER TABLE tidegate_outbox RENAME TO other_outbox")
