@@ -49,6 +49,29 @@ async def leave_async(request):
     await auth.alogout(request)
     return HttpResponse()
 
+@transaction.non_atomic_requests
+def flush(request):
+    request.session.flush()
+    return HttpResponse()
+
+@transaction.non_atomic_requests
+async def flush_async(request):
+    await request.session.aflush()
+    return HttpResponse()
+
+def switch(request):
+    auth.login(request, auth.get_user_model().objects.get(username="bob"))
+    return HttpResponse()
+
+def clear_expired(request):
+    from django.contrib.sessions.backends.db import SessionStore
+    old = SessionStore()
+    old.update(dict(request.session))
+    old.set_expiry(-60)
+    old.create()
+    SessionStore.clear_expired()
+    return HttpResponse()
+
 def say(request):
     for channel in "news", "user:1":
         publish(channel, "said")
@@ -79,7 +102,8 @@ def is_loaded(request):
 urlpatterns[:0] = [
     path("gate/<step>", gate), path("leave", leave), path("leave/async", leave_async),
     path("say", say), path("news", news), path("is_loaded", is_loaded),
-    path("answers", answers), path("ask", ask),
+    path("answers", answers), path("ask", ask), path("clear_expired", clear_expired),
+    path("flush", flush), path("flush/async", flush_async), path("switch", switch),
 ]
 """
 
@@ -144,6 +168,16 @@ def test_a_logout_ends_only_the_streams_of_its_user(serve, server, settings):
         assert post(ada, "/logout") == 302
         assert not keeps_reading(own, bob)
         assert not keeps_reading(block, bob)
+        assert keeps_reading(other, bob)
+
+
+@pytest.mark.parametrize("path", ["/flush", "/flush/async", "/switch"])
+def test_the_end_of_a_session_ends_the_streams_of_its_user(serve, path):
+    with serve() as (ada, bob), follow(ada) as own, follow(bob) as other:
+        ada.get("/clear_expired").raise_for_status()
+        assert keeps_reading(own, bob)
+        ada.get(path).raise_for_status()
+        assert not keeps_reading(own, bob)
         assert keeps_reading(other, bob)
 
 

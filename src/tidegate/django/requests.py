@@ -81,14 +81,18 @@ def isolate_uwsgi_request(get_response: Callable[[Any], Any]) -> Callable[[Any],
     return middleware
 
 
-@cache
-def _listen_to_session_rows() -> None:
+def list_session_models() -> list[Any]:
+    """Return the models in which the project stores its sessions."""
     # Importing a model needs the app registry.
     from django.contrib.sessions.base_session import AbstractBaseSession  # noqa: PLC0415
 
-    for model in apps.get_models():
-        if issubclass(model, AbstractBaseSession):
-            post_init.connect(_note_session_row, sender=model)
+    return [model for model in apps.get_models() if issubclass(model, AbstractBaseSession)]
+
+
+@cache
+def _listen_to_session_rows() -> None:
+    for model in list_session_models():
+        post_init.connect(_note_session_row, sender=model)
 
 
 def _note_session_row(instance: Any, **_: object) -> None:
