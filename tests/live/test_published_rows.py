@@ -5,6 +5,7 @@ import subprocess
 import sys
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from typing import Annotated, Any
 
 import httpx
 import msgspec
@@ -14,7 +15,8 @@ import sqlalchemy as sa
 import sqlmodel
 from sqlalchemy import orm
 
-from tidegate import EventBus, Gateway, Live, event
+from tests.runs.support import node, read, script
+from tidegate import Channel, EventBus, Gateway, Live, event
 from tidegate.client import Publisher
 from tidegate.errors import InvalidEvent, UnknownPayload
 from tidegate.events import RawEvent
@@ -77,6 +79,22 @@ class Box:
 
 class StructBox(msgspec.Struct):
     content: object
+
+
+@event("member.noted")
+@dataclass
+class Noted:
+    member: Card
+    details: Any = None
+
+
+@event("member.tagged")
+class Tagged(pydantic.BaseModel):
+    details: dict[str, Any]
+
+
+class Page[T](pydantic.BaseModel, extra="allow"):
+    items: list[T] = []
 
 
 class RecordingBroker(MemoryBroker):
@@ -146,16 +164,102 @@ async def test_an_event_is_reduced_to_its_declared_fields(publish, broker, row):
     assert broker.sent == [{"member": ANN}] * 2
 
 
-async def test_a_pydantic_dataclass_event_does_not_hide_a_row(publish, broker):
-    @event("member.left")
-    @pydantic.dataclasses.dataclass
-    class Left:
-        member: PublicMember
+@event("member.left")
+@pydantic.dataclasses.dataclass
+class Left:
+    member: PublicMember | Card = pydantic.Field(alias="who")
 
-    with pytest.raises((InvalidEvent, TypeError), match=REFUSAL):
-        await publish(Left(SqlmodelMember(**ANN, secret="private")))
-    await publish(Left(PublicMember(**ANN)))
-    assert broker.sent == [{"member": ANN}]
+
+async def test_a_pydantic_dataclass_event_is_reduced_and_keeps_its_keys(publish, broker):
+    await publish(Left(who=SqlmodelMember(**ANN, secret="private")))
+    await publish(Left(who=Account(**ANN, secret="private")))
+    assert broker.sent == [{"member": ANN}] * 2
+
+
+async def test_an_event_is_reduced_inside_other_data(publish, broker, row):
+    class Batch(msgspec.Struct, frozen=True, tag=True, rename="camel"):
+        first_event: object
+
+    joined = Joined(Account(**ANN, secret="private"))
+    data = [{"a": (joined,)}, Box(Joined(row)), Batch(joined), Card(**ANN)]
+    await publish(data)
+    sent = {"member": ANN}
+    batch = {"type": "Batch", "firstEvent": sent}
+    assert broker.sent == [[{"a": [sent]}, {"content": sent}, batch, ANN]]
+    assert data[0]["a"][0] is data[2].first_event is joined
+
+
+async def test_a_row_is_refused_in_a_field_that_chooses_nothing(publish, broker, row):
+    for data in (
+        Noted(Card(**ANN), row),
+        [Noted(Card(**ANN), Joined(row))],
+        Tagged(details={"members": [row]}),
+        Page(items=[row]),
+        Page(author=row),
+        Page[Page](items=[Page(items=[Box(row)])]),
+        Page[SqlmodelMember](items=[SqlmodelMember(**ANN, secret="private")]),
+        pydantic.RootModel[list]([row]),
+    ):
+        with pytest.raises((InvalidEvent, TypeError), match=REFUSAL):
+            await publish(data)
+    assert not broker.sent
+
+
+type Members = list[PublicMember | Members]
+
+
+async def test_a_row_is_accepted_where_a_model_chooses_its_fields(publish, broker):
+    class Team(pydantic.BaseModel):
+        members: Members
+        details: dict[str, Any]
+        owner: SqlmodelMember
+        guest: Annotated[SqlmodelMember, pydantic.PlainSerializer(lambda row: row.id)] | None
+        source: Any = pydantic.Field(exclude=True)
+        old: int = pydantic.Field(default=0, deprecated=True)
+
+        @pydantic.field_serializer("owner")
+        def name_owner(self, owner):
+            return owner.name
+
+    row = SqlmodelMember(**ANN, secret="private")
+    await publish(Team(members=[row], details=ANN, owner=row, guest=row, source=row))
+    await publish(Page[PublicMember](items=[row]))
+    await publish(Noted(row, ANN))
+    assert broker.sent == [
+        {"members": [ANN], "details": ANN, "owner": "Ann", "guest": 1, "old": 0},
+        {"items": [ANN]},
+        {"member": ANN, "details": ANN},
+    ]
+
+
+@pytest.mark.parametrize("method", ["publish", "publish_threadsafe"])
+async def test_a_channel_withholds_a_row_from_clients_and_says_why(row, method):
+    reports = []
+    channel = Channel(on_diagnostic=lambda _, data: reports.append(data))
+    async with channel.subscribe() as subscription:
+        getattr(channel, method)("joined", {"member": row})
+        getattr(channel, method)("joined", [Joined(row)])
+        first = await anext(subscription)
+        second = await anext(subscription)
+    assert first.data["member"] is row
+    assert json.loads(first.to_json())["type"] == "event_unserializable"
+    assert json.loads(second.to_json())["data"] == [{"member": ANN}]
+    assert [REFUSAL in report["reason"] for report in reports] == [True]
+
+
+async def test_a_run_fails_at_a_row(row, caplog):
+    async with node() as runs:
+        run = await runs.start("key", script([Joined(row)], {"member": row}), user=1)
+        items, failure = await read(run)
+    assert items == [[{"member": ANN}]]
+    assert failure is not None
+    assert REFUSAL in caplog.text
+
+
+async def test_a_snapshot_refuses_a_row(broker, row):
+    async with Gateway(broker) as gateway:
+        with pytest.raises(InvalidEvent, match=REFUSAL):
+            await gateway.put_snapshot("news", {"members": [row]})
 
 
 async def test_an_event_that_does_not_fit_its_class_is_invalid(broker):
@@ -180,6 +284,8 @@ def test_live_refuses_a_row_before_it_touches_the_transaction(tmp_path, row):
     with engine.begin() as connection:
         with pytest.raises(UnknownPayload, match=REFUSAL):
             live.publish(connection, "news", "joined", {"member": row})
+        with pytest.raises(UnknownPayload, match=REFUSAL):
+            live.publish(connection, "news", "joined", Noted(row, row))
         live.publish(connection, "news", "joined", Joined(row))
     engine.dispose()
 
@@ -222,10 +328,17 @@ def test_django_refuses_a_row_and_its_transaction_continues(tmp_path):
 
 async def test_the_bus_refuses_a_row_only_on_its_way_to_browsers(broker, row):
     routes = [{"pattern": "shown.*", "transports": ["live"], "channel": "news"}]
+    routes.append({**routes[0], "pattern": "member.noted"})
     async with Gateway(broker) as gateway:
         bus = EventBus(routes=routes, transports=[LiveTransport(gateway)])
         async with bus:
             with pytest.raises(UnknownPayload, match=REFUSAL):
                 await bus.publish(RawEvent("shown.member", row))
+            with pytest.raises(UnknownPayload, match=REFUSAL):
+                await bus.publish(Noted(row, row))
             await bus.publish(RawEvent("internal.member", row))
-    assert not broker.sent
+            await bus.publish(Tagged(details={"member": row}))
+            assert not broker.sent
+            await bus.publish(Noted(row))
+            await bus.publish(RawEvent("shown.members", [Joined(row), Left(who=Card(**ANN))]))
+    assert broker.sent == [{"member": ANN, "details": None}, [{"member": ANN}] * 2]

@@ -518,9 +518,8 @@ class Channel:
     def _queue_report(self, event: ChannelEvent) -> None:
         """Queue one diagnostic if the event is known to be unserializable."""
         if event.claim_report():
-            self._diagnostics.add(
-                "event_unserializable", {"id": event.id, "type": escape_type(event.type)}
-            )
+            failure = event._describe_failure()  # noqa: SLF001 - between the event and its channel
+            self._diagnostics.add("event_unserializable", failure)
 
     def _report(self, event: ChannelEvent) -> None:
         """Report an unserializable event once, as soon as the channel's state is consistent."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
 import msgspec
 
+from tidegate._internal.chosen_fields import RefusedData, choose_fields
 from tidegate._internal.serialization import dump_json
 from tidegate.channel.names import EVENT_UNSERIALIZABLE, escape_type
 from tidegate.sse.raw import encode_raw
@@ -19,16 +20,18 @@ _MAX_TIME: Final = 1e300
 _IMMUTABLE: Final = frozenset({type(None), str, int, float, bool, bytes})
 
 
-def encode_json(value: object) -> bytes:
-    """Encode compact JSON, with NaN and infinities as ``null``.
+def encode_json(value: object, wrap: Callable[[object], object] | None = None) -> bytes:
+    """Encode data for clients as compact JSON, with NaN and infinities as ``null``.
 
-    Supports dataclasses, msgspec structs and pydantic models.
+    Supports dataclasses, msgspec structs and pydantic models. Of an ``@event``, only the declared
+    fields are written. `wrap` puts the value into its envelope.
 
     Raises:
-        ValueError: the value is not JSON-serializable.
+        ValueError: the value is not JSON-serializable, or has an ORM row.
     """
     try:
-        return dump_json(value)
+        chosen = choose_fields(value)
+        return dump_json(chosen if wrap is None else wrap(chosen))
     except KeyboardInterrupt, SystemExit:
         raise
     except RecursionError:
@@ -72,6 +75,7 @@ class ChannelEvent:
         "_json",
         "_owner",
         "_raw",
+        "_refusal",
         "_reported",
         "_wire_type",
         "data",
@@ -102,6 +106,7 @@ class ChannelEvent:
         self._json: bytes | None = None
         self._raw: bytes | None = None
         self._wire_type: str = type if sound else EVENT_UNSERIALIZABLE
+        self._refusal: str | None = None  # why data that could be encoded is withheld
         self._reported = sound
         self._owner = owner
 
@@ -125,7 +130,7 @@ class ChannelEvent:
         if type(self.data) in _IMMUTABLE or self._wire_type == EVENT_UNSERIALIZABLE:
             return
         try:
-            self._json = encode_json(self._build_envelope(encoded or self.data))
+            self._json = encode_json(encoded or self.data, self._build_envelope)
         except ValueError:
             return  # in-process subscribers can use any object, so only `to_json` reports it
 
@@ -163,13 +168,20 @@ class ChannelEvent:
         self._reported = True
         return True
 
+    def _describe_failure(self) -> dict[str, Any]:
+        """Return the data of the diagnostic ``event_unserializable``."""
+        failure = {"id": self.id, "type": escape_type(self.type)}
+        return failure if self._refusal is None else failure | {"reason": self._refusal}
+
     def _encode(self) -> bytes:
         if self._wire_type != EVENT_UNSERIALIZABLE:
             try:
-                return dump_json(self._build_envelope(self.data))
+                return dump_json(self._build_envelope(choose_fields(self.data)))
             except KeyboardInterrupt, SystemExit:
                 raise
-            except BaseException:  # noqa: BLE001 - cycles, depth, unknown objects, a panic in Rust
+            except BaseException as error:  # noqa: BLE001 - cycles, unknown objects, a panic in Rust
+                if isinstance(error, RefusedData):
+                    self._refusal = str(error)
                 self._wire_type = EVENT_UNSERIALIZABLE
                 self._reported = False
         # Keep only the timestamp and escaped type: any other field may have caused the failure.

@@ -292,6 +292,10 @@ class _Payload(msgspec.Struct, gc=False, omit_defaults=True, rename="camel"):
     version: int | None = None
     published_at: int | None = None  # see `read_publish_time`
 
+    def with_data(self, data: object) -> _Payload:
+        self.data = data
+        return self
+
 
 def _payload(
     data: object, meta: object, tags: Mapping[str, str] | None, version: int | None, now_ms: int
@@ -305,7 +309,7 @@ def _payload(
         # A string always encodes, has no depth, and has its line breaks escaped.
         return dump_json(body)
     try:
-        payload = encode_json(body)
+        payload = encode_json(data, body.with_data)
         if payload.count(b"[") + payload.count(b"{") > _PLAIN_LEVELS:
             # Leave headroom below the recursion limit, so that consumers can decode the event.
             msgspec.json.decode(b"[" * _SPARE_LEVELS + payload + b"]" * _SPARE_LEVELS)
