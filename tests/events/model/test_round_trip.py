@@ -13,7 +13,15 @@ from uuid import UUID, uuid4
 import msgspec
 import pytest
 import sqlmodel
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PlainSerializer, create_model
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    SerializeAsAny,
+    create_model,
+)
 from pydantic.alias_generators import to_camel
 
 from tidegate.errors import InvalidEventClass, UnknownPayload
@@ -252,3 +260,10 @@ def test_a_post_init_that_normalizes_is_accepted():
             self.email = self.email.lower()
 
     assert encode(Joined("Ann@Example.com", 5)) == b'{"email":"ann@example.com","fee":"5"}'
+
+
+def test_a_field_that_sends_any_model_is_accepted():
+    class Noted(BaseModel):
+        subject: SerializeAsAny[BaseModel]
+
+    assert encode(Noted(subject=Charge(cents=5))) == b'{"subject":{"cents":5}}'
