@@ -4,7 +4,7 @@ import json
 import subprocess
 import sys
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from typing import Annotated, Any
 
 import httpx
@@ -156,6 +156,12 @@ async def test_a_model_that_lists_its_own_fields_is_sent(publish, broker):
 
     await publish(Member(id=1))
     assert broker.sent == [{"id": 1}]
+
+
+async def test_a_dataclass_needs_no_valid_annotations(publish, broker):
+    note = make_dataclass("Note", [("tags", "a list of words")])
+    await publish(note(["a"]))
+    assert broker.sent == [{"tags": ["a"]}]
 
 
 async def test_an_event_is_reduced_to_its_declared_fields(publish, broker, row):

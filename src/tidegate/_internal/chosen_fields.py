@@ -186,7 +186,7 @@ def _collect_fields(cls: Any) -> dict[str, _Models]:
     try:
         hints = get_type_hints(cls) if names else {}
         return {name: _list_models(hints.get(name)) for name in names}
-    except NameError, TypeError, AttributeError:  # as for a name under TYPE_CHECKING
+    except Exception:  # noqa: BLE001 - an annotation can raise anything, and msgspec reads none
         return dict.fromkeys(names, ())
 
 
