@@ -22,6 +22,7 @@ from tidegate.errors import InvalidEvent, UnknownPayload
 from tidegate.events import RawEvent
 from tidegate.events.transports.live import LiveTransport
 from tidegate.gateway.brokers.memory import MemoryBroker
+from tidegate.integrations import ai_sdk
 
 ANN = {"id": 1, "name": "Ann"}
 REFUSAL = "Member row would be sent to clients with all its columns"
@@ -348,3 +349,12 @@ async def test_the_bus_refuses_a_row_only_on_its_way_to_browsers(broker, row):
             await bus.publish(Noted(row))
             await bus.publish(RawEvent("shown.members", [Joined(row), Left(who=Card(**ANN))]))
     assert broker.sent == [{"member": ANN, "details": None}, [{"member": ANN}] * 2]
+
+
+async def test_a_protocols_run_fails_at_a_row(row, caplog):
+    async with node() as runs:
+        source = script({"type": "data-member", "data": row})
+        items, failure = await read(await ai_sdk.start(runs, "chat", source, user=1))
+    assert "private" not in str(items)
+    assert failure is not None
+    assert REFUSAL in caplog.text

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from starlette.responses import Response
 
+from tidegate._internal.chosen_fields import choose_fields, refuse_rows
 from tidegate._internal.serialization import to_builtins
 from tidegate.channel.event import encode_json
 from tidegate.errors import BrokerUnavailable, RunFailed, RunRefused
@@ -67,8 +68,9 @@ class Chunks:
 def to_chunk(item: Any) -> Chunk:
     """Copy a dict or pydantic model to a protocol chunk."""
     if isinstance(item, (dict, frozendict)):
-        chunk: Chunk = to_builtins(item)
+        chunk: Chunk = to_builtins(choose_fields(item))
     elif hasattr(item, "model_dump"):
+        refuse_rows(item)
         chunk = item.model_dump(mode="json", by_alias=True)
         _omit_absent(item, chunk)
     else:
