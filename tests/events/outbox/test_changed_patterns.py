@@ -67,6 +67,43 @@ async def test_a_rolling_deploy_and_its_rollback_keep_a_key_in_order(url, patter
     assert calls == list(range(900))
 
 
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+async def test_an_interrupted_takeover_keeps_a_key_in_order(url, caplog):
+    calls = []
+    gate = asyncio.Event()
+    async with AsyncExitStack() as stack:
+        old = await stack.enter_async_context(build_version(url, calls, "item", gate=gate))
+        await until_running(old, 1)
+        new = await stack.enter_async_context(build_version(url, calls, "it*"))
+        await until_running(new, 2)
+        await new.publish_batch(map(item, range(450)), key="k")
+        await until_status(new, queued=450)
+        await sql(
+            url,
+            "CREATE TRIGGER outage BEFORE INSERT ON tidegate_outbox_job WHEN new.id = 300 "
+            "BEGIN SELECT RAISE(ABORT, 'interrupted'); END",
+        )
+        gate.set()
+        await old.stop(30)
+        await until(lambda: "The outbox handler queue" in caplog.text)
+        await stack.enter_async_context(build_version(url, calls, "item"))
+        await until(lambda: 449 in calls)
+    assert calls == list(range(450))
+
+
+async def test_a_takeover_of_several_chunks_keeps_a_key_in_order(url, monkeypatch):
+    monkeypatch.setattr("tidegate.events.outbox.handlers.registry._TAKEOVER_CHUNK", 4)
+    calls = []
+    async with build_version(url, calls, "item"):
+        pass
+    async with make_bus(url) as web:
+        await web.publish_batch(map(item, range(10)), key="k")
+        await until_status(web, queued=10)
+    async with build_version(url, calls, "it*") as new:
+        await until_status(new, backlog=0, unclaimed=0)
+    assert calls == list(range(10))
+
+
 async def publish_both_types(bus, first):
     events = [
         RawEvent("its" if number % 2 else "item", number) for number in range(first, first + 6)

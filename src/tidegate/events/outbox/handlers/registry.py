@@ -49,6 +49,9 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _CHUNK: Final = 200
+_TAKEOVER_CHUNK: Final = 50_000
+"""Many more jobs would lock a SQLite file for seconds, and could make the transaction time out."""
+
 _HEARTBEAT: Final = 60.0
 """The age in seconds at which a process renews the ``seen_at`` of its subscriptions."""
 
@@ -444,32 +447,28 @@ class Registry:
                 return
 
     async def _move_to_versions(self, old_id: str, heirs: Sequence[HandlerRow]) -> bool:
-        """Move a stopped subscription's jobs, and mark it as replaced. Return false if it runs."""
+        """Move a stopped subscription's jobs, and mark it as replaced. Return false if it runs.
+
+        Its process may return at any time, and would run the jobs that remain before those that
+        have moved. So one transaction moves them all, unless there are over `_TAKEOVER_CHUNK`.
+        """
         job = self._job
         own = job.c.handler == old_id
-        stored: set[str] = set()  # as in `hand_over`
-        last = 0  # so that no chunk passes the jobs that stay again
         is_done = False
         while not is_done:
             async with self._database.begin() as connection:
                 handlers = await self._lock(connection)
-                if (old := handlers.get(old_id)) is None:
+                old = handlers.get(old_id)
+                if old is None or any(handlers[heir.id].state == "ended" for heir in heirs):
                     return False
+                stored = await self.list_types(connection, own)
                 is_new = ~match_inherited(job, list_successors(old, handlers), stored)
-                is_new &= job.c.id > max(last, old.last_job)
+                is_new &= job.c.id > old.last_job
                 missed = [match_lacking(job, heir, stored) for heir in heirs]
-                if rows := await self.read_chunk(connection, own, is_new, sa.or_(*missed)):
-                    moved = set()
-                    for heir in heirs:
-                        moved |= await self._copy(connection, rows, heir)
-                    if not moved:
-                        return False  # an heir had ended
-                    await connection.execute(job.delete().where(own, self.has_id(moved)))
-                    last = rows[-1].id
-                elif last:
-                    last = 0  # a copy may have arrived behind it
-                elif unseen := await self.list_types(connection, own) - stored:
-                    stored |= unseen
+                chunk = own & is_new & sa.or_(*missed)
+                beyond = sa.select(job.c.id).where(chunk).order_by(job.c.id).offset(_TAKEOVER_CHUNK)
+                if next_id := await connection.scalar(beyond.limit(1)):
+                    chunk &= job.c.id < next_id
                 else:
                     successors = {*old.successors.split(), *(heir.id for heir in heirs)}
                     state = "replaced" if old.state == "active" else old.state
@@ -477,6 +476,10 @@ class Registry:
                         connection, [old_id], state=state, successors=" ".join(sorted(successors))
                     )
                     is_done = True
+                for heir in heirs:
+                    is_wanted = job.c.event_type.in_(select_types(heir, stored))
+                    await self._insert_copies(connection, chunk & is_wanted, heir.id)
+                await connection.execute(job.delete().where(chunk))
                 # A worker that has started meanwhile may have read these jobs.
                 if old_id in await self.running(connection):
                     await connection.rollback()
@@ -485,18 +488,23 @@ class Registry:
 
     async def _copy(self, connection: AsyncConnection, rows: Sequence[Any], to: Any) -> set[int]:
         """Copy the matching jobs of one owner to a subscription, and return their ids."""
-        job = self._job
-        names = ("id", *EVENT_COLUMNS, "created_at")
         ids = {row.id for row in rows if matching([to], row.targets, row.event_type)}
         if ids:
-            source = sa.select(*job.c[names], sa.literal(to.id))
-            source = source.where(job.c.handler == rows[0].handler, self.has_id(ids))
-            insert = self._database.insert_new(job).from_select([*names, "handler"], source)
-            await connection.execute(insert)
-            await self._update(connection, [to.id], revision=uuid4().hex)
-            # The copies may be behind a worker's cursor; see ``long_queue.py``.
-            await self._update(connection, [LOCK.id], seen_at=self._database.now())
+            chosen = (self._job.c.handler == rows[0].handler) & self.has_id(ids)
+            await self._insert_copies(connection, chosen, to.id)
         return ids
+
+    async def _insert_copies(
+        self, connection: AsyncConnection, chosen: sa.ColumnElement[bool], owner: str
+    ) -> None:
+        job = self._job
+        names = ("id", *EVENT_COLUMNS, "created_at")
+        source = sa.select(*job.c[names], sa.literal(owner)).where(chosen)
+        insert = self._database.insert_new(job).from_select([*names, "handler"], source)
+        await connection.execute(insert)
+        await self._update(connection, [owner], revision=uuid4().hex)
+        # The copies may be behind a worker's cursor; see ``long_queue.py``.
+        await self._update(connection, [LOCK.id], seen_at=self._database.now())
 
     async def _lock(self, connection: AsyncConnection) -> dict[str, Any]:
         """Take the lock until the transaction ends, and return the subscriptions by id."""
