@@ -354,6 +354,85 @@ async def test_a_row_that_is_loaded_after_the_start_is_logged_once(app, db, incr
     assert caplog.text.count(".increase gets its own db.session") == 1
 
 
+def load_credit(db):
+    create_credit(db)
+    return db.session.query(Credit).one()
+
+
+@pytest.mark.parametrize("prepare", [create_credit, load_credit])
+@pytest.mark.parametrize("kind", ["set", "flush", "flag"])
+async def test_each_change_to_an_inherited_row_fails_its_call(app, db, engine, prepare, kind):
+    def grant(number):
+        if kind == "flag":  # as a mutable type does
+            assert credit.number == 0
+            orm.attributes.flag_modified(credit, "number")
+        else:
+            credit.number += number
+        if kind == "flush":
+            orm.object_session(credit).flush()
+        db.session.commit()
+
+    with app.app_context():
+        credit = prepare(db)
+        errors = await handle(grant, [1, 2])
+        db.session.rollback()
+    assert len(errors) == 2
+    assert all("changed Credit.number" in str(error) for error in errors)
+    assert read_numbers(engine) == [0]
+
+
+async def test_a_refused_change_to_an_inherited_row_is_not_saved_later(app, db, engine):
+    with app.app_context():
+        credit = load_credit(db)
+        assert await handle(lambda number: setattr(credit, "number", number), [1])
+        db.session.commit()
+    assert read_numbers(engine) == [0]
+
+
+@pytest.mark.parametrize("kind", ["read", "same", "merge", "own session", "middleware", "other"])
+@pytest.mark.parametrize("prepare", [create_credit, load_credit])
+async def test_an_inherited_row_that_loses_nothing_fails_no_call(app, db, engine, kind, prepare):
+    class Commit(Middleware):
+        async def around_handle(self, delivery, handle):
+            await handle(delivery)
+            db.session.commit()
+
+    def grant(number):
+        if kind == "read":
+            db.session.get(Credit, credit.id).number = credit.number + number
+        elif kind == "same":
+            credit.number = credit.number
+            db.session.get(Credit, 1).number = number
+        elif kind == "other":  # code outside of the call, which commits later
+            other = threading.Thread(target=setattr, args=(credit, "number", number))
+            other.start()
+            other.join()
+        else:
+            credit.number += number
+        if kind == "merge":
+            db.session.merge(credit)
+        elif kind == "own session":
+            orm.object_session(credit).commit()
+        db.session.commit()
+
+    with app.app_context():
+        credit = prepare(db)
+        assert not await handle(grant, [1], middlewares=[Commit()] if kind == "middleware" else [])
+        if kind == "other":
+            db.session.commit()
+    assert read_numbers(engine) == [1]
+
+
+async def test_a_session_that_all_contexts_share_may_commit_in_the_teardown(app, db, engine):
+    session = orm.Session(engine)
+    db.session = orm.scoped_session(lambda: session, scopefunc=lambda: None)
+    app.teardown_appcontext(lambda _: session.commit())
+    with app.app_context():
+        credit = load_credit(db)
+        assert not await handle(lambda number: setattr(credit, "number", number), [1])
+    assert read_numbers(engine) == [1]
+
+
 @pytest.mark.parametrize("cached_by", ["startup", "call"])
 async def test_a_row_is_saved_if_only_its_id_is_cached(app, db, engine, cached_by, caplog):
     cache = {}

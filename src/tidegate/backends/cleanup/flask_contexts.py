@@ -16,6 +16,7 @@ from tidegate.backends.cleanup.dbapi import (
     is_connection,
     omit_connections,
 )
+from tidegate.backends.cleanup.inherited_rows import RowChanges, current_changes, watch_models
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,6 +31,7 @@ class CallContext:
 
     Attributes:
         teardown_error: what a teardown function has raised.
+        row_changes: ``None`` unless the inherited context has a ``db.session`` of its own.
     """
 
     def __init__(self, name: str) -> None:
@@ -45,6 +47,11 @@ class CallContext:
         # Flask can pop a context only under the variables with which it was pushed.
         self._variables = copy_context()
         self._variables.run(self._app_context.push)
+        session = _find_session()
+        self.row_changes: RowChanges | None = None
+        if session is not None and session is not self._variables.run(_find_session):
+            self.row_changes = RowChanges(session)
+        self._variables.run(current_changes.set, self.row_changes)
         self._copied = {
             key: omit_connections(value)
             for key, value in self._inherited.items()
@@ -94,10 +101,11 @@ class InheritedContext:
         return find_g() is self._g
 
     def warn_of_rows(self) -> None:
-        """Warn, once, if the context's session holds rows, which no call's commit would save."""
-        if self._has_warned_of_rows or not _session_holds_rows():
+        """Once the context's session holds rows, warn, and watch for calls that change them."""
+        if self._has_warned_of_rows or not (rows := _list_rows()):
             return
         self._has_warned_of_rows = True
+        watch_models(rows)
         _LOG.warning(
             "Handler %s gets its own db.session for each call, so its commits do not save changes "
             "to the rows that the pushed Flask context holds. Load rows in the handler, and call "
@@ -114,10 +122,18 @@ def find_g() -> Any:
     return flask.g._get_current_object()  # noqa: SLF001 - documented by Werkzeug
 
 
-def _session_holds_rows() -> bool:
-    """Return whether the application still refers to rows of this context's ``db.session``."""
+def _find_session() -> Any:
+    """Return this context's ``db.session`` if it has been used, or else ``None``."""
     try:
-        session = sys.modules["flask"].current_app.extensions["sqlalchemy"].session
-        return bool(session.registry.has() and (session.identity_map or session.new))
+        scoped = sys.modules["flask"].current_app.extensions["sqlalchemy"].session
+        return scoped() if scoped.registry.has() else None
     except Exception:  # noqa: BLE001 - no Flask-SQLAlchemy, or the application's own session
-        return False
+        return None
+
+
+def _list_rows() -> list[Any]:
+    """Return the rows of this context's ``db.session`` to which the application still refers."""
+    try:
+        return list(_find_session() or ())
+    except Exception:  # noqa: BLE001 - the application's own session
+        return []

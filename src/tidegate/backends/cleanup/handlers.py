@@ -84,6 +84,7 @@ class HandlerCleanup:
         context = CallContext(self._name)
         try:
             result = context.run(partial(self._call_and_roll_back, function, transactions))
+            self._check_inherited_rows(context, transactions)
             writers = transactions.list_writers()
             drivers = list(filter(has_uncommitted_writes, context.list_connections()))
         except BaseException as error:
@@ -105,6 +106,18 @@ class HandlerCleanup:
             raise self._build_error() from context.teardown_error
         transactions.is_adoptable = not self._rule.middleware_may_commit
         return result
+
+    def _check_inherited_rows(self, context: CallContext, transactions: Transactions) -> None:
+        changes = context.row_changes
+        if changes is None or self._rule.middleware_may_commit:
+            return
+        if changes.session not in transactions.committed and (lost := changes.discard_lost()):
+            transactions.roll_back()
+            raise Permanent(
+                f"Handler {self._name} changed {', '.join(lost)} in a row that was loaded outside "
+                "of the call, so its commit cannot save that change. Keep only the row's id, and "
+                "load it in the handler with db.session.get."
+            )
 
     def _build_error(self) -> Permanent:
         return Permanent(

@@ -1,0 +1,73 @@
+"""Notices that a call changes a row of the inherited ``db.session``, which it does not commit.
+
+Other code may change those rows at the same time, so only a listener can tell whose change it is.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+
+class RowChanges:
+    """The columns that one call has set, in the inherited ``session`` and in others."""
+
+    def __init__(self, session: Any) -> None:
+        self.session = session
+        # Both are by the row's identity key and the column's name.
+        self._inherited: dict[tuple[Any, str], Any] = {}  # with the row
+        self._elsewhere: set[tuple[Any, str]] = set()
+
+    def add(self, row: Any, column: str) -> None:
+        """Note a change."""
+        state = import_module("sqlalchemy").inspect(row)
+        if state.key is None:
+            return
+        if state.session is self.session:
+            self._inherited[state.key, column] = row
+        else:
+            self._elsewhere.add((state.key, column))
+
+    def discard_lost(self) -> list[str]:
+        """Undo the changes that the call has made only to inherited rows, and name the columns."""
+        lost = set()
+        for (key, column), row in self._inherited.items():
+            if (key, column) not in self._elsewhere:
+                self.session.expire(row, [column])
+                lost.add(f"{type(row).__name__}.{column}")
+            elif column in vars(row):  # as after `merge`, the call's own session has the change
+                attributes = import_module("sqlalchemy.orm.attributes")
+                attributes.set_committed_value(row, column, vars(row)[column])
+        return sorted(lost)
+
+
+current_changes: Final[ContextVar[RowChanges | None]] = ContextVar(
+    "tidegate_row_changes", default=None
+)
+
+
+def watch_models(rows: Iterable[Any]) -> None:
+    """Listen to the columns of all models that share a registry with these rows. Idempotent."""
+    inspect = import_module("sqlalchemy").inspect
+    event = import_module("sqlalchemy.event")
+    for registry in {inspect(row).mapper.registry for row in rows}:
+        for mapper in registry.mappers:
+            for column in mapper.column_attrs:
+                attribute = getattr(mapper.class_, column.key)
+                if not event.contains(attribute, "set", _note_set):
+                    event.listen(attribute, "set", _note_set)
+                    event.listen(attribute, "modified", _note_modified)
+
+
+def _note_set(row: Any, value: object, old_value: object, initiator: Any) -> None:
+    if value is not old_value:
+        _note_modified(row, initiator)
+
+
+def _note_modified(row: Any, initiator: Any) -> None:
+    if changes := current_changes.get():
+        changes.add(row, initiator.key)
