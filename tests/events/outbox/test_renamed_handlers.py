@@ -101,3 +101,60 @@ async def test_a_refusal_at_the_first_row_does_not_stop_the_relay(url, caplog):
         await until(lambda: accepted)
     assert refused == []
     assert 'pass name="a.mail"' in caplog.text
+
+
+def build_named(url, name, function="mail", **options):
+    """Return a bus whose handler is the function ``MODULE.mail``, unless another is given."""
+    bus = make_bus(url)
+    bus.calls = {name: record(bus, function, name=name, **options)}
+    return bus
+
+
+MAIL = "tests.events.outbox.durable.mail"
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(None, "receipts"), ("receipts", None)], ids=["added", "removed"]
+)
+async def test_a_name_that_is_added_or_removed_is_refused(url, old, new):
+    kept = old or MAIL
+    async with build_named(url, old) as running:
+        await collect(running)
+        with pytest.raises(InvalidConfig, match=f'pass name="{kept}" to keep'):
+            async with build_named(url, new):
+                pass
+    assert await list_names(url) == [kept]
+    async with build_named(url, kept) as bus:
+        await collect(bus)
+    assert await list_names(url) == [kept]
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    "releases",
+    [
+        [{"name": "billing"}, {"name": "shipping"}],
+        [{"name": None}, {"name": "shipping", "group": "shipping"}],
+        [{"name": None}, {"name": "shipping", "function": "ship"}],
+        [{"name": None}, {"name": "shipping", "pattern": "it*"}],
+        [{"name": None}, {"name": MAIL}, {"name": "receipts"}, {"name": None}],
+        [{"name": "receipts"}, {"name": None, "group": "shipping"}],
+        [{"name": MAIL}, {"name": None, "pattern": "it*"}],
+    ],
+    ids=["both named", "group", "function", "pattern", "renamed", "unnamed group", "same name"],
+)
+async def test_a_function_may_be_deployed_again_as_another_handler(url, releases):
+    for options in releases:
+        async with build_named(url, **options) as bus:
+            await collect(bus)
+
+
+@on_sqlite
+@pytest.mark.parametrize("first", [None, "receipts"])
+async def test_one_bus_may_have_a_function_with_and_without_a_name(url, first):
+    async with build_named(url, first):
+        pass
+    bus = build_named(url, None)
+    bus.calls["receipts"] = record(bus, "mail", name="receipts")
+    async with bus:
+        await collect(bus)

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 NAME_MARK: Final = ":named"
 """A subscription's name is explicit if the handler table also has its id with this suffix.
 
-Such a row has no target and has ended, so it gets no jobs.
+Such a row has no target and has ended, so it gets no jobs. Its name is the handler's default name,
+or is empty if that is unknown.
 """
 
 compile_pattern: Final = lru_cache(4096)(Pattern)
@@ -85,7 +86,7 @@ def is_ahead(first: HandlerRow, second: HandlerRow, handlers: Handlers) -> bool:
 
 
 def explain_refusals(
-    wanted: Collection[Identity], local: Mapping[Identity, bool], handlers: Handlers
+    wanted: Collection[Identity], local: Mapping[Identity, str], handlers: Handlers
 ) -> dict[Identity, str]:
     """Return the subscriptions that must not be registered, each with the reason.
 
@@ -93,11 +94,14 @@ def explain_refusals(
 
     Args:
         wanted: the subscriptions to register.
-        local: all subscriptions of their bus, and whether each has an explicit name.
+        local: all subscriptions of their bus; see `Registry.local`.
         handlers: the stored subscriptions, by id.
     """
-    unnamed = [new for new in wanted if not local.get(new) and new.id not in handlers]
-    reasons = {new: _explain_refusal(new, local, handlers) for new in unnamed}
+    reasons = {}
+    for new in wanted:
+        if new.id not in handlers:
+            explain = _explain_added_name if local.get(new) else _explain_refusal
+            reasons[new] = explain(new, local, handlers)
     return {new: reason for new, reason in reasons.items() if reason}
 
 
@@ -189,13 +193,30 @@ def list_successors(old: HandlerRow, handlers: Handlers) -> list[HandlerRow]:
     return [handlers[heir_id] for heir_id in old.successors.split() if heir_id in handlers]
 
 
-def _explain_refusal(new: Identity, local: Mapping[Identity, bool], handlers: Handlers) -> str:
+def _explain_added_name(new: Identity, local: Mapping[Identity, str], handlers: Handlers) -> str:
+    unnamed = new._replace(name=local[new])
+    old = handlers.get(unnamed.id)
+    if old is None or old.state != "active" or unnamed in local or old.id + NAME_MARK in handlers:
+        return ""
+    return (
+        f"The handler {new.name} on {new.pattern} is new, and the database has its function "
+        f"without a name=, as {old.name} ({old.id}). Its events could run twice: pass "
+        f'name="{old.name}" to keep its jobs. If that handler belongs to another service, rename '
+        "this function. If it is gone for good, end it with `tidegate outbox forget ID`."
+    )
+
+
+def _explain_refusal(new: Identity, local: Mapping[Identity, str], handlers: Handlers) -> str:
     local_ids = {identity.id for identity in local}
-    named = [identity for identity, is_named in local.items() if is_named]
+    named = [identity for identity, default_name in local.items() if default_name]
     missing = []
     for row in handlers.values():
-        if row.state != "active" or row.id in local_ids or row.id + NAME_MARK in handlers:
+        if row.state != "active" or row.id in local_ids:
             continue
+        if mark := handlers.get(row.id + NAME_MARK):
+            has_lost_its_name = mark.name == new.name and row.name != new.name
+            if not has_lost_its_name:
+                continue
         is_continued = any(are_namesakes(row, identity) for identity in named)
         if row.group_name == new.group_name and overlap(row, new) and not is_continued:
             missing.append(row)

@@ -135,7 +135,7 @@ class HandlerQueue:
         store = JobStore(*self._storage, self._shared_jobs, identity)
         worker = Worker(spec, deliver, store, self._isolation, remove)
         self._workers[identity] = worker
-        self._registry.local[identity] = spec.is_named
+        self._registry.local[identity] = stable_name(spec.default_name) if spec.is_named else ""
         self._unrouted.add(identity)
         if any(target in route.relayed for route in self._router.find_routes(spec.pattern)):
             self._activate(identity)
@@ -143,12 +143,9 @@ class HandlerQueue:
 
     async def check_names(self) -> None:
         """Report the handlers that would be refused, before any is registered."""
-        unnamed = [
-            identity for identity in self._unregistered if not self._registry.local[identity]
-        ]
-        if unnamed:
+        if new := self._unregistered.copy():
             with contextlib.suppress(DatabaseUnavailable):
-                if refusals := await self._registry.find_refusals(unnamed):
+                if refusals := await self._registry.find_refusals(new):
                     self._on_refusal(InvalidConfig("\n".join(sorted(refusals.values()))))
                     self._unregistered.difference_update(refusals)
                     self._refused |= refusals

@@ -80,7 +80,8 @@ class Registry:
     successors, as 0.12.0 stores them. So a subscription can hold jobs that its successors have had.
 
     Attributes:
-        local: this bus's subscriptions, and whether each has an explicit name.
+        local: this bus's subscriptions. Each has the default name that its explicit name replaces,
+            or else an empty string.
         table_id: tells this table from those in other schemas, which share the notifications.
             It is known after `register` or `lock`.
     """
@@ -91,7 +92,7 @@ class Registry:
         self._handler = tables.handler
         self._job = tables.job
         self._ttl = ttl
-        self.local: dict[Identity, bool] = {}
+        self.local: dict[Identity, str] = {}
         self.table_id = ""
         self._reported: set[str] = set()  # by `_report_unrelated`
         self._all = sa.select(tables.handler).where(tables.handler.c.id != LOCK.id)
@@ -166,11 +167,13 @@ class Registry:
         new = [identity for identity in accepted if identity.id not in known]
         for identity in new:
             await connection.execute(self._build_insert(identity.id, identity))
-        if marks := self._list_marks(accepted):
-            for mark in marks:
+        if marks := self._find_marks(accepted):
+            for mark, default_name in marks.items():
                 if mark not in known:
-                    await connection.execute(self._build_insert(mark, Identity("")))
-            await self._update(connection, marks, seen_at=now)
+                    await connection.execute(self._build_insert(mark, Identity("", default_name)))
+                elif known[mark].name != default_name:
+                    await self._update(connection, [mark], name=default_name)
+            await self._update(connection, list(marks), seen_at=now)
         ids = [identity.id for identity in accepted]
         # After a rollback, the version that has the queue keeps it until its processes stop.
         if returning := [row_id for row_id in ids if _was_taken_over(row_id, known)]:
@@ -527,11 +530,12 @@ class Registry:
         max_age = timedelta(seconds=min(_HEARTBEAT, self._ttl / 4))
         fresh = {row.id: row.state for row in handlers.values() if row.now - row.seen_at < max_age}
         are_active = all(fresh.get(identity.id) == "active" for identity in local)
-        return are_active and all(mark in fresh for mark in self._list_marks(local))
+        return are_active and all(mark in fresh for mark in self._find_marks(local))
 
-    def _list_marks(self, local: Collection[Identity]) -> list[str]:
-        """Return the ids of the rows that mark the explicit names among these."""
-        return [identity.id + NAME_MARK for identity in local if self.local.get(identity)]
+    def _find_marks(self, local: Collection[Identity]) -> dict[str, str]:
+        """Return the default names of the named ones, by the id of the row that marks each."""
+        names = {identity.id + NAME_MARK: self.local.get(identity) for identity in local}
+        return {mark: name for mark, name in names.items() if name}
 
     def _build_insert(self, row_id: str, identity: Identity) -> sa.Insert:
         times = dict.fromkeys(("created_at", "seen_at", "newest_peer_at"), self._database.now())
