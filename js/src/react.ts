@@ -61,6 +61,8 @@ export function useFollow<T>(
   const [state, setState] = useState<FollowState<T>>({ key, login });
   const latest = useRef({ url, options });
   const follower = useRef<Follower | undefined>(undefined);
+  /** The login of the stream that has called `renewToken`, until another login replaces it. */
+  const renewedLogin = useRef<string | undefined>(undefined);
   const refresh = useCallback(() => follower.current?.refresh(), []);
   const sync = useCallback(async () => follower.current?.sync() ?? false, []);
 
@@ -74,10 +76,18 @@ export function useFollow<T>(
     setState((old) => startState(old, key, login, options.keepPreviousData));
     if (url === null) return;
     const current = () => latest.current.options;
+    // `renewToken` may set the `token` that replaces the stream. A channel can still be denied then.
+    const isRenewed = (renewedLogin.current ?? login) !== login;
+    if (isRenewed) renewedLogin.current = undefined;
+    function renewToken(): unknown {
+      renewedLogin.current = login;
+      return current().renewToken?.();
+    }
     const opened = follow<T>(url, {
       ...options,
+      ...{ isRenewed }, // not public, so FollowOptions lacks it
       getToken: options.getToken && (() => current().getToken?.() ?? ""),
-      renewToken: options.renewToken && (() => current().renewToken?.()),
+      renewToken: options.renewToken && renewToken,
       load: options.load && ((context) => current().load?.(context) as T | Promise<T>),
       onEvent: (event) => current().onEvent?.(event),
       onControl: (frame) => current().onControl?.(frame),

@@ -14,6 +14,11 @@ url = htmx_desk.url
 CONTENT = 'Post <b title="{0}">{0}</b><button>Like</button>'
 ROW = f'<li id="row-1" class="likes-{{0}}">{CONTENT}</li>'
 REPLACE = "(element, [property, html]) => element[property] = html"
+IS_QUIET = """async () => {
+    const before = refreshes;
+    await new Promise((resolve) => setTimeout(resolve, 3000));
+    return refreshes === before;
+}"""
 
 
 async def open_likes(desk, htmx=2):
@@ -102,12 +107,7 @@ async def test_a_script_that_replaces_a_row_after_each_refresh_causes_no_loop(de
     }))"""
     await page.evaluate(listen, ROW.format("two"))
     await refresh(desk)
-    is_quiet = """async () => {
-        const before = refreshes;
-        await new Promise((resolve) => setTimeout(resolve, 3000));
-        return refreshes === before;
-    }"""
-    assert any([await page.evaluate(is_quiet), await page.evaluate(is_quiet)])
+    assert any([await page.evaluate(IS_QUIET), await page.evaluate(IS_QUIET)])
 
 
 async def test_the_same_old_response_is_corrected_after_each_click(desk, page):
@@ -160,3 +160,47 @@ async def test_a_single_row_that_a_get_appends_stays_if_its_text_differs(desk, h
     await refresh(desk)
     await swap(desk, "ul", "beforeend", '<li id="row-2"><b>9</b></li>', by="GET")
     await desk.shows("2", "3", "9")
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+@pytest.mark.parametrize("by", ["GET", "POST"])
+async def test_a_row_that_loads_more_keeps_its_page(desk, page, by, htmx):
+    await desk.open("more", htmx=htmx)
+    html = '<li id="row-9"><b>yew</b></li><li id="more"><a href="?page=3">More</a></li>'
+    await swap(desk, "#more", "outerHTML", html, by=by)
+    await expect(page.locator(".htmx-settling")).to_have_count(0)
+    await refresh(desk)
+    assert await page.get_attribute("#more a", "href") == "?page=3"
+    assert "Added rows do not update" in desk.take_warning()
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+async def test_a_view_that_comes_with_a_sibling_stays(desk, page, htmx):
+    await open_likes(desk, htmx)
+    html = '<li id="row-1">Post <b>by Ada</b><button>Hide</button></li><li>Details</li>'
+    await swap(desk, "#row-1", "outerHTML", html, by="GET")
+    await expect(page.locator(".htmx-settling")).to_have_count(0)
+    await refresh(desk)
+    assert await page.text_content("#row-1") == "Post by AdaHide"
+
+
+async def test_what_a_listener_computes_stays(desk, page):
+    await open_likes(desk)
+    listen = """button => button.onclick = () => {
+        document.getElementById("next").outerHTML = '<p id="next">Page 7</p>';
+    }"""
+    await page.locator("button").evaluate(listen)
+    await page.click("button")
+    await refresh(desk)
+    assert await page.text_content("#next") == "Page 7"
+
+
+async def test_a_countdown_causes_one_refresh(desk, page):
+    await open_likes(desk)
+    await page.evaluate("""() => {
+        let seconds = 1000;
+        setInterval(() => {
+            document.querySelector("b").outerHTML = `<b title="2">${seconds--}</b>`;
+        }, 200);
+    }""")
+    assert any([await page.evaluate(IS_QUIET), await page.evaluate(IS_QUIET)])

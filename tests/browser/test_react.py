@@ -39,6 +39,20 @@ function ErrorCode() {
 }
 createRoot(document.body).render(createElement(ErrorCode));
 """
+RENEWING_COMPONENT = """
+import { createElement, useState } from "react";
+import { createRoot } from "react-dom/client";
+import { useFollow } from "./src/react.ts";
+
+function Renewals() {
+  const [token, setToken] = useState(1);
+  const renewToken = () => setToken(token + 1);
+  const onError = ({ code }) => (window.denial ??= `${code} ${token}`);
+  useFollow("/refused", { token: `${token}`, renewToken, onError, load: () => 0 });
+  return createElement("output", null, token);
+}
+createRoot(document.body).render(createElement(Renewals));
+"""
 
 
 def bundle(source):
@@ -57,7 +71,7 @@ async def test_a_revocation_replaces_the_error_of_a_refusal(page, site):  # noqa
     await expect(page.locator("output")).to_have_text("revoked", timeout=60_000)
 
 
-async def test_a_denied_channel_is_logged_without_on_error(page, site):  # noqa: F811
+async def deny_inbox(page, site):  # noqa: F811
     data = {"channels": {}, "denied": {"inbox": "access_denied"}}
     body = f"data: {json.dumps({'v': 1, 'type': 'stream_open', 'data': data})}\n\n"
     await page.route(
@@ -65,6 +79,17 @@ async def test_a_denied_channel_is_logged_without_on_error(page, site):  # noqa:
         lambda route: route.fulfill(body=body, content_type="text/event-stream"),
     )
     await page.goto(f"{site}/numbers")
+
+
+async def test_a_renewal_that_sets_the_token_causes_no_loop(page, site):  # noqa: F811
+    await deny_inbox(page, site)
+    await page.add_script_tag(content=bundle(RENEWING_COMPONENT))
+    await page.wait_for_function("window.denial || document.body.textContent > 20")
+    assert await page.evaluate("window.denial") == "access_denied 2"
+
+
+async def test_a_denied_channel_is_logged_without_on_error(page, site):  # noqa: F811
+    await deny_inbox(page, site)
     async with page.expect_console_message(lambda message: "inbox" in message.text) as logged:
         await page.add_script_tag(content=bundle(ERROR_COMPONENT))
     assert (await logged.value).type == "error"

@@ -73,8 +73,10 @@ export function watchSwaps(onSwap: () => void): () => void {
   new MutationObserver((records) => {
     check();
     const added = records.flatMap(({ addedNodes }) => [...addedNodes].filter(isElement));
+    // What a listener of a DOM event has just written is no response.
+    const isComputed = window.event?.target instanceof Node;
     // Before `protectSwappedForms`, which binds the baseline to the new elements.
-    if (noteVersions(added)) onSwap();
+    if (!isComputed && noteVersions(added)) onSwap();
     for (const { block } of seen) {
       const trees = block.nested ? undefined : findLastTrees(block);
       if (!trees) continue;

@@ -30,6 +30,8 @@ import { isRow } from "./rows.js";
 export let isLoadingView = false;
 /** Describes the versions that have caused the latest refresh. A click clears it. */
 let corrected = "";
+/** The elements that have come with new rows. They are judged again when htmx has settled. */
+const pagers = new WeakSet<Node>();
 
 /** Lists the labels of buttons and links, and the questions. */
 function listPrompts(tree: Tree): string[] {
@@ -103,7 +105,8 @@ export function noteVersions(added: Element[], target?: Element | null): boolean
     search(findLastTrees(block) ?? [], listContent(block), isReplaced);
   }
   const isRecord = (tree: Tree) => /\d/.test(getKey(tree)) && getTitle(tree) && !isLoadingView;
-  if (hasAppended) versions = versions.filter(([old]) => isRecord(old));
+  for (const [old, copy] of versions) if (hasAppended && !isRecord(old)) pagers.add(copy.source);
+  versions = versions.filter(([, copy]) => !pagers.has(copy.source));
   if (!versions.length) return false;
   for (const [old, copy] of versions) {
     // If only an element's content is new, its attributes are still those that scripts have set.
@@ -111,9 +114,10 @@ export function noteVersions(added: Element[], target?: Element | null): boolean
     noteLoaded(hasStayed ? copy.children : [copy]);
   }
 
-  // A script may replace a row after each refresh. That must not cause the next refresh.
+  // A script may replace a row after each refresh, or count down in it. Neither may cause a loop.
   const previous = corrected;
   corrected = `${versions.flat().map(serialize)}`;
+  if (!target) corrected = dropDigits(corrected);
   return corrected !== previous;
 }
 
@@ -132,6 +136,8 @@ export function watchVersions(onVersion: () => void): void {
   // A swap may have changed only texts. And htmx gives new elements their classes only now.
   onSettled((request) => {
     const { target, html } = swaps.get(request) ?? {};
+    // htmx 2 reports each element of the response, and `isLoadingView` holds only for the first.
+    swaps.delete(request);
     const element = target && findAgain(target);
     const isReplaced = element !== target;
     if (element && (isReplaced || element.innerHTML !== html)) {

@@ -29,6 +29,8 @@ export interface ConnectionOptions extends Options {
   earlyRetry?: EarlyRetry;
   /** Lets a follower see that the stream is redirected. */
   guard?: RedirectGuard;
+  /** Whether `renewToken` has supplied `token`, so that the first denials need no renewal. */
+  isRenewed?: boolean;
   /** Replaces `fetchStream`. */
   send?: typeof fetchStream;
 }
@@ -336,6 +338,7 @@ export class Connection {
               (name) => data.denied[name] === "access_denied",
             );
             if (denied.length && this.#cached && this.#discardToken()) return;
+            if (this.#options.isRenewed && !this.#started) this.#denied = denied;
             // Without its cookie, a stream that has a public channel opens, but loses the others.
             if (denied.some((name) => !this.#denied.includes(name)) && this.#mayRenew()) {
               this.#renewal = Promise.race([

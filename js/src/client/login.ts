@@ -22,7 +22,8 @@ export function describeLogin(
   // Scripts cannot read a session cookie, so the server sends a hash of it.
   const cookies = response.headers.get("Tidegate-Login");
   if (!token && !cookies && globalThis.location && credentials !== "omit") return undefined;
-  const claims = FULL_CLIENT ? readClaims(token) : undefined;
+  if (!FULL_CLIENT) return JSON.stringify([cookies]); // blocks send no token or header
+  const claims = readClaims(token);
   const lasting = Object.entries(claims ?? {}).filter(([name]) => !RENEWED_CLAIMS.includes(name));
   return JSON.stringify([claims?.sub ? lasting : token, headers, cookies]);
 }

@@ -21,6 +21,8 @@ export interface ConnectionOptions extends Options {
     earlyRetry?: EarlyRetry;
     /** Lets a follower see that the stream is redirected. */
     guard?: RedirectGuard;
+    /** Whether `renewToken` has supplied `token`, so that the first denials need no renewal. */
+    isRenewed?: boolean;
     /** Replaces `fetchStream`. */
     send?: typeof fetchStream;
 }
