@@ -204,3 +204,18 @@ async def test_a_countdown_causes_one_refresh(desk, page):
         }, 200);
     }""")
     assert any([await page.evaluate(IS_QUIET), await page.evaluate(IS_QUIET)])
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+async def test_what_an_initializer_writes_into_a_partial_stays(desk, page, htmx):
+    await open_likes(desk, htmx)
+    await page.evaluate("""() => void htmx.onLoad((row) => {
+        if (row.id !== "row-1") return;
+        row.querySelector("button").textContent = "Aimer";
+        row.querySelector("button").dataset.ready = "";
+        row.classList.add("ready");
+    })""")
+    await swap(desk, "#row-1", "outerHTML", ROW.format(1), by="POST")
+    await desk.shows("2")
+    await refresh(desk)
+    assert await page.locator(".ready [data-ready]").all_text_contents() == ["Aimer"]

@@ -7,6 +7,7 @@ export interface SwapDetail {
     target: Element;
     request: { method: string };
     response?: { raw?: Response };
+    text?: string;
   };
   target: Element;
   xhr?: XMLHttpRequest;

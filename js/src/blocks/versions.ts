@@ -28,6 +28,8 @@ import { isRow } from "./rows.js";
 
 /** Set during the swap of a response to an htmx GET, which usually loads another view. */
 export let isLoadingView = false;
+/** The HTML of the response that htmx is swapping in. */
+let response: string | undefined;
 /** Describes the versions that have caused the latest refresh. A click clears it. */
 let corrected = "";
 /** The elements that have come with new rows. They are judged again when htmx has settled. */
@@ -111,7 +113,7 @@ export function noteVersions(added: Element[], target?: Element | null): boolean
   for (const [old, copy] of versions) {
     // If only an element's content is new, its attributes are still those that scripts have set.
     const hasStayed = old.live === copy.source && !fresh.has(copy.source);
-    noteLoaded(hasStayed ? copy.children : [copy]);
+    noteLoaded(hasStayed ? copy.children : [copy], response);
   }
 
   // A script may replace a row after each refresh, or count down in it. Neither may cause a loop.
@@ -131,6 +133,7 @@ export function watchVersions(onVersion: () => void): void {
   const swaps = new WeakMap<object, { target: Element; html: string }>();
   onBeforeSwap((request, target, detail) => {
     isLoadingView = isGet(detail);
+    response = detail.ctx?.text ?? detail.xhr?.response;
     swaps.set(request, { target, html: target.innerHTML });
   });
   // A swap may have changed only texts. And htmx gives new elements their classes only now.
@@ -144,5 +147,6 @@ export function watchVersions(onVersion: () => void): void {
       if (noteVersions(isReplaced ? [element] : [], element)) onVersion();
     }
     isLoadingView = false;
+    response = undefined;
   });
 }

@@ -69,7 +69,7 @@ const ERROR_PAGE = /[^!-~]|[<{"]/;
 /** Reads frames over successive HTTP requests, each resuming at the cursor. */
 export class Connection {
   status: Status = "connecting";
-  cursor: string;
+  cursor = "";
   channels: string[] | undefined;
   outcome: Outcome | undefined;
   /** How many more pages of a proxy are retried. None until the URL is known to be a stream. */
@@ -134,12 +134,13 @@ export class Connection {
     this.#url = buildUrl(url, options);
     this.#options = options;
     this.#guard = options.guard ?? new RedirectGuard();
+    if (!FULL_CLIENT) return; // blocks use none of the remaining options
     this.#token = options.token;
     this.cursor = options.lastEventId ?? "";
     const inUrl = this.#url.searchParams.getAll("channel");
     const given = checkChannels(options.channels ?? []);
     if (options.channels || inUrl.length) this.setChannels([...inUrl, ...given]);
-    if (FULL_CLIENT && options.sync) {
+    if (options.sync) {
       options.sync.reconnect = () => {
         if (this.#hasFailed) return;
         this.#resting = false;
@@ -149,6 +150,7 @@ export class Connection {
   }
 
   setChannels(channels: string | readonly string[]): void {
+    if (!FULL_CLIENT) return;
     this.channels = checkChannels(channels);
     this.#resting = false;
     this.#interrupt.abort();
@@ -405,8 +407,10 @@ export class Connection {
     if (typeof this.#address === "function") this.#url = buildUrl(this.#address, this.#options);
     const url = new URL(this.#url);
     const query = url.searchParams;
-    query.delete("channel");
-    for (const name of this.channels ?? []) query.append("channel", name);
+    if (FULL_CLIENT) {
+      query.delete("channel");
+      for (const name of this.channels ?? []) query.append("channel", name);
+    }
     // A stream without a slot ends after its replay, and the server can set the pace only of polls.
     const lacksSlot = this.#isWsgi && !(await isSlotFree(url, this.#options.keepOpen));
     if (lacksSlot || Date.now() < this.#pollUntil) query.set("tidegate_poll", "1");
@@ -584,7 +588,7 @@ export class Connection {
 export function checkChannels(channels: string | readonly string[]): string[] {
   const names = typeof channels === "string" ? [channels] : [...channels];
   const isInvalid = (name: string) => !/^(?!\.\.?$)[\w.~:@+=|-]{1,200}$/.test(name);
-  const invalid = FULL_CLIENT ? names.find(isInvalid) : undefined;
+  const invalid = names.find(isInvalid);
   if (invalid !== undefined) {
     throw new TypeError(`Invalid channel "${invalid}". Use 1 to 200 of A-Z a-z 0-9 ._~:@-+=|`);
   }

@@ -7,17 +7,28 @@ export const loadedTrees = new WeakMap<Node, Tree>();
 const TYPED = "textarea,select,input:not([type=hidden],[type=checkbox],[type=radio],[type=submit])";
 /** Alpine may have applied these before we see a swap. */
 const BINDING = /^(:|x-(bind|text|show))/;
+/** htmx adds its own attributes, and copies the style that scripts gave to the replaced element. */
+const COPIED = /^style|htmx/;
+/** The characters that a response may spell in another way. */
+const ESCAPED = /[^ -~]|[&<>"']/;
 
 /**
  * A swap's response can be older or newer than the baseline. So the next update corrects the texts
  * and attributes of `trees`, even if the server's have not changed since the last refresh.
+ *
+ * Listeners such as `htmx.onLoad` may have run by now. A node with content that the `response`
+ * lacks is theirs, and is left alone.
  */
-export function noteLoaded(trees: Tree[]): void {
+export function noteLoaded(trees: Tree[], response?: string): void {
   for (const tree of trees) {
     const { source, attributes, children } = tree;
     if (isElement(source) && source.matches(TYPED)) continue;
-    if (![...attributes.keys()].some((name) => BINDING.test(name))) loadedTrees.set(source, tree);
-    noteLoaded(children);
+    const texts = [tree.value, ...[...attributes].filter(([name]) => !COPIED.test(name)).flat()];
+    const isRewritten = (text: string) =>
+      response && text.split(ESCAPED).some((part) => !response.includes(part));
+    const isBound = [...attributes.keys()].some((name) => BINDING.test(name));
+    if (!isBound && !texts.some(isRewritten)) loadedTrees.set(source, tree);
+    noteLoaded(children, response);
   }
 }
 
@@ -30,8 +41,6 @@ export function takeLastSent(old: Tree, next: Tree): Tree {
   loadedTrees.delete(node);
   // A script may have rewritten any text.
   if (!isElement(node)) return loaded.value === node.nodeValue ? loaded : old;
-  // htmx adds its own attributes, and copies the style that scripts gave to the replaced element.
-  const isSent = ([name]: [string, string]) =>
-    old.attributes.has(name) || !/^style|htmx/.test(name);
+  const isSent = ([name]: [string, string]) => old.attributes.has(name) || !COPIED.test(name);
   return { ...loaded, attributes: new Map([...loaded.attributes].filter(isSent)) };
 }
