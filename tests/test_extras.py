@@ -62,9 +62,18 @@ def test_imports_name_the_whole_command(modules, code, package, extras):
         (OPTIONAL, "serve --broker=redis://127.0.0.1:1", "cli,server,redis"),
         (OPTIONAL, "db upgrade --url postgres://127.0.0.1:1/shop", "cli,postgres"),
         ("sqlalchemy aiosqlite", "db upgrade --url sqlite:///shop.db", "sqlite"),
+        ("sqlalchemy aiosqlite", "dlq list --url sqlite:///shop.db", "sqlite"),
     ],
     ids=lambda value: value[-20:],
 )
 def test_commands_name_the_whole_command(modules, command, extras):
     error = run_without(modules, "from tidegate.cli import main; main()", *command.split())
     assert error.endswith(f"pip install 'tidegate[{extras}]'")
+
+
+def test_the_worker_names_the_extras_of_its_bus(tmp_path, monkeypatch):
+    (tmp_path / "shop.py").write_text(BUS, "utf-8")
+    monkeypatch.chdir(tmp_path)
+    code = "from tidegate.cli import main; main()"
+    error = run_without("sqlalchemy asyncmy", code, "worker", "shop:bus")
+    assert error.endswith("pip install 'tidegate[mysql]'")

@@ -100,7 +100,7 @@ def test_the_relay_uses_the_named_schema(url, routes, cli):
             relay.terminate()
 
 
-@pytest.mark.parametrize("command", ["outbox status", "relay"])
+@pytest.mark.parametrize("command", ["outbox status", "relay", "dlq list"])
 @pytest.mark.parametrize("options", [(), ("--schema", "misspelled")], ids=["none", "wrong"])
 def test_missing_tables_may_be_in_another_schema(url, routes, command, options):
     arguments = [*command.split(), "--config", routes, "--url", url, *options]

@@ -11,12 +11,13 @@ from tidegate.errors import MissingExtra
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_COMMANDS: Final = {
-    "serve": "server",
-    "db": "sql",
-    "outbox": "sql",
-    "relay": "sql",
-    "worker": "events",
+_COMMANDS: Final[dict[str, list[str]]] = {
+    "serve": ["server"],
+    "db": ["sql"],
+    "outbox": ["sql"],
+    "relay": ["sql"],
+    "dlq": [],
+    "worker": [],
 }
 
 
@@ -32,4 +33,4 @@ def add_command_extras(error: MissingExtra, arguments: Sequence[str]) -> Missing
         for argument in arguments
     ]
     urls += [value for name, value in os.environ.items() if name.startswith("TIDEGATE_")]
-    return add_extras(error, _COMMANDS[command], *list_url_extras(*urls))
+    return add_extras(error, *_COMMANDS[command], *list_url_extras(*urls))

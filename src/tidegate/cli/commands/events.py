@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -9,7 +10,13 @@ import typer
 
 from tidegate.cli.console import CommandFailed, as_usage_error, write_line
 from tidegate.cli.interrupts import run_command
-from tidegate.cli.operations import ConfigOption, JsonOption, print_json, print_table
+from tidegate.cli.operations import (
+    ConfigOption,
+    JsonOption,
+    print_json,
+    print_table,
+    suggest_schema,
+)
 from tidegate.config import load_config
 from tidegate.errors import ConfigError, InvalidEventType, TransportNotFound
 lazy from tidegate.events import EventBus, standalone
@@ -109,7 +116,8 @@ def run_on_storage[T](
         async with bus:
             return await operation(bus)
 
-    return run_command(run())
+    with suggest_schema(settings) if "outbox" in bus.transports else nullcontext():
+        return run_command(run())
 
 
 def _inspector(config: Path | None, given: list[str]) -> Inspector:
