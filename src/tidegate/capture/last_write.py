@@ -31,8 +31,8 @@ DO $$ DECLARE saved bigint; BEGIN
         GRANT ALL ON SEQUENCE pg_temp.tidegate_lastval TO PUBLIC; -- for a later SET ROLE
     END IF;
     PERFORM setval(to_regclass('pg_temp.tidegate_lastval'), saved, false);
-EXCEPTION WHEN object_not_in_prerequisite_state OR insufficient_privilege THEN
-    NULL; -- the application could not have read a value either
+EXCEPTION WHEN OTHERS THEN
+    NULL; -- usually there is no value yet, and no other error may fail the application's write
 END $$"""
 _RESTORE_LASTVAL: Final = "SELECT nextval(to_regclass('pg_temp.tidegate_lastval'))"
 _COUNT_FUNCTIONS: Final = {"sqlite": "changes", "mysql": "ROW_COUNT"}
@@ -56,7 +56,7 @@ class RowCount(NamedTuple):
     rows: int
 
     def substitute(self, sql: str) -> str:
-        """Return a statement with the count in place of each call."""
+        """Put the count in place of each call in the first statement of `sql`."""
         function = _COUNT_FUNCTIONS[self.vendor]
         if function.lower() not in sql.lower() or is_definition(sql):
             return sql
@@ -64,8 +64,9 @@ class RowCount(NamedTuple):
         if only := re.fullmatch(rf"(?i)\s*SELECT\s+({call})[\s;]*", sql):
             return f"SELECT {self.rows} AS `{only[1]}`"  # the column keeps its name
         return re.sub(
-            rf"""(?is){NOT_CODE.pattern}|"[^"]*"|`[^`]*`|({call})""",
-            lambda found: f"({self.rows})" if found[1] else found[0],
+            rf"""(?is){NOT_CODE.pattern}|"[^"]*"|`[^`]*`|;.*|({call})""",
+            # ORDER BY would take a plain number for a column's position.
+            lambda found: f"({self.rows} + 0)" if found[1] else found[0],
             sql,
         )
 

@@ -42,7 +42,13 @@ SELECT coalesce(bool_and(may_insert) FILTER (WHERE is_visible), bool_and(may_ins
     WHERE relname = 'tidegate_outbox' AND relkind IN ('r', 'p')
         AND CAST(%s AS text) IN ('', CAST(nspname AS text))
         AND current_setting('transaction_read_only') = 'off'
-        AND has_database_privilege(current_database(), 'TEMPORARY') -- for keep_lastval
+        -- keep_lastval creates a temporary sequence, and PREPARE TRANSACTION refuses its use.
+        AND has_database_privilege(current_database(), 'TEMPORARY')
+        AND current_setting('max_prepared_transactions') = '0'
+        AND NOT EXISTS (
+            SELECT FROM pg_catalog.pg_event_trigger
+            WHERE evtevent = 'ddl_command_start' AND evtenabled <> 'D'
+        )
 ) AS outboxes"""
 _MYSQL_REFUSALS: Final = frozenset({1044, 1046, 1100, 1142, 1143, 1146, 1290, 1792, 1836})
 """The errors for a table that is forbidden, missing, read-only or left out of ``LOCK TABLES``."""

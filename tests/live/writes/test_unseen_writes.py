@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 from starlette.applications import Starlette
 
 from tests.live.helpers import async_url, item, on_postgres, on_sqlite, take_events
+from tests.support.databases import postgres_server
 from tidegate import Live
 from tidegate.capture.raw_sql import find_written_tables
 from tidegate.testing import capture_published
@@ -140,6 +141,20 @@ def test_the_event_is_not_mistaken_for_the_raw_write(fixed, engine, level):
     assert sum(data["count"] for *_, data in take_events(engine)) == 4
 
 
+@pytest.mark.backends
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+def test_a_later_statement_of_one_string_keeps_its_own_row_count(fixed, engine):
+    with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+        connection.execute(INSERT_TWO)
+        connection.exec_driver_sql(
+            """BEGIN NOT ATOMIC
+                DELETE FROM items WHERE id = ROW_COUNT();
+                INSERT INTO items (id, title) VALUES (100 + ROW_COUNT(), '');
+            END"""
+        )
+        assert sorted(connection.scalars(sa.text("SELECT id FROM items"))) == [1, 101]
+
+
 async def test_an_async_engine_can_ask_about_its_raw_write(fixed, engine):
     async_engine = create_async_engine(async_url(engine.url), isolation_level="AUTOCOMMIT")
     async with async_engine.connect() as connection:
@@ -245,6 +260,41 @@ def test_lastval_survives_under_another_role(fixed, engine, may_create):
         assert connection.scalar(build_last_read(engine)) == 4
         connection.exec_driver_sql("RESET ROLE")
     assert take_events(engine) == [changed(2)] * (2 if may_create else 1)
+
+
+@pytest.mark.slow
+def test_a_transaction_with_raw_sql_can_be_prepared(models, caplog):
+    with postgres_server() as server:
+        server.execute("ALTER SYSTEM SET max_prepared_transactions = 1")
+        server.stop()
+        server.start()
+        engine = sa.create_engine(server.create_database(), isolation_level="AUTOCOMMIT")
+        Live(engine).watch(models.Item, "items")
+        models.Base.metadata.create_all(engine)
+        with engine.connect() as connection:
+            connection.exec_driver_sql("BEGIN")
+            connection.execute(INSERT_TWO)
+            assert connection.scalar(build_last_read(engine)) == 2
+            connection.exec_driver_sql("PREPARE TRANSACTION 'first'")
+            connection.exec_driver_sql("COMMIT PREPARED 'first'")
+        assert count_items(engine) == 2
+        engine.dispose()
+    assert "watched table 'items'" in caplog.text
+
+
+@on_postgres
+@pytest.mark.parametrize("moment", ["ddl_command_start", "ddl_command_end"])
+def test_raw_sql_succeeds_where_ddl_is_forbidden(fixed, engine, moment):
+    with engine.begin() as connection:
+        connection.exec_driver_sql(
+            f"""CREATE FUNCTION forbid() RETURNS event_trigger LANGUAGE plpgsql
+            AS $$ BEGIN RAISE 'no DDL'; END $$;
+            CREATE EVENT TRIGGER forbid ON {moment} WHEN TAG IN ('CREATE SEQUENCE')
+            EXECUTE FUNCTION forbid()"""
+        )
+        connection.execute(INSERT_TWO)
+    assert count_items(engine) == 2
+    assert take_events(engine) == ([] if moment == "ddl_command_start" else [changed(2)])
 
 
 @on_postgres

@@ -538,7 +538,7 @@ class Commits(TransactionTestCase):
             Shelf.objects.all().delete()
             with block, connection.cursor() as cursor:
                 cursor.execute("INSERT INTO writes_shelf (id) VALUES (1), (2), (3)")
-                cursor.execute(f"SELECT 'the {call}', {call} + %s", [10])
+                cursor.execute(f"SELECT 'the {call}', {call} + %s ORDER BY {call}", [10])
                 assert list(cursor.fetchall()) == [(f"the {call}", 13)]
                 cursor.execute("DELETE FROM writes_shelf WHERE id < 3")
                 cursor.execute(f"INSERT INTO writes_shelf (id) VALUES (100 + {call})")
