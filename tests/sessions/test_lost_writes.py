@@ -13,7 +13,8 @@ from fastapi import Depends, FastAPI
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.ext.declarative import ConcreteBase
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, query_expression
 
 from tidegate import Gateway, StandaloneRuns
 from tidegate.runs import Runs
@@ -386,6 +387,51 @@ async def test_a_discriminator_that_is_no_attribute(engine, caplog):
             succeeds = await start(work)
         assert not await succeeds()
     assert "nothing has saved the changes to a Note" in caplog.text
+
+
+async def test_a_concrete_subclass_without_a_column_of_its_parent(engine):
+    class OtherBase(DeclarativeBase):
+        pass
+
+    class Page(ConcreteBase, OtherBase):
+        __tablename__ = "page"
+        __mapper_args__ = {"polymorphic_identity": "page", "concrete": True}  # noqa: RUF012
+        id: Mapped[int] = mapped_column(primary_key=True)
+        title: Mapped[str]
+
+    class Note(Page):
+        __table__ = Line.__table__.to_metadata(OtherBase.metadata)
+        __mapper_args__ = {"polymorphic_identity": "note", "concrete": True}  # noqa: RUF012
+
+    async def work():
+        note.text = "changed"
+        with Session(engine) as own, own.begin():
+            own.merge(note)
+
+    async with open_starter("task") as start:
+        with Session(engine) as db:
+            note = db.get(Note, 1)
+            succeeds = await start(work)
+        assert await succeeds()
+    assert read(engine) == ["changed"]
+
+
+async def test_an_attribute_that_is_never_stored_may_change(engine):
+    class OtherBase(DeclarativeBase):
+        pass
+
+    class Note(OtherBase):
+        __table__ = Line.__table__.to_metadata(OtherBase.metadata)
+        score = query_expression()
+
+    async def work():
+        note.score = 1
+
+    async with open_starter("task") as start:
+        with Session(engine) as db:
+            note = db.get(Note, 1)
+            succeeds = await start(work)
+        assert await succeeds()
 
 
 async def test_an_async_session_is_checked(engine, caplog):

@@ -243,8 +243,13 @@ def _listen_to_columns(mapper: Any) -> None:
 
 
 def _list_columns(mapper: Any) -> list[str]:
-    """A discriminator can be a column of the mapper without being an attribute of its class."""
-    return [column.key for column in mapper.column_attrs if column.key in mapper.class_manager]
+    """Return the attributes that a flush stores, which excludes SQL expressions."""
+    return [
+        key
+        for key, column in mapper.columns.items()
+        if isinstance(column, import_module("sqlalchemy").Column)
+        if key in mapper.class_manager  # a discriminator may have no attribute
+    ]
 
 
 def _note_assignment(state: Any, *_: object) -> None:
@@ -271,7 +276,9 @@ def _list_changed(state: Any) -> list[str]:
     if not state.modified:
         return []
     stored = (*_list_columns(state.mapper), *state.mapper.relationships.keys())
-    return [key for key in stored if state.attrs[key].history.has_changes()]
+    # A concrete subclass lists its parent's attributes too, and asking for their history raises.
+    assigned = set(stored) - state.unmodified
+    return [key for key in assigned if state.attrs[key].history.has_changes()]
 
 
 def _forget_merged(session: Any, *_: object) -> None:
