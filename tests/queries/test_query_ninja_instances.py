@@ -7,14 +7,14 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-PROGRAM = """
+SET_UP = """
 import django, pydantic, pytest
 from django.conf import settings
 
 settings.configure()
 django.setup()
 
-from ninja import Schema
+from ninja import Field, Schema
 from tidegate import Live, bind
 from tidegate.queries.errors import ResultError
 from tidegate.queries.serialization.validation import encode_with_pydantic
@@ -32,12 +32,14 @@ class Resolved(Plain):
     def resolve_password(user):
         return "***"
 
-def encode(result, model):
+def encode(result, model, **options):
     def read() -> model:
         return result
 
-    return encode_with_pydantic(bind(Live.query("users")(read)).model, result)
+    return encode_with_pydantic(bind(Live.query("users", **options)(read)).model, result)
+"""
 
+MASKS = """
 rows = {"items": [{"password": "given"}]}
 for schema in Validated, Resolved:
     page = pydantic.create_model("Page", __base__=Schema, items=list[schema])
@@ -52,6 +54,25 @@ page = pydantic.create_model("Page", __base__=Schema, items=list[Plain])
 assert encode(page(**rows), page) == b'{"items":[{"password":"given"}]}'
 """
 
+ALIASES = """
+class Book(Schema, extra="forbid"):
+    author: int | None = Field(None, alias="author_id")  # a ModelSchema's nullable foreign key
+    shelf: str = Field(alias="shelf.name")
+
+class Page(Schema):
+    items: list[Book]
+
+book = Book(**{"author_id": 1, "shelf.name": "A"})
+sent = b'[{"author":1,"shelf":"A"}]'
+assert encode([book], list[Book], response_model_by_alias=False) == sent
+assert encode({"items": [book]}, Page, response_model_by_alias=False) == b'{"items":%b}' % sent
+assert vars(book) == {"author": 1, "shelf": "A"}
+"""
+
 
 def test_a_masked_instance_inside_a_whole_result_instance_is_refused():
-    subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", SET_UP + MASKS], check=True, timeout=60)
+
+
+def test_a_nested_instance_keeps_the_values_of_its_aliased_fields():
+    subprocess.run([sys.executable, "-c", SET_UP + ALIASES], check=True, timeout=60)
