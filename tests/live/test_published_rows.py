@@ -5,6 +5,7 @@ import subprocess
 import sys
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, make_dataclass
+from functools import partial
 from typing import Annotated, Any
 
 import httpx
@@ -129,7 +130,7 @@ async def publish(request, broker):
             client = httpx.AsyncClient(transport=httpx.ASGITransport(sender))
             await stack.enter_async_context(client)
             sender = Publisher("http://localhost", client=client)
-        yield lambda data: sender.publish("news", "joined", data)
+        yield partial(sender.publish, "news", "joined")
 
 
 async def test_a_row_is_refused_wherever_it_is(publish, broker, row):
@@ -206,10 +207,88 @@ async def test_a_row_is_refused_in_a_field_that_chooses_nothing(publish, broker,
         Page[Page](items=[Page(items=[Box(row)])]),
         Page[SqlmodelMember](items=[SqlmodelMember(**ANN, secret="private")]),
         pydantic.RootModel[list]([row]),
+        pydantic.RootModel[PublicMember | dict]({"member": row}),
     ):
         with pytest.raises((InvalidEvent, TypeError), match=REFUSAL):
             await publish(data)
     assert not broker.sent
+
+
+async def test_a_row_is_refused_where_a_subclass_keeps_its_fields(publish, broker):
+    class Team(pydantic.BaseModel):
+        members: list[pydantic.SerializeAsAny[PublicMember]]
+
+    with pytest.raises((InvalidEvent, TypeError), match=REFUSAL):
+        await publish(Team(members=[SqlmodelMember(**ANN, secret="private")]))
+    await publish(Team(members=[PublicMember(**ANN)]))
+    assert broker.sent == [{"members": [ANN]}]
+
+
+async def test_a_row_is_refused_in_a_computed_field_of_its_type(publish, broker):
+    row = SqlmodelMember(**ANN, secret="private")
+    calls = []
+
+    class Team(pydantic.BaseModel):
+        @pydantic.computed_field
+        def owner(self) -> PublicMember:
+            calls.append("owner")
+            return row
+
+    class Club(Team):
+        @pydantic.computed_field
+        def members(self) -> list[SqlmodelMember]:
+            return [row]
+
+    await publish(Team())
+    assert calls == ["owner"]
+    with pytest.raises((InvalidEvent, TypeError), match=REFUSAL):
+        await publish(Club())
+    assert broker.sent == [{"owner": ANN}]
+
+
+async def test_a_serializer_of_all_fields_chooses_what_a_row_sends(publish, broker):
+    class Team(pydantic.BaseModel):
+        owner: SqlmodelMember
+
+        @pydantic.field_serializer("*")
+        def get_id(self, row):
+            return row.id
+
+    await publish(Team(owner=SqlmodelMember(**ANN, secret="private")))
+    assert broker.sent == [{"owner": 1}]
+
+
+async def test_a_row_is_refused_in_meta(broker, row):
+    async with Gateway(broker) as gateway:
+        with pytest.raises(InvalidEvent, match=REFUSAL):
+            await gateway.publish("news", "joined", "Ann", meta={"member": row})
+    channel = Channel()
+    for data in "Ann", ANN:
+        assert not channel.publish("joined", data, meta={"member": row}).serializable
+    sent = channel.publish("joined", meta={"cause": Joined(row)}).to_json()
+    assert json.loads(sent)["_meta"]["cause"] == {"member": ANN}
+
+
+async def test_a_deeply_nested_event_is_not_sent_whole():
+    data = Joined(Account(**ANN, secret="private"))
+    for _ in range(sys.getrecursionlimit()):
+        data = [data]
+    assert b"private" not in Channel().publish("joined", data).to_json()
+
+
+async def test_a_dict_may_grow_while_it_is_searched(publish, broker):
+    @dataclass
+    class Job:
+        result: object
+
+        def __getattribute__(self, name):
+            if name == "result":
+                jobs[f"job{len(jobs)}"] = None  # as another thread could
+            return super().__getattribute__(name)
+
+    jobs = {"first": Job(Joined(Card(**ANN)))}
+    await publish(jobs)
+    assert broker.sent[0]["first"] == {"result": {"member": ANN}}
 
 
 type Members = list[PublicMember | Members]

@@ -62,8 +62,6 @@ def choose_fields(data: object) -> object:
         return reduce_events(data)
     except (TypeError, ValueError) as error:
         raise RefusedData(str(error)) from error
-    except RecursionError:
-        return data  # the encoder reports a cycle
 
 
 def refuse_rows(data: object) -> None:
@@ -82,9 +80,9 @@ def reduce_events(data: Any) -> object:
     if not event_encoders or type(data) in _SCALARS or not _search(data)[1]:
         return data
     if isinstance(data, _MAPPINGS):
-        return {key: reduce_events(value) for key, value in data.items()}
+        return {key: reduce_events(value) for key, value in list(data.items())}
     if isinstance(data, _COLLECTIONS):
-        return [reduce_events(item) for item in data]
+        return [reduce_events(item) for item in list(data)]
     fields = {name: getattr(data, name, msgspec.UNSET) for name in _read_fields(type(data))}
     fields = {name: reduce_events(value) for name, value in fields.items()}
     if not isinstance(data, msgspec.Struct):
@@ -121,7 +119,7 @@ def _search(data: object) -> tuple[list[object], bool]:
     visited = {}  # keeps each object alive, so that its id is not reused
     while pending:
         values, models = pending.pop()
-        for value in values:
+        for value in list(values):  # another thread may change the original meanwhile
             cls = type(value)
             if cls in _SCALARS or (cls is dict and _SCALARS.issuperset(map(type, value.values()))):
                 continue
@@ -162,7 +160,8 @@ def _list_parts(value: Any, models: _Models | None) -> list[_Parts]:
     parts: list[_Parts] = []
     for name, field_models in _read_fields(cls).items():
         # pydantic warns if a deprecated field is read as an attribute.
-        part = vars(value).get(name) if is_pydantic else getattr(value, name, None)
+        is_stored = is_pydantic and name in value.__pydantic_fields__
+        part = vars(value).get(name) if is_stored else getattr(value, name, None)
         if type(part) not in _SCALARS:
             parts.append(((part,), field_models if is_declared else models))
     if is_pydantic and value.model_extra:
@@ -177,11 +176,16 @@ def _is_pydantic_model(cls: type) -> bool:
 def _collect_fields(cls: Any) -> dict[str, _Models]:
     """Return the fields whose values a class writes, each with the models that it names."""
     if _is_pydantic_model(cls):
-        return {
+        fields = {
             name: _list_models(field.annotation, *field.metadata)
             for name, field in cls.__pydantic_fields__.items()
-            if not field.exclude and not _has_serializer(cls, name)
+            if not field.exclude
         }
+        for name, field in cls.model_computed_fields.items():
+            # The search runs a property a second time, so it reads only one that names a table.
+            if any(map(has_all_columns, _list_hints(field.return_type))):
+                fields[name] = _list_models(field.return_type)
+        return {name: models for name, models in fields.items() if not _has_serializer(cls, name)}
     names = _list_names(cls)
     try:
         hints = get_type_hints(cls) if names else {}
@@ -194,9 +198,8 @@ def _has_serializer(cls: Any, name: str) -> bool:
     """Return whether a method of a pydantic model replaces the value of a field."""
     decorators = cls.__pydantic_decorators__
     methods = [*decorators.model_serializers.values()]
-    methods += [
-        method for method in decorators.field_serializers.values() if name in method.info.fields
-    ]
+    for_fields = decorators.field_serializers.values()
+    methods += [method for method in for_fields if {name, "*"}.intersection(method.info.fields)]
     return any(method.info.mode == "plain" for method in methods)
 
 
@@ -208,18 +211,24 @@ def _list_names(cls: type) -> Iterable[str]:
     return getattr(cls, "__struct_fields__", ())
 
 
-def _list_models(*annotations: Any) -> _Models:
+def _list_hints(*annotations: Any) -> list[Any]:
+    """Return the classes and markers in annotations, at any depth."""
     hints = list(annotations)
     for hint in hints:  # the list grows
-        inner = list(get_args(hint))
+        inner = [Any] if hint is dict or hint is list else list(get_args(hint))
         if isinstance(get_origin(hint) or hint, TypeAliasType):
             inner.append(hint.__value__)
         hints += [argument for argument in inner if argument not in hints]
-    if any(type(hint).__name__ == "PlainSerializer" for hint in hints):
+    return [get_origin(hint) or hint for hint in hints]
+
+
+def _list_models(*annotations: Any) -> _Models:
+    hints = _list_hints(*annotations)
+    markers = {type(hint).__name__ for hint in hints}
+    if "PlainSerializer" in markers:
         return (object,)  # the application's function chooses, so no field needs a search
-    origins = [get_origin(hint) or hint for hint in hints]
-    classes = [origin for origin in origins if isinstance(origin, type)]
-    if Any in classes or any(map(has_all_columns, classes)):
+    classes = [hint for hint in hints if isinstance(hint, type)]
+    if "SerializeAsAny" in markers or Any in classes or any(map(has_all_columns, classes)):
         return ()
     return tuple(cls for cls in classes if _is_pydantic_model(cls) or _list_names(cls))
 

@@ -194,12 +194,14 @@ class ChannelEvent:
         )
 
     def _build_envelope(self, data: object) -> dict[str, object]:
-        envelope = self._envelope(self.type, data, self.meta)
+        has_only_timestamp = len(self.meta) == 1
+        meta = self.meta if has_only_timestamp else choose_fields(self.meta)
+        envelope = self._envelope(self.type, data, meta)
         if self.originator_client_id is not None:
             envelope["originatorClientId"] = self.originator_client_id
         return envelope
 
-    def _envelope(self, type_: str, data: object, meta: dict[str, Any]) -> dict[str, object]:
+    def _envelope(self, type_: str, data: object, meta: object) -> dict[str, object]:
         envelope: dict[str, object] = {} if self.id is None else {"id": self.id}
         envelope |= {"v": 1, "type": type_, "data": data, "_meta": meta}
         return envelope

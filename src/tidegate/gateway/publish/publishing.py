@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
+from tidegate._internal.chosen_fields import choose_fields
 from tidegate._internal.serialization import dump_json
 from tidegate.channel.event import encode_json, stamped_meta
 from tidegate.channel.names import event_type_problem
@@ -294,6 +295,8 @@ class _Payload(msgspec.Struct, gc=False, omit_defaults=True, rename="camel"):
 
     def with_data(self, data: object) -> _Payload:
         self.data = data
+        if type(self.meta) is not _Stamp:
+            self.meta = choose_fields(self.meta)
         return self
 
 
