@@ -258,10 +258,13 @@ async def test_a_serializer_of_all_fields_chooses_what_a_row_sends(publish, brok
     assert broker.sent == [{"owner": 1}]
 
 
-async def test_a_row_is_refused_in_meta(broker, row):
-    async with Gateway(broker) as gateway:
-        with pytest.raises(InvalidEvent, match=REFUSAL):
-            await gateway.publish("news", "joined", "Ann", meta={"member": row})
+async def test_a_row_is_refused_in_meta(publish, broker, row):
+    with pytest.raises((InvalidEvent, TypeError), match=REFUSAL):
+        await publish("Ann", meta={"member": row})
+    assert not broker.sent
+
+
+def test_a_channel_withholds_a_row_in_meta(row):
     channel = Channel()
     for data in "Ann", ANN:
         assert not channel.publish("joined", data, meta={"member": row}).serializable

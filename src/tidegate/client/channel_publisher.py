@@ -267,7 +267,7 @@ def _to_wire(item: PublishItem) -> dict[str, Any]:
         "idempotencyKey": item.idempotency_key,
         "version": item.version,
         "tags": item.tags,
-        "meta": item.meta,
+        "meta": choose_fields(item.meta),
     }
     return {name: value for name, value in fields.items() if value is not None}
 
