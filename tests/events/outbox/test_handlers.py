@@ -2,6 +2,7 @@
 
 import asyncio
 import tracemalloc
+from contextlib import suppress
 from itertools import count
 from zlib import crc32
 
@@ -43,6 +44,54 @@ async def test_a_stop_keeps_the_backlog_and_the_cancelled_job(url, pattern):
             assert await new.admin.forget(handler.id) == (handler.state == "replaced")
         await until_status(new, unclaimed=0)
     assert (after, old.errors) == (list(range(2, 301)), [])
+
+
+@pytest.mark.parametrize("call", ["running", "returned"])
+async def test_a_stop_waits_for_the_delete_of_a_finished_job(url, call):
+    bus = make_bus(url)
+    started = asyncio.Event()
+    finish = asyncio.Event()
+
+    @bus.on("item")
+    async def handler():
+        started.set()
+        await finish.wait()
+
+    async with bus:
+        await bus.publish(item(1))
+        await started.wait()
+        with sync_engine(url).begin() as peer:
+            await asyncio.to_thread(peer.exec_driver_sql, "UPDATE tidegate_outbox_job SET slot = 1")
+            if call == "returned":
+                finish.set()
+                await asyncio.sleep(0.1)
+            stop = asyncio.create_task(bus.stop(12))
+            await asyncio.sleep(0.1)
+            finish.set()
+            await asyncio.sleep(5)  # a large part of the timeout
+        await stop
+    assert await sql(url, "SELECT id FROM tidegate_outbox_job") == []
+    assert await sql(url, "SELECT id FROM tidegate_outbox_relay") == []
+
+
+async def test_a_stop_gives_up_a_delete_that_stays_blocked(url):
+    bus = make_bus(url)
+    started = asyncio.Event()
+    finish = asyncio.Event()
+
+    @bus.on("item")
+    async def handler():
+        started.set()
+        await finish.wait()
+
+    async with bus:
+        await bus.publish(item(1))
+        await started.wait()
+        with sync_engine(url).begin() as peer:
+            await asyncio.to_thread(peer.exec_driver_sql, "UPDATE tidegate_outbox_job SET slot = 1")
+            finish.set()
+            with suppress(ShutdownTimeout):
+                await bus.stop(1)
 
 
 async def test_each_subscription_gets_each_event_once_from_any_relay(url):

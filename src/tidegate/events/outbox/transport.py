@@ -246,7 +246,7 @@ class OutboxTransport(PreparesRelay, Monitored):
     async def stop_relay(self, timeout: float) -> None:  # noqa: ASYNC109
         """Finish the sends in flight and release the slots. Unsent rows stay in the table.
 
-        Running handlers keep their jobs, and with them the lease, until `stop`.
+        Jobs that run, or whose outcome is not stored yet, keep the lease until `stop`.
         """
         jobs = self._jobs.cancel() + self._upkeep.cancel()
         if self._reader is not None:
@@ -254,7 +254,7 @@ class OutboxTransport(PreparesRelay, Monitored):
             jobs += self._jobs.cancel()  # it may have started the relay meanwhile
         if self._queue is not None:
             self._queue.close()
-        if self._queue is not None and self._relay is not None and self._queue.busy:
+        if self._queue is not None and self._relay is not None and self._queue.holds_jobs:
             await self._relay.stop_lanes(timeout / 2)
         else:
             await self._stop_relay(timeout)
@@ -273,9 +273,11 @@ class OutboxTransport(PreparesRelay, Monitored):
     async def stop(self, timeout: float) -> None:  # noqa: ASYNC109
         """Stop the relay and close all connections."""
         self._running = False
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout
         try:
             await self.stop_relay(timeout / 2)
-            await self._stop_relay(timeout / 2)
+            await self._stop_relay(max(0, deadline - clock()))
         finally:
             self._queue = self._reader = None
             await self._database.close()
@@ -446,14 +448,18 @@ class OutboxTransport(PreparesRelay, Monitored):
         self._relay = None
         if relay is None:
             return
-        share = timeout / 4
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout
+        minimum = 0.0
         try:
             await relay.stop_lanes(timeout / 2)
             if self._queue is not None and self._queue.started:
-                share = max(share, _HANDOVER_TIMEOUT)
-                await self._queue.stop(share)
+                minimum = _HANDOVER_TIMEOUT
+                # A job runs again unless its outcome is stored, so that gets most of the time.
+                await self._queue.stop(max(0.75 * (deadline - clock()), minimum))
         finally:
-            await relay.close(share)
+            share = min(timeout / 4, (deadline - clock()) / 2)  # the connections must close too
+            await relay.close(max(share, minimum))
 
     async def _restart(self) -> None:
         """Replace a relay that was stopped or never prepared."""

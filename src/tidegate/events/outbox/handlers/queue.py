@@ -244,6 +244,11 @@ class HandlerQueue:
         return any(worker.dispatcher.size for worker, _ in self._running.values())
 
     @property
+    def holds_jobs(self) -> bool:
+        """Whether a job is running, or has an outcome that is not stored yet."""
+        return self.busy or any(worker.list_busy_slots() for worker, _ in self._running.values())
+
+    @property
     def has_backlog(self) -> bool:
         """Whether every running handler has jobs that wait for a free call."""
         dispatchers = [worker.dispatcher for worker, _ in self._running.values()]

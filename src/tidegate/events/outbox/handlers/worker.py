@@ -129,7 +129,7 @@ class Worker:
         """Start sharing the slots with the other processes that have this subscription."""
         claim = lease.join(name)
         self._joined = lease, claim
-        claim.busy = self._list_busy_slots
+        claim.busy = self.list_busy_slots
         claim.changed = self._check_slots
         claim.suspects_jobs = lambda: self._crash_candidates > 0
 
@@ -139,6 +139,10 @@ class Worker:
             (lease, claim) = self._joined
             self._joined = None
             lease.leave(claim)
+
+    def list_busy_slots(self) -> set[int]:
+        """Return the slots whose jobs another process must not take yet."""
+        return {job.slot for job in self._held.copy().values() if self._started(job)}
 
     def unsubscribe(self) -> None:
         """End the subscription. Its jobs stay in the database. Idempotent."""
@@ -218,9 +222,6 @@ class Worker:
         has_free_call = len(sequences) < self._spec.concurrency and not self._calls.locked()
         if claim.note_load(has_free_call=has_free_call):
             lease.changed()
-
-    def _list_busy_slots(self) -> set[int]:
-        return {job.slot for job in self._held.copy().values() if self._started(job)}
 
     def _started(self, job: Job) -> bool:
         """Return whether a job is running, or has an outcome or a crash count to store."""
