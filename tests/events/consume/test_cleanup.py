@@ -423,6 +423,69 @@ async def test_an_inherited_row_that_loses_nothing_fails_no_call(app, db, engine
     assert read_numbers(engine) == [1]
 
 
+async def test_an_equal_value_does_not_change_an_inherited_row(app, db, engine):
+    def grant(number):
+        credit.number = number  # decoded, and so another object
+
+    with app.app_context():
+        credit = create_credit(db)
+        credit.number = 100_000
+        db.session.commit()
+        db.session.refresh(credit)
+        assert not await handle(grant, [100_000])
+
+
+async def test_a_stale_cached_row_may_get_the_value_that_is_stored(app, db, engine):
+    def grant(number):
+        db.session.get(Credit, 1).number = number
+        db.session.commit()
+        credit.number = number
+
+    with app.app_context():
+        credit = load_credit(db)
+        with engine.begin() as other_process:
+            other_process.execute(sa.update(Credit).values(number=1))
+        assert not await handle(grant, [1])
+
+
+async def test_a_detached_row_may_serve_as_a_cache(app, db, engine):
+    def grant(number):
+        db.session.execute(sa.update(Credit).values(number=Credit.number + number))
+        db.session.commit()
+        credit.number += number
+
+    with app.app_context():
+        credit = load_credit(db)
+        db.session.remove()
+        assert not await handle(grant, [1, 2])
+    assert read_numbers(engine) == [credit.number] == [3]
+
+
+@pytest.mark.parametrize("inheritance", ["expression", "concrete"])
+async def test_an_inherited_row_may_have_polymorphic_models_beside_it(app, db, inheritance):
+    class Account(db.Model):
+        id = sa.Column(sa.Integer, primary_key=True)
+        number = sa.Column(sa.Integer)
+        if inheritance == "expression":
+            __mapper_args__ = {"polymorphic_on": sa.case((number > 9, "big"), else_="small")}  # noqa: RUF012
+
+    class Savings(Account):
+        if inheritance == "expression":
+            __mapper_args__ = {"polymorphic_identity": "small"}  # noqa: RUF012
+        else:
+            __tablename__ = "savings"
+            __mapper_args__ = {"concrete": True}  # noqa: RUF012
+            id = sa.Column(sa.Integer, primary_key=True)
+
+    with app.app_context():
+        db.create_all()
+        account = Savings() if inheritance == "expression" else Account()
+        db.session.add(account)
+        db.session.commit()
+        [error] = await handle(lambda number: setattr(account, "number", number), [1])
+    assert f"changed {type(account).__name__}.number" in str(error)
+
+
 async def test_a_session_that_all_contexts_share_may_commit_in_the_teardown(app, db, engine):
     session = orm.Session(engine)
     db.session = orm.scoped_session(lambda: session, scopefunc=lambda: None)

@@ -116,7 +116,8 @@ class HandlerCleanup:
             raise Permanent(
                 f"Handler {self._name} changed {', '.join(lost)} in a row that was loaded outside "
                 "of the call, so its commit cannot save that change. Keep only the row's id, and "
-                "load it in the handler with db.session.get."
+                "load it in the handler with db.session.get. If the row is only a cache, detach it "
+                "with db.session.remove() after loading it."
             )
 
     def _build_error(self) -> Permanent:

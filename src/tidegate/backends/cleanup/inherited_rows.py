@@ -22,15 +22,15 @@ class RowChanges:
         self._inherited: dict[tuple[Any, str], Any] = {}  # with the row
         self._elsewhere: set[tuple[Any, str]] = set()
 
-    def add(self, row: Any, column: str) -> None:
-        """Note a change."""
+    def add(self, row: Any, column: str, *, is_change: bool) -> None:
+        """Note an assignment. In another session, one that changes nothing is already stored."""
         state = import_module("sqlalchemy").inspect(row)
         if state.key is None:
             return
-        if state.session is self.session:
-            self._inherited[state.key, column] = row
-        else:
+        if state.session is not self.session:
             self._elsewhere.add((state.key, column))
+        elif is_change:
+            self._inherited[state.key, column] = row
 
     def discard_lost(self) -> list[str]:
         """Undo the changes that the call has made only to inherited rows, and name the columns."""
@@ -57,17 +57,26 @@ def watch_models(rows: Iterable[Any]) -> None:
     for registry in {inspect(row).mapper.registry for row in rows}:
         for mapper in registry.mappers:
             for column in mapper.column_attrs:
-                attribute = getattr(mapper.class_, column.key)
+                attribute = mapper.class_manager.get(column.key)
+                if attribute is None:
+                    continue  # a discriminator that is only a SQL expression
                 if not event.contains(attribute, "set", _note_set):
                     event.listen(attribute, "set", _note_set)
                     event.listen(attribute, "modified", _note_modified)
 
 
 def _note_set(row: Any, value: object, old_value: object, initiator: Any) -> None:
-    if value is not old_value:
-        _note_modified(row, initiator)
+    if changes := current_changes.get():
+        changes.add(row, initiator.key, is_change=not _are_equal(value, old_value))
 
 
 def _note_modified(row: Any, initiator: Any) -> None:
     if changes := current_changes.get():
-        changes.add(row, initiator.key)
+        changes.add(row, initiator.key, is_change=True)
+
+
+def _are_equal(first: object, second: object) -> bool:
+    try:
+        return first is second or (first == second) is True  # a SQL expression returns another
+    except Exception:  # noqa: BLE001 - as arrays of different sizes raise
+        return False
