@@ -104,6 +104,26 @@ async def test_a_takeover_of_several_chunks_keeps_a_key_in_order(url, monkeypatc
     assert calls == list(range(10))
 
 
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+async def test_a_takeover_moves_large_jobs_in_several_transactions(url, caplog):
+    calls = []
+    async with build_version(url, calls, "item"):
+        pass
+    async with make_bus(url) as web:
+        await web.publish_batch([item("x" * 200_000)] * 100, key="k")
+        await until_status(web, queued=100)
+    await sql(
+        url,
+        "CREATE TRIGGER outage BEFORE INSERT ON tidegate_outbox_job WHEN new.id = 100 "
+        "BEGIN SELECT RAISE(ABORT, 'interrupted'); END",
+    )
+    async with build_version(url, calls, "it*"):
+        await until(lambda: "The outbox handler queue" in caplog.text)
+        assert len(await sql(url, "SELECT DISTINCT handler FROM tidegate_outbox_job")) == 2
+        await sql(url, "DROP TRIGGER outage")
+        await until(lambda: len(calls) == 100)
+
+
 async def publish_both_types(bus, first):
     events = [
         RawEvent("its" if number % 2 else "item", number) for number in range(first, first + 6)

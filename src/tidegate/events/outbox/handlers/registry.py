@@ -6,6 +6,7 @@ sees a new subscription, or commits its unclaimed jobs before that subscription 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -49,8 +50,12 @@ if TYPE_CHECKING:
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _CHUNK: Final = 200
-_TAKEOVER_CHUNK: Final = 50_000
-"""Many more jobs would lock a SQLite file for seconds, and could make the transaction time out."""
+_TAKEOVER_CHUNK: Final = 10_000
+_TAKEOVER_BYTES: Final = 16 * 1024 * 1024
+"""Much more would lock a SQLite file for seconds, and could make the transaction time out."""
+
+_TAKEOVER_PAUSE: Final = 0.15
+"""Lets the application write between two chunks. SQLite polls for its lock every 0.1 s."""
 
 _HEARTBEAT: Final = 60.0
 """The age in seconds at which a process renews the ``seen_at`` of its subscriptions."""
@@ -453,32 +458,32 @@ class Registry:
         """Move a stopped subscription's jobs, and mark it as replaced. Return false if it runs.
 
         Its process may return at any time, and would run the jobs that remain before those that
-        have moved. So one transaction moves them all, unless there are over `_TAKEOVER_CHUNK`.
+        have moved. So one transaction moves them all, unless that would block other writers.
         """
         job = self._job
         own = job.c.handler == old_id
-        is_done = False
-        while not is_done:
+        stored: set[str] = set()  # as in `hand_over`
+        while True:
             async with self._database.begin() as connection:
                 handlers = await self._lock(connection)
                 old = handlers.get(old_id)
                 if old is None or any(handlers[heir.id].state == "ended" for heir in heirs):
                     return False
-                stored = await self.list_types(connection, own)
                 is_new = ~match_inherited(job, list_successors(old, handlers), stored)
                 is_new &= job.c.id > old.last_job
                 missed = [match_lacking(job, heir, stored) for heir in heirs]
                 chunk = own & is_new & sa.or_(*missed)
-                beyond = sa.select(job.c.id).where(chunk).order_by(job.c.id).offset(_TAKEOVER_CHUNK)
-                if next_id := await connection.scalar(beyond.limit(1)):
-                    chunk &= job.c.id < next_id
+                if last_id := await self._find_chunk_end(connection, chunk):
+                    chunk &= job.c.id <= last_id
+                elif unseen := await self.list_types(connection, own) - stored:
+                    stored |= unseen
+                    continue
                 else:
                     successors = {*old.successors.split(), *(heir.id for heir in heirs)}
                     state = "replaced" if old.state == "active" else old.state
                     await self._update(
                         connection, [old_id], state=state, successors=" ".join(sorted(successors))
                     )
-                    is_done = True
                 for heir in heirs:
                     is_wanted = job.c.event_type.in_(select_types(heir, stored))
                     await self._insert_copies(connection, chunk & is_wanted, heir.id)
@@ -487,7 +492,23 @@ class Registry:
                 if old_id in await self.running(connection):
                     await connection.rollback()
                     return False
-        return True
+            if not last_id:
+                return True
+            await asyncio.sleep(_TAKEOVER_PAUSE)
+
+    async def _find_chunk_end(
+        self, connection: AsyncConnection, chosen: sa.ColumnElement[bool]
+    ) -> int | None:
+        """Return the id of the job that fills a takeover's transaction, if any does."""
+        job = self._job
+        query = sa.select(job.c.id, sa.func.length(job.c.frame)).where(chosen)
+        rows = await connection.execute(query.order_by(job.c.id).limit(_TAKEOVER_CHUNK))
+        total = 0
+        for count, (job_id, size) in enumerate(rows.all(), start=1):
+            total += size
+            if count == _TAKEOVER_CHUNK or total >= _TAKEOVER_BYTES:
+                return int(job_id)
+        return None
 
     async def _copy(self, connection: AsyncConnection, rows: Sequence[Any], to: Any) -> set[int]:
         """Copy the matching jobs of one owner to a subscription, and return their ids."""
