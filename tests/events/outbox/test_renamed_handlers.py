@@ -1,5 +1,7 @@
 """An unnamed handler that may be a renamed one is refused. "=NAME" is an explicit name."""
 
+from functools import partial
+
 import pytest
 
 from tests.events.outbox.durable import make_bus, record
@@ -158,3 +160,23 @@ async def test_one_bus_may_have_a_function_with_and_without_a_name(url, first):
     bus.calls["receipts"] = record(bus, "mail", name="receipts")
     async with bus:
         await collect(bus)
+
+
+@on_sqlite
+async def test_another_partial_of_an_unnamed_function_needs_its_own_group(url):
+    calls = []
+
+    async def forward(service, _data):
+        calls.append(service)
+
+    def build(service, **options):
+        bus = make_bus(url)
+        bus.subscribe("item", partial(forward, service), **options)
+        return bus
+
+    async with build("mail") as mail:
+        with pytest.raises(InvalidConfig, match="its own group="):
+            await build("sms", name="sms").start()
+        async with build("sms", name="sms", group="sms"):
+            await mail.publish(item(1))
+            await until(lambda: sorted(calls) == ["mail", "sms"])

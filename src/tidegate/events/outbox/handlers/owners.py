@@ -200,9 +200,9 @@ def _explain_added_name(new: Identity, local: Mapping[Identity, str], handlers: 
         return ""
     return (
         f"The handler {new.name} on {new.pattern} is new, and the database has its function "
-        f"without a name=, as {old.name} ({old.id}). Its events could run twice: pass "
-        f'name="{old.name}" to keep its jobs. If that handler belongs to another service, rename '
-        "this function. If it is gone for good, end it with `tidegate outbox forget ID`."
+        f"without a name=, as {old.name} ({old.id}). If that is the same handler, its events could "
+        f'run twice: pass name="{old.name}" to keep its jobs. If it is another one, give this one '
+        "its own group=. If it is gone for good, end it with `tidegate outbox forget ID`."
     )
 
 
