@@ -467,14 +467,14 @@ async def test_an_inherited_row_may_have_polymorphic_models_beside_it(app, db, i
         id = sa.Column(sa.Integer, primary_key=True)
         number = sa.Column(sa.Integer)
         if inheritance == "expression":
-            __mapper_args__ = {"polymorphic_on": sa.case((number > 9, "big"), else_="small")}  # noqa: RUF012
+            __mapper_args__ = {"polymorphic_on": sa.case((number > 9, "big"), else_="small")}
 
     class Savings(Account):
         if inheritance == "expression":
-            __mapper_args__ = {"polymorphic_identity": "small"}  # noqa: RUF012
+            __mapper_args__ = {"polymorphic_identity": "small"}
         else:
             __tablename__ = "savings"
-            __mapper_args__ = {"concrete": True}  # noqa: RUF012
+            __mapper_args__ = {"concrete": True}
             id = sa.Column(sa.Integer, primary_key=True)
 
     with app.app_context():
