@@ -219,3 +219,76 @@ async def test_what_an_initializer_writes_into_a_partial_stays(desk, page, htmx)
     await desk.shows("2")
     await refresh(desk)
     assert await page.locator(".ready [data-ready]").all_text_contents() == ["Aimer"]
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+@pytest.mark.parametrize(
+    ("plain", "spelling"),
+    [
+        ('class="likes-1"', 'class="post  likes-1 "'),
+        ('<b title="1">', "<b title=1 onClick='' hidden>"),
+        (">1<", ">&#43;1&nbsp;&percnt;\r\n<"),
+    ],
+    ids=["spaces between classes", "attributes", "entities"],
+)
+async def test_a_response_is_corrected_however_it_is_spelt(desk, page, plain, spelling, htmx):
+    await open_likes(desk, htmx)
+    await swap(desk, "#row-1", "outerHTML", ROW.format(1).replace(plain, spelling), by="POST")
+    await expect(page.locator(".likes-2 [title='2']:visible")).to_have_text("2", timeout=TIMEOUT_MS)
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+async def test_a_class_is_corrected_beside_that_of_an_initializer(desk, page, htmx):
+    await open_likes(desk, htmx)
+    await page.evaluate("() => void htmx.onLoad((row) => row.classList.add('ready'))")
+    await swap(desk, "#row-1", "outerHTML", ROW.format(1), by="POST")
+    await expect(page.locator("#row-1")).to_have_class("ready likes-2", timeout=TIMEOUT_MS)
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+@pytest.mark.parametrize("status", [204, 500])
+async def test_a_script_s_partial_is_corrected_after_htmx_swapped_nothing(desk, page, status, htmx):
+    await open_likes(desk, htmx)
+    await page.route("**/partial", lambda route: route.fulfill(status=status, body="Sorry"))
+    await desk.swap("/partial", "#next")
+    await swap(desk, "b", "outerHTML", '<b title="1">1</b>', by="script")
+    await desk.shows("2")
+
+
+async def test_the_responses_to_several_clicks_are_each_corrected(desk, page):
+    await open_likes(desk)
+    await page.click("button", click_count=3)
+    for likes in [3, 4, 5]:
+        await swap(desk, "#row-1", "outerHTML", ROW.format(likes), by="script")
+        await desk.shows("2")
+
+
+async def test_the_response_to_each_change_of_a_field_is_corrected(desk, page):
+    await open_likes(desk)
+    await page.evaluate("document.body.insertAdjacentHTML('afterbegin', '<input type=number>')")
+    for likes in [3, 4, 5]:
+        await page.press("input", "ArrowUp")
+        await swap(desk, "#row-1", "outerHTML", ROW.format(likes), by="script")
+        await desk.shows("2")
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+async def test_a_request_that_replaces_a_row_after_each_refresh_causes_no_loop(desk, page, htmx):
+    await open_likes(desk, htmx)
+    await page.route("**/partial", lambda route: route.fulfill(body=ROW.format(1)))
+    await page.evaluate("""() => document.addEventListener("tidegate:refresh", () => {
+        htmx.ajax("POST", "/partial", { target: "#row-1", swap: "outerHTML" });
+    })""")
+    await refresh(desk)
+    assert any([await page.evaluate(IS_QUIET) for _ in range(3)])
+
+
+async def test_a_row_from_a_turbo_stream_is_corrected(desk, page):
+    await open_likes(desk, htmx=None)
+    await page.add_script_tag(url="/static/@hotwired/turbo/dist/turbo.es2017-umd.js")
+    template = f"<template>{ROW.format(1)}</template>"
+    stream = f'<turbo-stream action="replace" target="row-1">{template}</turbo-stream>'
+    row = await page.query_selector("#row-1")
+    await page.evaluate("html => Turbo.renderStreamMessage(html)", stream)
+    await page.wait_for_function("row => !row.isConnected", arg=row)
+    await desk.shows("2")

@@ -11,6 +11,7 @@ export interface SwapDetail {
   };
   target: Element;
   xhr?: XMLHttpRequest;
+  shouldSwap?: boolean;
   requestConfig?: { elt?: Element; verb: string };
 }
 

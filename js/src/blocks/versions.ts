@@ -30,8 +30,11 @@ import { isRow } from "./rows.js";
 export let isLoadingView = false;
 /** The HTML of the response that htmx is swapping in. */
 let response: string | undefined;
-/** Describes the versions that have caused the latest refresh. A click clears it. */
-let corrected = "";
+/** Describes the latest versions among new elements, and the latest that htmx has settled. */
+let lastAdded = "";
+let lastSettled = "";
+/** How many of the user's actions may still get a response that looks like the latest. */
+let actions = 0;
 /** The elements that have come with new rows. They are judged again when htmx has settled. */
 const pagers = new WeakSet<Node>();
 
@@ -117,24 +120,26 @@ export function noteVersions(added: Element[], target?: Element | null): boolean
   }
 
   // A script may replace a row after each refresh, or count down in it. Neither may cause a loop.
-  const previous = corrected;
-  corrected = `${versions.flat().map(serialize)}`;
-  if (!target) corrected = dropDigits(corrected);
-  return corrected !== previous;
+  const description = `${versions.flat().map(serialize)}`;
+  const isRepeated = target ? description === lastSettled : dropDigits(description) === lastAdded;
+  if (target) lastSettled = description;
+  else lastAdded = dropDigits(description);
+  if (!isRepeated) return true;
+  if (!actions) return false;
+  actions--;
+  return true;
 }
 
 /** Calls `onVersion` after an htmx swap that a refresh must correct. */
 export function watchVersions(onVersion: () => void): void {
-  // The same response to another click is no loop.
-  const forget = () => {
-    corrected = "";
-  };
-  addEventListener("click", forget, true);
+  for (const type of ["click", "change"]) addEventListener(type, () => actions++, true);
   const swaps = new WeakMap<object, { target: Element; html: string }>();
   onBeforeSwap((request, target, detail) => {
+    swaps.set(request, { target, html: target.innerHTML });
+    // htmx 2 settles nothing after an error or a 204, so nothing would clear these.
+    if (detail.shouldSwap === false) return;
     isLoadingView = isGet(detail);
     response = detail.ctx?.text ?? detail.xhr?.response;
-    swaps.set(request, { target, html: target.innerHTML });
   });
   // A swap may have changed only texts. And htmx gives new elements their classes only now.
   onSettled((request) => {

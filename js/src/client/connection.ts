@@ -353,7 +353,7 @@ export class Connection {
             this.#denied = denied;
           }
           if (type === "stream_error") {
-            if (data.errorKind === "token_expired" && this.#discardToken()) return;
+            if (FULL_CLIENT && data.errorKind === "token_expired" && this.#discardToken()) return;
             throw new TidegateError(data.errorKind, data.error, data.errorKind === "revoked");
           }
           if (FULL_CLIENT && type === RESYNC && data.reason === "replay_budget_exceeded") {
@@ -391,7 +391,7 @@ export class Connection {
   async #request(signal: AbortSignal): Promise<Response> {
     const { getToken, cacheToken, credentials, send = fetchStream } = this.#options;
     if (FULL_CLIENT && this.#renewal) await this.#renewal;
-    this.#cached = this.#token != null;
+    if (FULL_CLIENT) this.#cached = this.#token != null;
     const token = FULL_CLIENT ? `${this.#token ?? (await getToken?.()) ?? ""}`.trim() : "";
     signal.throwIfAborted();
     // It is still sent if possible, because an application's own tokens can have any form.
@@ -470,7 +470,7 @@ export class Connection {
       return this.#request(signal);
     }
     const unauthorized = status === 401 || (status === 403 && !token);
-    if (unauthorized) retry = this.#awaitRenewal();
+    if (FULL_CLIENT && unauthorized) retry = this.#awaitRenewal();
     const message = body?.error ?? `${this.#url.pathname} returned HTTP ${status}.`;
     throw new TidegateError(body?.code ?? "http_error", message, !retry, status);
   }
@@ -565,11 +565,11 @@ export class Connection {
       }
       this.#names = `${names}`;
     }
-    this.#started = true;
     this.proxyRetries = MAX_PROXY_RETRIES;
     this.#attempt = 0;
-    this.#rejected = undefined;
     if (FULL_CLIENT) {
+      this.#started = true;
+      this.#rejected = undefined;
       this.#renewal = undefined;
       this.#lostRenewals = 0;
       this.#options.earlyRetry?.forgetRefusal();
@@ -602,9 +602,9 @@ function buildUrl(base: Address, { channels, tail, from, tags = {} }: Options): 
     if (tail) query.set("tail", String(tail));
     if (from) query.set("from", from);
     for (const [key, value] of Object.entries(tags)) query.append("tags", `${key}:${value}`);
+    // With the epoch in a session's ids, the server detects a cursor from before its restart.
+    if (!channels && !query.has("channel")) query.set("ids", "epoch");
   }
-  // With the epoch in a session's ids, the server detects a cursor from before its restart.
-  if (!channels && !query.has("channel")) query.set("ids", "epoch");
   return url;
 }
 

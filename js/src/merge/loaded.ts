@@ -9,25 +9,29 @@ const TYPED = "textarea,select,input:not([type=hidden],[type=checkbox],[type=rad
 const BINDING = /^(:|x-(bind|text|show))/;
 /** htmx adds its own attributes, and copies the style that scripts gave to the replaced element. */
 const COPIED = /^style|htmx/;
-/** The characters that a response may spell in another way. */
-const ESCAPED = /[^ -~]|[&<>"']/;
+/** The characters that a response may spell in another way. The others format numbers and dates. */
+const ESCAPED = /[^\w,./:-]/;
 
 /**
  * A swap's response can be older or newer than the baseline. So the next update corrects the texts
  * and attributes of `trees`, even if the server's have not changed since the last refresh.
  *
  * Listeners such as `htmx.onLoad` may have run by now. A node with content that the `response`
- * lacks is theirs, and is left alone.
+ * lacks is theirs, and is left alone. So is a class that it lacks.
  */
 export function noteLoaded(trees: Tree[], response?: string): void {
+  // The parser changes the case of names.
+  const html = response?.toLowerCase();
+  const isSent = (text: string) =>
+    !html || text.split(ESCAPED).every((part) => html.includes(part.toLowerCase()));
   for (const tree of trees) {
     const { source, attributes, children } = tree;
     if (isElement(source) && source.matches(TYPED)) continue;
+    const classes = attributes.get("class");
+    if (classes) attributes.set("class", classes.split(" ").filter(isSent).join(" "));
     const texts = [tree.value, ...[...attributes].filter(([name]) => !COPIED.test(name)).flat()];
-    const isRewritten = (text: string) =>
-      response && text.split(ESCAPED).some((part) => !response.includes(part));
     const isBound = [...attributes.keys()].some((name) => BINDING.test(name));
-    if (!isBound && !texts.some(isRewritten)) loadedTrees.set(source, tree);
+    if (!isBound && texts.every(isSent)) loadedTrees.set(source, tree);
     noteLoaded(children, response);
   }
 }
