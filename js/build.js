@@ -18,7 +18,7 @@ const INTERNAL_PROPERTIES = `
   describeChannels doubtful drafts durationMs emptied end feed fetched fetchPage findContent finish
   followed forgetClosed frames getToken groups guard hasDeadEnd hasDeniedBlock hasList hasShifted
   hold html inPanel invalidate isCached isChecking isCurrent isEditor isFree isPinned isSideEffect
-  isTyped item items judgeRelease keepEditor keepOpen lifetimeMs list listBlocks listed listeners
+  isTyped item items judgeRelease keepEditor keepOpen lastEventId lifetimeMs list listBlocks listed listeners
   listSigned live loader loadMs marker maxEventLength mayFollow minInterval needsCheck nested newest news
   noteDeadEnd noteSuccess old olds onAudiences onComment onControl onData onError onEvent onRestart
   onStatus openAll original outcome owned packed page pair pairInOrder pairs pairUnique parent

@@ -292,3 +292,11 @@ async def test_a_row_from_a_turbo_stream_is_corrected(desk, page):
     await page.evaluate("html => Turbo.renderStreamMessage(html)", stream)
     await page.wait_for_function("row => !row.isConnected", arg=row)
     await desk.shows("2")
+
+
+async def test_a_counter_is_corrected_if_another_swap_starts_before_it_settles(desk, page):
+    await open_likes(desk)
+    await page.route("**/other", lambda route: route.fulfill(body="Other"))
+    await swap(desk, "b", "innerHTML settle:1s", "1", by="POST")
+    await desk.swap("/other", "#next", swap="innerHTML settle:2s")
+    await desk.shows("2")

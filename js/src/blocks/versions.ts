@@ -23,7 +23,7 @@ import {
   walk,
 } from "../merge/tree.js";
 import { findLastTrees } from "./baseline.js";
-import { findAgain, isGet, onBeforeSwap, onSettled } from "./htmx.js";
+import { findAgain, isGet, onBeforeSwap, onSettled, type SwapDetail } from "./htmx.js";
 import { isRow } from "./rows.js";
 
 /** Set during the swap of a response to an htmx GET, which usually loads another view. */
@@ -130,22 +130,26 @@ export function noteVersions(added: Element[], target?: Element | null): boolean
   return true;
 }
 
+function enterSwap(detail: SwapDetail): void {
+  isLoadingView = isGet(detail);
+  response = detail.ctx?.text ?? detail.xhr?.response;
+}
+
 /** Calls `onVersion` after an htmx swap that a refresh must correct. */
 export function watchVersions(onVersion: () => void): void {
   for (const type of ["click", "change"]) addEventListener(type, () => actions++, true);
-  const swaps = new WeakMap<object, { target: Element; html: string }>();
+  const swaps = new WeakMap<object, { target: Element; html: string; detail: SwapDetail }>();
   onBeforeSwap((request, target, detail) => {
-    swaps.set(request, { target, html: target.innerHTML });
-    // htmx 2 settles nothing after an error or a 204, so nothing would clear these.
-    if (detail.shouldSwap === false) return;
-    isLoadingView = isGet(detail);
-    response = detail.ctx?.text ?? detail.xhr?.response;
+    swaps.set(request, { target, html: target.innerHTML, detail });
+    // htmx 2 settles nothing after an error or a 204, so nothing would clear the swap's state.
+    if (detail.shouldSwap !== false) enterSwap(detail);
   });
   // A swap may have changed only texts. And htmx gives new elements their classes only now.
   onSettled((request) => {
-    const { target, html } = swaps.get(request) ?? {};
+    const { target, html, detail } = swaps.get(request) ?? {};
     // htmx 2 reports each element of the response, and `isLoadingView` holds only for the first.
     swaps.delete(request);
+    if (detail) enterSwap(detail); // another swap may have started since
     const element = target && findAgain(target);
     const isReplaced = element !== target;
     if (element && (isReplaced || element.innerHTML !== html)) {
