@@ -280,8 +280,8 @@ CASES = [
     (
         errors.ChannelsDenied({"room:1": "access_denied"}),
         (
-            "the server denied room:1 (access_denied); check the channel names and the token's "
-            "permissions, or pass allow_partial=True to read the other channels"
+            "the server denied room:1 (access_denied); check the channel names, the token's "
+            "permissions and max_subscribers, or pass allow_partial=True to read the other channels"
         ),
         {"denied": {"room:1": "access_denied"}},
     ),
