@@ -67,6 +67,47 @@ sent = b'[{"author":1,"shelf":"A"}]'
 assert encode([book], list[Book], response_model_by_alias=False) == sent
 assert encode({"items": [book]}, Page, response_model_by_alias=False) == b'{"items":%b}' % sent
 assert vars(book) == {"author": 1, "shelf": "A"}
+
+class Loan(Schema):
+    book: int | None = Field(None, validation_alias=pydantic.AliasChoices("book_id", "bookId"))
+
+assert encode([Loan(bookId=1)], list[Loan], response_model_by_alias=False) == b'[{"book":1}]'
+"""
+
+OTHER_FIELDS = """
+def send(instance, schema):
+    return encode([instance], list[schema], response_model_by_alias=False)
+
+class Public(Schema):
+    name: str
+    email: str | None = None
+
+class Staff(Schema):
+    name: str = Field(alias="nickname")
+    legal_name: str = Field(alias="name")
+    contact: str = Field(alias="email")
+
+staff = Staff(nickname="ada", name="private", email="private")
+assert send(staff, Public) == b'[{"name":"ada","email":null}]'
+assert send(staff, Staff) == b'[{"name":"ada","legal_name":"private","contact":"private"}]'
+
+class Author(Schema):
+    name: str
+    legal_name: str = Field(alias="name", exclude=True)
+
+author = Author(name="private")
+author.name = "***"
+assert send(author, Author) == b'[{"name":"***"}]'
+"""
+
+DEFAULTS = """
+class Shelf(Schema):
+    books: list[int] = Field([], alias="book_ids")
+    room: int = Field(None, alias="room_id")
+
+shelf = Shelf()
+shelf.books.append(1)
+assert encode([shelf], list[Shelf], response_model_by_alias=False) == b'[{"books":[1],"room":null}]'
 """
 
 
@@ -76,3 +117,11 @@ def test_a_masked_instance_inside_a_whole_result_instance_is_refused():
 
 def test_a_nested_instance_keeps_the_values_of_its_aliased_fields():
     subprocess.run([sys.executable, "-c", SET_UP + ALIASES], check=True, timeout=60)
+
+
+def test_an_alias_does_not_move_a_value_into_another_field():
+    subprocess.run([sys.executable, "-c", SET_UP + OTHER_FIELDS], check=True, timeout=60)
+
+
+def test_an_aliased_field_keeps_a_default_that_was_changed_in_place():
+    subprocess.run([sys.executable, "-c", SET_UP + DEFAULTS], check=True, timeout=60)
