@@ -100,6 +100,28 @@ author.name = "***"
 assert send(author, Author) == b'[{"name":"***"}]'
 """
 
+LOST_VALUES = """
+class Contact(Schema):
+    email: str = Field(exclude=True)
+    shown: str = Field(alias="email")
+
+contact = Contact(email="ada@example.com")
+sent = encode([contact], list[Contact], response_model_by_alias=False)
+assert sent == b'[{"shown":"ada@example.com"}]'
+contact.shown = "***"
+with pytest.raises(ResultError, match="Contact, whose field shown.*Return rows or dicts"):
+    encode([contact], list[Contact], response_model_by_alias=False)
+
+class Place(Schema):
+    city: str | None = Field(None, validation_alias=pydantic.AliasPath("address", "city"))
+
+row = {"address": {"city": "Oslo"}}
+assert encode([row], list[Place], response_model_by_alias=False) == b'[{"city":"Oslo"}]'
+assert encode([Place()], list[Place], response_model_by_alias=False) == b'[{"city":null}]'
+with pytest.raises(ResultError, match="Place, whose field city.*Return rows or dicts"):
+    encode([Place(**row)], list[Place], response_model_by_alias=False)
+"""
+
 DEFAULTS = """
 class Shelf(Schema):
     books: list[int] = Field([], alias="book_ids")
@@ -125,3 +147,7 @@ def test_an_alias_does_not_move_a_value_into_another_field():
 
 def test_an_aliased_field_keeps_a_default_that_was_changed_in_place():
     subprocess.run([sys.executable, "-c", SET_UP + DEFAULTS], check=True, timeout=60)
+
+
+def test_a_value_that_its_alias_would_lose_is_refused():
+    subprocess.run([sys.executable, "-c", SET_UP + LOST_VALUES], check=True, timeout=60)
