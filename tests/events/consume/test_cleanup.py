@@ -423,6 +423,36 @@ async def test_an_inherited_row_that_loses_nothing_fails_no_call(app, db, engine
     assert read_numbers(engine) == [1]
 
 
+async def test_a_retry_that_repeats_its_change_to_an_inherited_row_fails(app, db):
+    failures = {1}
+
+    def grant(number):
+        credit.number = number
+        fail_once(failures, number)
+        db.session.commit()
+
+    with app.app_context():
+        credit = load_credit(db)
+        errors = await handle(grant, [1])
+    assert ["changed Credit.number" in str(error) for error in errors] == [True]
+
+
+async def test_an_undone_change_makes_no_reader_use_the_inherited_session(app, db):
+    numbers = []
+    queries = []
+
+    def grant(number):
+        numbers.append(credit.number)
+        credit.number += number
+
+    with app.app_context():
+        credit = load_credit(db)
+        # Concurrent calls would share that session's connection.
+        sa.event.listen(db.session(), "do_orm_execute", queries.append)
+        assert len(await handle(grant, [1, 2])) == 2
+    assert (numbers, queries) == ([0, 0], [])
+
+
 async def test_an_equal_value_does_not_change_an_inherited_row(app, db, engine):
     def grant(number):
         credit.number = number  # decoded, and so another object

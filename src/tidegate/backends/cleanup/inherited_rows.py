@@ -29,18 +29,23 @@ class RowChanges:
             return
         if state.session is not self.session:
             self._elsewhere.add((state.key, column))
-        elif is_change:
+        elif is_change or state.attrs[column].history.has_changes():  # as by a failed attempt
             self._inherited[state.key, column] = row
 
     def discard_lost(self) -> list[str]:
         """Undo the changes that the call has made only to inherited rows, and name the columns."""
+        attributes = import_module("sqlalchemy.orm.attributes")
         lost = set()
         for (key, column), row in self._inherited.items():
             if (key, column) not in self._elsewhere:
-                self.session.expire(row, [column])
+                # After `expire`, concurrent calls would all load the column through one session.
+                history = attributes.get_history(row, column, attributes.PASSIVE_NO_INITIALIZE)
+                if history.deleted:
+                    attributes.set_committed_value(row, column, history.deleted[0])
+                elif history.added:
+                    self.session.expire(row, [column])
                 lost.add(f"{type(row).__name__}.{column}")
             elif column in vars(row):  # as after `merge`, the call's own session has the change
-                attributes = import_module("sqlalchemy.orm.attributes")
                 attributes.set_committed_value(row, column, vars(row)[column])
         return sorted(lost)
 
