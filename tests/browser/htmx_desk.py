@@ -53,6 +53,8 @@ PAGES = {
         <li id="row-{{ row.number }}" class="likes-{{ row.title }}">Post
         <b title="{{ row.title }}">{{ row.title }}</b><button>Like</button></li>
         {% endfor %}</ul><p id="next">Page 2</p>{% endlive %}""",
+    "frame": """{% live desk %}<ul>{% include "rows.html" %}</ul><turbo-frame id="news">
+        <p>Page 1</p><a href="/partial">Next</a></turbo-frame>{% endlive %}""",
     "more": """{% live desk %}<ul>{% include "rows.html" %}
         <li id="more"><a href="?page=2">More</a></li></ul>{% endlive %}""",
     "nested": """{% live desk %}<b>{{ rows.0.title }}</b>

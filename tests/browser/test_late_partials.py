@@ -300,3 +300,28 @@ async def test_a_counter_is_corrected_if_another_swap_starts_before_it_settles(d
     await swap(desk, "b", "innerHTML settle:1s", "1", by="POST")
     await desk.swap("/other", "#next", swap="innerHTML settle:2s")
     await desk.shows("2")
+
+
+async def test_a_turbo_frame_keeps_the_page_that_it_has_loaded(desk, page):
+    await desk.open("frame", htmx=None)
+    await page.add_script_tag(url="/static/@hotwired/turbo/dist/turbo.es2017-umd.js")
+    html = '<turbo-frame id="news"><p>Page 2</p><a href="/partial?page=3">Next</a></turbo-frame>'
+    await page.route("**/partial", lambda route: route.fulfill(body=html, content_type="text/html"))
+    await page.click("#news a")
+    await page.wait_for_selector("#news[complete]")
+    await refresh(desk)
+    assert await page.text_content("#news p") == "Page 2"
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+async def test_what_an_initializer_writes_stays_if_it_resembles_the_response(desk, page, htmx):
+    await open_likes(desk, htmx)
+    await page.evaluate("""() => void htmx.onLoad((row) => {
+        if (row.id !== "row-1") return;
+        row.querySelector("button").textContent = "LIKE";
+        row.classList.add("tooltip");
+    })""")
+    html = ROW.format(1).replace("<b ", "<b data-tooltip ")
+    await swap(desk, "#row-1", "outerHTML", html, by="POST")
+    await desk.shows("2")
+    assert await page.locator(".tooltip button").all_text_contents() == ["LIKE"]

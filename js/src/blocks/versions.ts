@@ -95,7 +95,9 @@ export function noteVersions(added: Element[], target?: Element | null): boolean
   }
 
   function compare(old: Tree, node: Node, isChanged: boolean): void {
-    if (isIgnored(old) || loadsItself(old)) return;
+    // A Turbo Frame that has a `src` shows that address, such as the second page of a list.
+    const isNavigated = old.name === "turbo-frame" && (node as { src?: string }).src;
+    if (isIgnored(old) || loadsItself(old) || isNavigated) return;
     const [copy] = isChanged ? readTrees([node]) : [];
     if (copy && !loadsItself(copy) && isVersion(old, copy)) {
       if (serialize(old) !== serialize(copy)) versions.push([old, copy]);

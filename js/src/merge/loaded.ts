@@ -10,7 +10,7 @@ const BINDING = /^(:|x-(bind|text|show))/;
 /** htmx adds its own attributes, and copies the style that scripts gave to the replaced element. */
 const COPIED = /^style|htmx/;
 /** The characters that a response may spell in another way. The others format numbers and dates. */
-const ESCAPED = /[^\w,./:-]/;
+const ESCAPED = /[^\w,.:-]/;
 
 /**
  * A swap's response can be older or newer than the baseline. So the next update corrects the texts
@@ -20,20 +20,21 @@ const ESCAPED = /[^\w,./:-]/;
  * lacks is theirs, and is left alone. So is a class that it lacks.
  */
 export function noteLoaded(trees: Tree[], response?: string): void {
-  // The parser changes the case of names.
-  const html = response?.toLowerCase();
+  // The parser turns names into lower case. The last space adds the empty word.
+  const words = new Set(`${response} ${response?.toLowerCase()} `.split(ESCAPED));
   const isSent = (text: string) =>
-    !html || text.split(ESCAPED).every((part) => html.includes(part.toLowerCase()));
-  for (const tree of trees) {
+    !response || text.split(ESCAPED).every((word) => words.has(word));
+  const note = (tree: Tree): void => {
     const { source, attributes, children } = tree;
-    if (isElement(source) && source.matches(TYPED)) continue;
+    if (isElement(source) && source.matches(TYPED)) return;
     const classes = attributes.get("class");
     if (classes) attributes.set("class", classes.split(" ").filter(isSent).join(" "));
     const texts = [tree.value, ...[...attributes].filter(([name]) => !COPIED.test(name)).flat()];
     const isBound = [...attributes.keys()].some((name) => BINDING.test(name));
     if (!isBound && texts.every(isSent)) loadedTrees.set(source, tree);
-    noteLoaded(children, response);
-  }
+    children.forEach(note);
+  };
+  trees.forEach(note);
 }
 
 /** Returns what the server last sent for the node of `old`, in the page or in a swap. */
