@@ -1,5 +1,7 @@
 """A partial can be older than the last refresh, so a refresh corrects what it has replaced."""
 
+import itertools
+
 import pytest
 from playwright.async_api import expect
 
@@ -281,6 +283,21 @@ async def test_a_request_that_replaces_a_row_after_each_refresh_causes_no_loop(d
     })""")
     await refresh(desk)
     assert any([await page.evaluate(IS_QUIET) for _ in range(3)])
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+async def test_a_loop_of_responses_that_all_differ_ends(desk, page, htmx):
+    await open_likes(desk, htmx)
+    numbers = itertools.count(10)
+    await page.route("**/partial", lambda route: route.fulfill(body=ROW.format(next(numbers))))
+    await page.evaluate("""() => document.addEventListener("tidegate:refresh", () => {
+        htmx.ajax("POST", "/partial", { target: "#row-1", swap: "outerHTML" });
+    })""")
+    await refresh(desk)
+    for _ in range(15):
+        if await page.evaluate(IS_QUIET):
+            return
+    pytest.fail("The page keeps refreshing.")
 
 
 async def test_a_row_from_a_turbo_stream_is_corrected(desk, page):

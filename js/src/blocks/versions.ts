@@ -26,15 +26,18 @@ import { findLastTrees } from "./baseline.js";
 import { findAgain, isGet, onBeforeSwap, onSettled, type SwapDetail } from "./htmx.js";
 import { isRow } from "./rows.js";
 
+const SPARE_REFRESHES = 8;
+
 /** Set during the swap of a response to an htmx GET, which usually loads another view. */
 export let isLoadingView = false;
 /** The HTML of the response that htmx is swapping in. */
 let response: string | undefined;
-/** Describes the latest versions among new elements, and the latest that htmx has settled. */
-let lastAdded = "";
-let lastSettled = "";
+/** Describes the latest versions that htmx has settled, and the latest among new elements. */
+const latest: [settled?: string, added?: string] = [];
 /** How many of the user's actions may still get a response that looks like the latest. */
 let actions = 0;
+/** How many more refreshes may come without an action. That ends a loop of differing responses. */
+let spare = SPARE_REFRESHES;
 /** The elements that have come with new rows. They are judged again when htmx has settled. */
 const pagers = new WeakSet<Node>();
 
@@ -122,14 +125,12 @@ export function noteVersions(added: Element[], target?: Element | null): boolean
   }
 
   // A script may replace a row after each refresh, or count down in it. Neither may cause a loop.
-  const description = `${versions.flat().map(serialize)}`;
-  const isRepeated = target ? description === lastSettled : dropDigits(description) === lastAdded;
-  if (target) lastSettled = description;
-  else lastAdded = dropDigits(description);
-  if (!isRepeated) return true;
-  if (!actions) return false;
-  actions--;
-  return true;
+  let description = `${versions.flat().map(serialize)}`;
+  if (!target) description = dropDigits(description);
+  const index = +!target;
+  const hasChanged = latest[index] !== description;
+  latest[index] = description;
+  return (hasChanged && spare-- > 0) || (actions > 0 && actions-- > 0);
 }
 
 function enterSwap(detail: SwapDetail): void {
@@ -139,7 +140,11 @@ function enterSwap(detail: SwapDetail): void {
 
 /** Calls `onVersion` after an htmx swap that a refresh must correct. */
 export function watchVersions(onVersion: () => void): void {
-  for (const type of ["click", "change"]) addEventListener(type, () => actions++, true);
+  const noteAction = () => {
+    actions++;
+    spare = SPARE_REFRESHES;
+  };
+  for (const type of ["click", "change"]) addEventListener(type, noteAction, true);
   const swaps = new WeakMap<object, { target: Element; html: string; detail: SwapDetail }>();
   onBeforeSwap((request, target, detail) => {
     swaps.set(request, { target, html: target.innerHTML, detail });
