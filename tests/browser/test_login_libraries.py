@@ -1,5 +1,6 @@
 """An idle page neither ends nor prolongs a login that another library manages."""
 
+import re
 import sys
 from contextlib import ExitStack, chdir
 from pathlib import Path
@@ -33,7 +34,7 @@ def server(request, tmp_path):
 @on("flask", pytest.param("flask SESSIONS=stored", marks=pytest.mark.long))
 async def test_an_idle_page_stays_logged_in_with_flask_oidc(page, server):
     async def wait_for_poll():
-        async with page.expect_response(lambda response: "/live?" in response.url, timeout=60_000):
+        async with page.expect_response(re.compile(r"/live(\?|$)"), timeout=60_000):
             pass
 
     await page.goto(f"{server}/login")
