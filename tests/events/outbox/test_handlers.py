@@ -46,8 +46,9 @@ async def test_a_stop_keeps_the_backlog_and_the_cancelled_job(url, pattern):
     assert (after, old.errors) == (list(range(2, 301)), [])
 
 
-@pytest.mark.parametrize("call", ["running", "returned"])
-async def test_a_stop_waits_for_the_delete_of_a_finished_job(url, call):
+@pytest.fixture
+async def running_call(url):
+    """A started bus with one running call, and the event that lets the call return."""
     bus = make_bus(url)
     started = asyncio.Event()
     finish = asyncio.Event()
@@ -60,38 +61,34 @@ async def test_a_stop_waits_for_the_delete_of_a_finished_job(url, call):
     async with bus:
         await bus.publish(item(1))
         await started.wait()
-        with sync_engine(url).begin() as peer:
-            await asyncio.to_thread(peer.exec_driver_sql, "UPDATE tidegate_outbox_job SET slot = 1")
-            if call == "returned":
-                finish.set()
-                await asyncio.sleep(0.1)
-            stop = asyncio.create_task(bus.stop(12))
-            await asyncio.sleep(0.1)
+        yield bus, finish
+
+
+@pytest.mark.parametrize("call", ["running", "returned"])
+async def test_a_stop_waits_for_the_delete_of_a_finished_job(url, running_call, call):
+    bus, finish = running_call
+    with sync_engine(url).begin() as peer:
+        await asyncio.to_thread(peer.exec_driver_sql, "UPDATE tidegate_outbox_job SET slot = 1")
+        if call == "returned":
             finish.set()
-            await asyncio.sleep(5)  # a large part of the timeout
-        await stop
+            await asyncio.sleep(0.1)
+        stop = asyncio.create_task(bus.stop(12))
+        await asyncio.sleep(0.1)
+        finish.set()
+        await asyncio.sleep(5)  # a large part of the timeout
+    await stop
     assert await sql(url, "SELECT id FROM tidegate_outbox_job") == []
     assert await sql(url, "SELECT id FROM tidegate_outbox_relay") == []
 
 
-async def test_a_stop_gives_up_a_delete_that_stays_blocked(url):
-    bus = make_bus(url)
-    started = asyncio.Event()
-    finish = asyncio.Event()
-
-    @bus.on("item")
-    async def handler():
-        started.set()
-        await finish.wait()
-
-    async with bus:
-        await bus.publish(item(1))
-        await started.wait()
-        with sync_engine(url).begin() as peer:
-            await asyncio.to_thread(peer.exec_driver_sql, "UPDATE tidegate_outbox_job SET slot = 1")
-            finish.set()
-            with suppress(ShutdownTimeout):
-                await bus.stop(1)
+async def test_a_stop_gives_up_a_delete_that_stays_blocked(url, running_call):
+    bus, finish = running_call
+    with sync_engine(url).begin() as peer:
+        await asyncio.to_thread(peer.exec_driver_sql, "UPDATE tidegate_outbox_job SET slot = 1")
+        finish.set()
+        with suppress(ShutdownTimeout):
+            await bus.stop(1)
+        assert peer.exec_driver_sql("SELECT count(*) FROM tidegate_outbox_job").scalar() == 1
 
 
 async def test_each_subscription_gets_each_event_once_from_any_relay(url):

@@ -202,7 +202,7 @@ def _explain_added_name(new: Identity, local: Mapping[Identity, str], handlers: 
         f"The handler {new.name} on {new.pattern} is new, and the database has its function "
         f"without a name=, as {old.name} ({old.id}). If that is the same handler, its events could "
         f'run twice: pass name="{old.name}" to keep its jobs. If it is another one, give this one '
-        "its own group=. If it is gone for good, end it with `tidegate outbox forget ID`."
+        "its own group=. If it will not return, end it with `tidegate outbox forget ID`."
     )
 
 
@@ -229,7 +229,7 @@ def _explain_refusal(new: Identity, local: Mapping[Identity, str], handlers: Han
         f"The handler {new.name} on {new.pattern} is new and has no name=, and the database has "
         f"{stored}, which this bus lacks. If you renamed, moved or edited that handler, its events "
         f"could run twice: pass {names} to keep its jobs. A new handler needs any other name=. If "
-        "the old handler is gone for good, end it with `tidegate outbox forget ID`."
+        "the old handler will not return, end it with `tidegate outbox forget ID`."
     )
 
 
