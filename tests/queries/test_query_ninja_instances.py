@@ -122,6 +122,42 @@ with pytest.raises(ResultError, match="Place, whose field city.*Return rows or d
     encode([Place(**row)], list[Place], response_model_by_alias=False)
 """
 
+FOUND_VALUES = """
+from decimal import Decimal
+
+path = pydantic.AliasPath("address", "city")
+
+class ByName(Schema, validate_by_name=True):
+    city: str = Field(validation_alias=path)
+
+class ByChoice(Schema):
+    city: str = Field(validation_alias=pydantic.AliasChoices(path, "city"))
+
+class ByAttribute(Schema):
+    address: ByName
+    city: str = Field(validation_alias=path)
+
+class Converted(Schema):
+    price: Decimal
+    amount: float = Field(alias="price")
+
+row = {"address": {"city": "Oslo"}, "price": "1.10"}
+for schema in ByName, ByChoice, ByAttribute, Converted:
+    send = lambda item: encode([item], list[schema], response_model_by_alias=False)
+    assert send(schema(**row)) == send(row)
+
+masked = ByAttribute(**row)
+masked.city = "***"
+with pytest.raises(ResultError, match="ByAttribute, whose field city"):
+    encode([masked], list[ByAttribute], response_model_by_alias=False)
+
+class Required(Schema):
+    city: str = Field(validation_alias=path)
+
+with pytest.raises(ResultError, match="Required, whose field city.*Return rows or dicts"):
+    encode([Required(**row)], list[Required], response_model_by_alias=False)
+"""
+
 DEFAULTS = """
 class Shelf(Schema):
     books: list[int] = Field([], alias="book_ids")
@@ -151,3 +187,7 @@ def test_an_aliased_field_keeps_a_default_that_was_changed_in_place():
 
 def test_a_value_that_its_alias_would_lose_is_refused():
     subprocess.run([sys.executable, "-c", SET_UP + LOST_VALUES], check=True, timeout=60)
+
+
+def test_a_value_that_ninja_finds_again_is_not_refused():
+    subprocess.run([sys.executable, "-c", SET_UP + FOUND_VALUES], check=True, timeout=60)
