@@ -230,8 +230,9 @@ async def test_what_an_initializer_writes_into_a_partial_stays(desk, page, htmx)
         ('class="likes-1"', 'class="post  likes-1 "'),
         ('<b title="1">', "<b title=1 onClick='' hidden>"),
         (">1<", ">&#43;1&nbsp;&percnt;\r\n<"),
+        ('<b title="1">', '<b title="1" data-url="/posts/1/" hidden/>'),
     ],
-    ids=["spaces between classes", "attributes", "entities"],
+    ids=["spaces between classes", "attributes", "entities", "slashes"],
 )
 async def test_a_response_is_corrected_however_it_is_spelt(desk, page, plain, spelling, htmx):
     await open_likes(desk, htmx)
@@ -342,3 +343,16 @@ async def test_what_an_initializer_writes_stays_if_it_resembles_the_response(des
     await swap(desk, "#row-1", "outerHTML", html, by="POST")
     await desk.shows("2")
     assert await page.locator(".tooltip button").all_text_contents() == ["LIKE"]
+
+
+@pytest.mark.parametrize("htmx", [2, 4])
+async def test_a_fraction_that_an_initializer_writes_stays(desk, page, htmx):
+    await open_likes(desk, htmx)
+    await page.evaluate("""() => void htmx.onLoad((row) => {
+        const { done, total } = row.dataset;
+        if (done) row.querySelector("button").textContent = `${done}/${total}`;
+    })""")
+    html = ROW.format(1).replace("<li ", '<li data-done="3" data-total="5" ')
+    await swap(desk, "#row-1", "outerHTML", html, by="POST")
+    await desk.shows("2")
+    assert await page.text_content("#row-1 button") == "3/5"

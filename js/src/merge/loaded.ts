@@ -9,8 +9,11 @@ const TYPED = "textarea,select,input:not([type=hidden],[type=checkbox],[type=rad
 const BINDING = /^(:|x-(bind|text|show))/;
 /** htmx adds its own attributes, and copies the style that scripts gave to the replaced element. */
 const COPIED = /^style|htmx/;
-/** The characters that a response may spell in another way. The others format numbers and dates. */
-const ESCAPED = /[^\w,.:-]/;
+/**
+ * The characters that a response may spell in another way. The range has `,-./:`, which format
+ * numbers and dates such as "3/5". But the slash in `<input checked/>` ends a word.
+ */
+const ESCAPED = /[^\w,-:]|\/>/;
 
 /**
  * A swap's response can be older or newer than the baseline. So the next update corrects the texts
