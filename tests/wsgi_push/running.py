@@ -112,7 +112,7 @@ def read_delays(received):
     return [int(delay) / 1000 for delay in re.findall(rb"retry: (\d+)\n", received)]
 
 
-def count_sockets(pid):
+def count_sockets(pid, *, selectors=True):
     """Other descriptors, such as SQLite's, open and close as the process sleeps and wakes."""
     count = 0
     for link in Path(f"/proc/{pid}/fd").iterdir():
@@ -120,6 +120,6 @@ def count_sockets(pid):
             target = str(link.readlink())
         except FileNotFoundError:
             continue
-        if target.startswith(("socket:", "anon_inode:")):
+        if target.startswith("socket:") or (selectors and target.startswith("anon_inode:")):
             count += 1
     return count

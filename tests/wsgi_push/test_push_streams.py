@@ -6,6 +6,7 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -32,6 +33,8 @@ def running(request, tmp_path_factory):
     framework, _, server = request.param.partition("-")
     with run_site(tmp_path_factory.mktemp("site"), framework, server) as site:
         site.framework = framework
+        # After a reset, Werkzeug leaves the closing of its own epoll to the garbage collector.
+        site.closes_selectors = server != "flask"
         yield site
 
 
@@ -177,7 +180,8 @@ def test_a_request_with_a_body_polls(site):
 def test_aborted_streams_leak_nothing_and_reach_no_other_client(site, count):
     pid = site.do("pid")
     keeper, _ = site.follow("/live?room=room:keeper")  # so that the engine and the relay stay up
-    before = count_sockets(pid)
+    count_open = partial(count_sockets, pid, selectors=site.closes_selectors)
+    before = count_open()
 
     def abort(number):
         rng = random.Random(number)
@@ -208,4 +212,4 @@ def test_aborted_streams_leak_nothing_and_reach_no_other_client(site, count):
         list(pool.map(abort, range(count)))
     site.commit("still open", "room:keeper")
     assert b"abort" not in read_until(keeper, b"still open", 60)
-    wait_until(lambda: count_sockets(pid) <= before, 60)
+    wait_until(lambda: count_open() <= before, 60)
