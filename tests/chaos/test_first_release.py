@@ -10,7 +10,6 @@ import pytest
 
 from tests.support.releases import FIRST_RELEASE, check_out
 from tidegate import EventBus, Gateway
-from tidegate.errors import ConfigError
 from tidegate.events import RawEvent, Route
 from tidegate.events.outbox import OutboxTransport
 from tidegate.events.sql import upgrade
@@ -60,15 +59,13 @@ def write_with_first_release(folder, database, broker):
     return output.strip()
 
 
+@pytest.mark.parametrize("is_upgraded", [False, True], ids=["unchanged", "upgraded"])
 @pytest.mark.parametrize("database_url", ["sqlite", "postgresql"], indirect=True)
-async def test_stored_and_waiting_events_are_delivered_whole(database_url, tmp_path):
+async def test_stored_and_waiting_events_are_delivered_whole(database_url, tmp_path, is_upgraded):
     on_postgres = database_url.startswith("postgresql")
     broker = database_url if on_postgres else f"sqlite:///{tmp_path}/history.db"
     cursor = await asyncio.to_thread(write_with_first_release, tmp_path, database_url, broker)
-    if on_postgres:
-        with pytest.raises(ConfigError, match="tidegate db upgrade"):
-            async with Gateway(broker):
-                pass
+    if is_upgraded:
         await upgrade(database_url)
 
     gateway = Gateway(broker)
