@@ -13,13 +13,13 @@ _HEADERS = [("content-type", "text/event-stream"), ("cache-control", "no-store")
 async def app(scope: Any, protocol: Any) -> None:
     channel = scope.query_string.removeprefix("c=")
     if scope.path == "/events":
-        transport = protocol.response_stream(200, _HEADERS)
+        writer = protocol.writer(200, _HEADERS)
         # The head goes out with the first bytes.
-        await transport.send_str(": open\n\n")
+        await writer.write_str(": open\n\n")
         async for data in _queues.listen(channel):
-            await transport.send_str(f"data: {data}\n\n")
+            await writer.write_str(f"data: {data}\n\n")
     elif scope.path == "/pub":
-        _queues.publish(channel, (await protocol()).decode())
-        protocol.response_empty(204, [])
+        _queues.publish(channel, (await protocol.read()).decode())
+        protocol.write(204, [])
     else:
-        protocol.response_empty(204, [])
+        protocol.write(204, [])
