@@ -237,17 +237,10 @@ async def test_an_engines_tls_context_and_password_function(server):
 
 
 @pytest.mark.parametrize("broker", [None, "memory:"])
-@pytest.mark.parametrize("has_listener", [True, False])
-async def test_a_refused_login_names_its_cause(server, broker, has_listener):
-    def add_password(_dialect, _record, _arguments, options):
-        options["password"] = "a:b%c"
-
+async def test_a_refused_login_names_its_cause(server, broker):
     engine = sa.create_engine(f"postgresql+psycopg://app@127.0.0.1:{server.port}/shop")
-    if has_listener:
-        sa.event.listen(engine, "do_connect", add_password)
     with pytest.raises(TidegateError, match="password authentication failed") as caught:
         await LiveService(build_engine_url(engine), broker=broker).start()
-    assert ("do_connect" in str(caught.value)) == has_listener
     assert "SELECT" not in str(caught.value)
 
 

@@ -539,15 +539,3 @@ async def test_a_cancelled_sqlite_connect_leaves_no_connection(tmp_path):
         await asyncio.wait([task])
         await database.close()
     gc.collect()  # aiosqlite warns about an open connection, and a leaked thread fails the test
-
-
-@pytest.mark.backends
-@pytest.mark.parametrize("password", ["", ":wrong"])
-async def test_a_mysql_login_without_a_password_names_do_connect(mariadb, password):
-    mariadb.execute("CREATE USER IF NOT EXISTS token_user@'127.0.0.1' IDENTIFIED BY 'token'")
-    database = Database(f"mysql://token_user{password}@127.0.0.1:{mariadb.port}/shop")
-    with pytest.raises(DatabaseUnavailable, match="Access denied") as caught:
-        async with database.connect():
-            pass
-    await database.close()
-    assert ("do_connect" in str(caught.value)) == (not password)

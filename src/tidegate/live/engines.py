@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from tidegate.backends.sql import libpq
 from tidegate.backends.sql.application_engine import (
     ENGINE_OPTION,
+    has_connect_listener,
     read_connect_args,
     register_engine,
 )
@@ -27,20 +28,37 @@ _URL_PARTS: Final = {
 _OPTIONS: Final = {*libpq.FOLLOWED, "unix_socket"} - {"application_name", *_URL_PARTS}
 
 
+def refuse_hidden_settings(engine: sa.Engine) -> None:
+    """Raise `ConfigError` if the engine's TLS settings are unknown. Tidegate's could be weaker."""
+    if engine.dialect.name == "sqlite":
+        return
+    if read_connect_args(engine) is None:
+        cause = (
+            f"The engine has a creator= or a pool=, or SQLAlchemy {sa.__version__} no longer keeps "
+            "connect_args in pool._creator."
+        )
+    elif has_connect_listener(engine):
+        cause = (
+            "The engine has a do_connect listener, which those connections do not run. So they "
+            "also cannot use an expiring password, such as an RDS IAM token."
+        )
+    else:
+        return
+    raise ConfigError(
+        f"Tidegate cannot see the TLS settings of the engine {engine.url}, so its own connections "
+        f"might not be encrypted. {cause} Pass a complete URL, with its password and TLS options, "
+        "as Live(engine, url=...)."
+    )
+
+
 def build_engine_url(engine: sa.Engine) -> str:
     """Return the URL with which Tidegate connects like an engine.
 
     Raises:
-        ConfigError: the engine's TLS settings are unknown, so Tidegate's could be weaker.
+        ConfigError: see `refuse_hidden_settings`.
     """
+    refuse_hidden_settings(engine)
     url = describe_engine(engine)
-    if url.drivername != "sqlite" and read_connect_args(engine) is None:
-        raise ConfigError(
-            f"Tidegate cannot see the TLS settings of the engine {engine.url}, so its own "
-            "connections might not be encrypted. The engine has a creator= or a pool=, or "
-            f"SQLAlchemy {sa.__version__} no longer keeps connect_args in pool._creator. Pass a "
-            "complete URL, with its TLS options, as Live(engine, url=...)."
-        )
     if url.drivername == "postgresql":
         url = url.update_query_dict({ENGINE_OPTION: register_engine(engine)})
     return url.render_as_string(hide_password=False)

@@ -51,7 +51,7 @@ def read_connect_args(engine: sa.Engine) -> dict[str, Any] | None:
 
 
 def has_connect_listener(engine: sa.Engine) -> bool:
-    """Return whether the application can change the engine's login in a ``do_connect`` listener."""
+    """Return whether the application has given the engine a ``do_connect`` listener."""
     modules = [
         getattr(listener, "__module__", "") for listener in engine.dialect.dispatch.do_connect
     ]

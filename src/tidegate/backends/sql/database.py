@@ -71,11 +71,6 @@ TIMEOUT: Final = 30.0
 
 _LOG: Final = logging.getLogger("tidegate.events")
 _CANCEL_TIMEOUT: Final = 1.0
-_PASSWORD_ADVICE: Final = (
-    ". Tidegate's own connections do not get a password that the application supplies in a "  # noqa: S105
-    "do_connect listener, and expiring passwords, such as RDS IAM tokens, are not supported. Give "
-    "Tidegate a URL with a fixed password, as in Live(engine, url=...)"
-)
 _DRIVERS: Final = {
     "postgresql": ("asyncpg", "postgres"),
     "mysql": ("asyncmy", "mysql"),
@@ -269,8 +264,6 @@ class Database:
         reason = describe_failure(error)
         if self.dialect == "sqlite" and reason == "file is not a database":
             reason += ". If it is encrypted, use plain SQLite: Tidegate's connections have no key."
-        if self._connector.lacks_password(getattr(error, "orig", None) or error):
-            reason += _PASSWORD_ADVICE
         if is_reused_id(error):
             reason = f"{SEQUENCE_ADVICE} ({reason})"  # first, because the relay truncates errors
         return DatabaseUnavailable(f"Cannot use the database {self}: {reason}")

@@ -18,7 +18,6 @@ from tidegate.backends.sql import libpq
 from tidegate.backends.sql.application_engine import (
     ENGINE_OPTION,
     find_engine,
-    has_connect_listener,
     read_asyncpg_objects,
     read_search_path,
 )
@@ -59,7 +58,6 @@ _SEES_ANY: Final = (
 _BAD_OPTIONS: Final = ("08P01", "42601", "42704", "22023", "42501", "55P02")
 _LOG: Final = logging.getLogger("tidegate.events")
 _SET: Final = "SELECT set_config($1, $2, false)"
-_INVALID_AUTHORIZATION: Final = "28"  # a class of SQLSTATEs
 _MYSQL_ACCESS_DENIED: Final = 1045
 _TLS_MODES: Final = {
     **dict.fromkeys(("true", "1", "required", "no-verify", "skip-verify"), "require"),
@@ -191,12 +189,6 @@ class PostgresConnector:
     def abort(self, connection: Any) -> None:
         """Close a connection without waiting for the server."""
         connection.terminate()
-
-    def lacks_password(self, error: BaseException) -> bool:
-        """Return whether a login was refused that the application may complete in a listener."""
-        engine = find_engine(self._engine_key)
-        is_refusal = str(getattr(error, "sqlstate", "")).startswith(_INVALID_AUTHORIZATION)
-        return is_refusal and engine is not None and has_connect_listener(engine)
 
     def describe_sync(self, driver: str) -> tuple[sa.URL, dict[str, Any]]:
         """Return the URL and ``connect_args`` for a synchronous driver."""
@@ -358,10 +350,6 @@ class MySqlConnector:
     def abort(self, connection: Any) -> None:
         """Close a connection without waiting for the server."""
         connection.close()
-
-    def lacks_password(self, error: BaseException) -> bool:
-        """Return whether a login was refused for which the URL has no password."""
-        return error.args[:1] == (_MYSQL_ACCESS_DENIED,) and not self._url.password
 
     def describe_sync(self, driver: str) -> tuple[sa.URL, dict[str, Any]]:
         """Return the URL and ``connect_args`` for a synchronous driver."""
