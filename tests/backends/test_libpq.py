@@ -20,8 +20,8 @@ from tests.support.servers import wait_until
 from tidegate.backends.postgres.listen_url import add_listen_url, read_listen_url
 from tidegate.backends.postgres.session import Session
 from tidegate.backends.sql.database import Database
+from tidegate.backends.sql.engines import build_engine_url
 from tidegate.errors import DatabaseUnavailable, TidegateError
-from tidegate.live.engines import build_engine_url
 from tidegate.live.service import LiveService
 
 pytestmark = pytest.mark.slow

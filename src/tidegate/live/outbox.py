@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 import sqlalchemy as sa
 
 from tidegate.backends.sql.database import Database
+from tidegate.backends.sql.engines import describe_engine
 from tidegate.backends.sql.sqlite_application import MEMORY
 from tidegate.capture.frames import build_outbox_row
 from tidegate.capture.recording import is_capturing
@@ -17,7 +18,6 @@ from tidegate.events.outbox.backlog_check import BacklogCheck
 from tidegate.events.outbox.log import LogWriter
 from tidegate.events.outbox.sqlalchemy_writer import Writer
 from tidegate.events.sql.tables import Tables
-from tidegate.live.engines import describe_engine
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -16,10 +16,10 @@ from sqlalchemy.util import await_
 
 from tidegate._internal.clock import monotonic
 from tidegate.backends.sql.application_engine import read_connect_args
+from tidegate.backends.sql.engines import describe_engine
 from tidegate.backends.sql.sqlite_application import MEMORY
 from tidegate.backends.sql.sqlite_file import FILE, is_old_file_in_use
 from tidegate.backends.sql.sqlite_gate import Gate
-from tidegate.live.engines import describe_engine
 
 _GATE_WAIT_SECONDS: Final = 1.0
 _FROZEN_SECONDS: Final = 3.0

@@ -31,6 +31,7 @@ class FreezingProxy:
 
     def __init__(self, url):
         self.trigger, self._target, self._tasks = None, sa.make_url(url), []
+        self.traffic = bytearray()
 
     async def __aenter__(self):
         self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
@@ -58,6 +59,7 @@ class FreezingProxy:
             while data := await reader.read(65536):
                 if self.trigger is not None and self.trigger in data:
                     await asyncio.Event().wait()
+                self.traffic += data
                 writer.write(data)
 
 
@@ -142,23 +144,52 @@ async def test_new_rows_wait_while_too_many_others_wait_for_a_retry(url, monkeyp
     assert sink.data == ["up", "down", "new"]
 
 
-@postgres_only
-async def test_a_handlers_frozen_connection_is_replaced_if_it_has_another_role(url):
+async def configure_another_role(url):
     role = f"bus_{uuid4().hex}"  # it cannot see the state of the handler's session
     await sql(url, f"CREATE ROLE {role} LOGIN IN ROLE pg_read_all_data, pg_write_all_data")
-    events = {
+    return {
         "database": {"url": str(sa.make_url(url).set(username=role))},
         "publish_timeout": 30,
         "inbox": {"mode": "transactional"},
         "transports": {"outbox": {"enabled": True}},
         "routing": [{"pattern": "*", "transports": ["outbox", "memory"]}],
     }
+
+
+@postgres_only
+async def test_the_watchdog_does_not_log_in_without_the_handlers_listener(url):
+    events = await configure_another_role(url)
+    results = []
+    async with FreezingProxy(url) as proxy:
+        engine = sync_engine(proxy.url)
+        sa.event.listen(engine, "do_connect", lambda *_: None)
+        bus = EventBus.from_config({"events": events}, session_factory=sessionmaker(engine))
+
+        @bus.on("item", group="g")
+        def handler(tx):
+            results.append(tx.scalar(sa.text("SELECT 'slow', pg_sleep(4)")))
+
+        async with bus:
+            await bus.publish(item(1))
+            await eventually(lambda: results == ["slow"], 40)
+    assert b"pg_sleep" in proxy.traffic
+    assert b"pg_stat_activity" not in proxy.traffic
+
+
+@postgres_only
+@pytest.mark.parametrize("has_arguments", [False, True])
+async def test_a_handlers_frozen_connection_is_replaced_if_it_has_another_role(url, has_arguments):
+    events = await configure_another_role(url)
     statements = ["SELECT 'freezes'", "SELECT 'responds'"]
     results = []
     async with FreezingProxy(url) as proxy:
         proxy.trigger = b"freezes"
-        sessions = sessionmaker(sync_engine(proxy.url))
-        bus = EventBus.from_config({"events": events}, session_factory=sessions)
+        engine = sync_engine(proxy.url)
+        if has_arguments:  # the server has no TLS, so only a login with the arguments works
+            tls_url = engine.url.update_query_dict({"sslmode": "require"})
+            arguments = {"sslmode": "disable"}
+            engine = sa.create_engine(tls_url, connect_args=arguments, poolclass=sa.NullPool)
+        bus = EventBus.from_config({"events": events}, session_factory=sessionmaker(engine))
 
         @bus.on("item", group="g")
         def handler(tx):

@@ -1,10 +1,14 @@
 """`Live` does not connect without the TLS options that a ``do_connect`` listener may set."""
 
+import flask
+import psycopg
 import pytest
 import sqlalchemy as sa
 from fastapi import FastAPI
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy.orm import Session
 
-from tests.live.helpers import on_postgres
+from tests.live.helpers import item, on_postgres, sync_url, take_events
 from tidegate import Live
 from tidegate.errors import ConfigError
 
@@ -29,7 +33,7 @@ def test_a_listener_needs_a_url(driver):
     sa.event.listen(engine, "connect", lambda _connection, _record: None)
     Live(engine)
     sa.event.listen(engine, "do_connect", verify_server)
-    with pytest.raises(ConfigError, match=r"TLS.*do_connect listener.*RDS IAM.*url=") as caught:
+    with pytest.raises(ConfigError, match=r"TLS.*do_connect listener.*url=.*RDS IAM") as caught:
         Live(engine)
     assert "secret" not in str(caught.value)
     Live(engine, url=url)
@@ -65,3 +69,57 @@ async def test_a_later_listener_prevents_a_flush(engine, models):
     sa.event.listen(engine, "do_connect", verify_server)
     with pytest.raises(ConfigError, match="do_connect listener"):
         await live._get_service().flush()  # as `tidegate flush` does
+
+
+@on_postgres
+@pytest.mark.parametrize("cause", ["do_connect", "creator"])
+def test_flask_writes_commit_with_their_events(database_url, engine, models, caplog, cause):
+    db, app = SQLAlchemy(model_class=models.Base), flask.Flask(__name__)
+    live = Live(db)
+    live.watch(models.Item, channel="user:{owner_id}")
+    live.channels(app, "/live")(lambda: ["user:7"])
+    models.Base.metadata.create_all(engine)
+    options = {"poolclass": sa.NullPool}
+    if cause == "creator":
+        options["creator"] = lambda: psycopg.connect(database_url)
+    app.config.update(SQLALCHEMY_DATABASE_URI=engine.url, SQLALCHEMY_ENGINE_OPTIONS=options)
+    db.init_app(app)
+    with app.app_context():
+        if cause == "do_connect":
+            sa.event.listen(db.engine, "do_connect", lambda *_: None)
+        db.session.add_all([models.User(id=7), models.Item(id=1, owner_id=7)])
+        db.session.flush()
+        live.publish(db.session, "user:7", "said", "hello")
+        db.session.commit()
+    assert sorted(take_events(engine)) == [item("created", 7), ("user:7", "said", "hello")]
+    assert app.test_client().get("/live").status_code == 503
+    live.close()
+    assert "cannot see the TLS settings" in caplog.text
+
+
+@on_postgres
+@pytest.mark.parametrize("has_listener", [False, True])
+def test_a_write_opens_no_connection_that_ignores_a_listener(database_url, models, has_listener):
+    # Outside `public`, the first write asks on Tidegate's own connection where the relay reads.
+    arguments = {"options": "-csearch_path=shop"}
+    engine = sa.create_engine(sync_url(database_url), connect_args=arguments, poolclass=sa.NullPool)
+    Live(engine).watch(models.Item, channel="user:{owner_id}")
+    if has_listener:
+        sa.event.listen(engine, "do_connect", lambda *_: None)
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA shop")
+        models.Base.metadata.create_all(connection)
+    drivers = set()
+
+    def note_driver(connection, _record):
+        drivers.add(type(connection).__module__)
+
+    with Session(engine) as session:
+        session.add_all([models.User(id=7), models.Item(id=1, owner_id=7)])
+        sa.event.listen(sa.Pool, "connect", note_driver)
+        try:
+            session.commit()
+        finally:
+            sa.event.remove(sa.Pool, "connect", note_driver)
+    assert any("asyncpg" in name for name in drivers) != has_listener
+    assert take_events(engine) == [item("created", 7)]

@@ -17,9 +17,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
 from tidegate.backends.sql.database import TIMEOUT, Database, describe_connection, describe_failure
+from tidegate.backends.sql.engines import build_engine_url, refuse_hidden_settings
 from tidegate.backends.sql.pool import borrow_connection
 from tidegate.backends.sql.watchdog import SILENT
-from tidegate.errors import EventBusError, InboxInProgress, InvalidConfig
+from tidegate.errors import ConfigError, EventBusError, InboxInProgress, InvalidConfig
 from tidegate.events.consume.consumer import InboxUnavailable
 from tidegate.events.consume.handlers import bind_arguments, is_async
 from tidegate.events.consume.runner import ThreadRunner
@@ -208,7 +209,11 @@ class TransactionalInbox:
         url = connection.engine.url
         if url.username not in (None, database.url.username):  # users see only their own sessions
             if url not in self._accounts:
-                self._accounts[url] = Database(url.render_as_string(hide_password=False))
+                try:
+                    refuse_hidden_settings(connection.engine)
+                except ConfigError:  # the watchdog's login might be unencrypted
+                    return connection
+                self._accounts[url] = Database(build_engine_url(connection.engine))
             database = self._accounts[url]
         database.watch(connection)
         return connection

@@ -38,26 +38,19 @@ def refuse_hidden_settings(engine: sa.Engine) -> None:
             "connect_args in pool._creator."
         )
     elif has_connect_listener(engine):
-        cause = (
-            "The engine has a do_connect listener, which those connections do not run. So they "
-            "also cannot use an expiring password, such as an RDS IAM token."
-        )
+        cause = "The engine has a do_connect listener, whose changes those connections do not get."
     else:
         return
     raise ConfigError(
         f"Tidegate cannot see the TLS settings of the engine {engine.url}, so its own connections "
-        f"might not be encrypted. {cause} Pass a complete URL, with its password and TLS options, "
-        "as Live(engine, url=...)."
+        f"might not be encrypted. {cause} Pass a complete URL as Live(engine, url=...), with the "
+        "TLS options, any search path and a fixed password. Expiring passwords, such as RDS IAM "
+        "tokens, are not supported."
     )
 
 
 def build_engine_url(engine: sa.Engine) -> str:
-    """Return the URL with which Tidegate connects like an engine.
-
-    Raises:
-        ConfigError: see `refuse_hidden_settings`.
-    """
-    refuse_hidden_settings(engine)
+    """Return the URL that connects like an engine. Call `refuse_hidden_settings` before its use."""
     url = describe_engine(engine)
     if url.drivername == "postgresql":
         url = url.update_query_dict({ENGINE_OPTION: register_engine(engine)})
