@@ -49,6 +49,7 @@ class LiveBus(EventBus):
         watches: the watched models, including those that are added later.
         starter: starts the service when a request publishes.
         on_refusal: gets the error of a handler that a start refuses, and may raise it.
+        check_engine: raises if Tidegate must not connect to the database.
         options: the arguments of `EventBus`.
     """
 
@@ -59,6 +60,8 @@ class LiveBus(EventBus):
         watches: Sequence[graph.Declaration],
         starter: Starter | None,
         on_refusal: Callable[[Exception], None],
+        *,
+        check_engine: Callable[[], None],
         **options: Any,
     ) -> None:
         super().__init__(**options)
@@ -66,6 +69,7 @@ class LiveBus(EventBus):
         self._attachments.on_refusal = on_refusal
         self._watches = watches
         self._starter = starter
+        self._check_engine = check_engine
 
     @property
     def has_handlers(self) -> bool:
@@ -82,6 +86,11 @@ class LiveBus(EventBus):
         for subscription in predecessor.subscriptions:
             if subscription.active:
                 self._attachments.add(subscription)
+
+    async def start(self) -> None:
+        """See `EventBus.start`. A worker calls it without the service."""
+        self._check_engine()
+        await super().start()
 
     async def create_tables(self) -> None:
         """Refuse, because live updates also need the broker's tables and the SQL functions."""

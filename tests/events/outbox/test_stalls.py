@@ -157,7 +157,7 @@ async def configure_another_role(url):
 
 
 @postgres_only
-async def test_the_watchdog_does_not_log_in_without_the_handlers_listener(url):
+async def test_the_watchdog_does_not_log_in_without_the_handlers_listener(url, caplog):
     events = await configure_another_role(url)
     results = []
     async with FreezingProxy(url) as proxy:
@@ -174,6 +174,7 @@ async def test_the_watchdog_does_not_log_in_without_the_handlers_listener(url):
             await eventually(lambda: results == ["slow"], 40)
     assert b"pg_sleep" in proxy.traffic
     assert b"pg_stat_activity" not in proxy.traffic
+    assert caplog.text.count("cannot see the TLS settings") == 1
 
 
 @postgres_only

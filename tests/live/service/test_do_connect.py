@@ -1,5 +1,7 @@
 """`Live` does not connect without the TLS options that a ``do_connect`` listener may set."""
 
+from contextlib import nullcontext
+
 import flask
 import psycopg
 import pytest
@@ -51,24 +53,26 @@ async def test_a_listener_on_sqlite_needs_no_url(tmp_path, models):
 
 @on_postgres
 @pytest.mark.parametrize("has_url", [False, True])
-async def test_a_later_listener_prevents_the_start(database_url, engine, models, caplog, has_url):
+async def test_a_later_listener_fails_the_startup(database_url, engine, models, has_url):
     live = Live(engine, url=database_url if has_url else None)
     app = make_app(live, models)
     models.Base.metadata.create_all(engine)
     sa.event.listen(engine, "do_connect", verify_server)
-    async with app.router.lifespan_context(app):
-        assert live.gateway.is_running == has_url
-    assert ("do_connect listener" in caplog.text) != has_url
+    with nullcontext() if has_url else pytest.raises(ConfigError, match="do_connect listener"):
+        async with app.router.lifespan_context(app):
+            assert live.gateway.is_running
 
 
 @on_postgres
-async def test_a_later_listener_prevents_a_flush(engine, models):
+async def test_a_later_listener_prevents_a_flush_and_a_worker(engine, models):
     live = Live(engine)
     make_app(live, models)
     models.Base.metadata.create_all(engine)
     sa.event.listen(engine, "do_connect", verify_server)
     with pytest.raises(ConfigError, match="do_connect listener"):
-        await live._get_service().flush()  # as `tidegate flush` does
+        await live._get_service().flush()  # as `tidegate outbox flush` does
+    with pytest.raises(ConfigError, match="do_connect listener"):
+        await live.bus.start()
 
 
 @on_postgres
@@ -109,6 +113,7 @@ def test_a_write_opens_no_connection_that_ignores_a_listener(database_url, model
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE SCHEMA shop")
         models.Base.metadata.create_all(connection)
+        connection.exec_driver_sql("CREATE TABLE public.tidegate_outbox (LIKE tidegate_outbox)")
     drivers = set()
 
     def note_driver(connection, _record):

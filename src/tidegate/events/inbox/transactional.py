@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import math
 from collections import deque
 from contextlib import contextmanager, suppress
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 
 # How to read and set the lock timeout, and its units per second.
+_LOG: Final = logging.getLogger("tidegate.events")
 _LOCK_TIMEOUT: Final = {
     "postgresql": ("SHOW lock_timeout", "SET LOCAL lock_timeout = '{}'", 1000),
     "mysql": ("SELECT @@innodb_lock_wait_timeout", "SET innodb_lock_wait_timeout = {}", 1),
@@ -98,7 +100,7 @@ class TransactionalInbox:
         self._lock_timeout = lock_timeout
         self._threads = threads
         self._sync_engine: sa.Engine | None = None
-        self._accounts: dict[sa.URL, Database] = {}
+        self._accounts: dict[sa.URL, Database | None] = {}
         # The group and identity of each attempt that met a lost connection or a full database.
         self._losses: deque[tuple[str, str]] = deque(maxlen=4096)
 
@@ -141,7 +143,7 @@ class TransactionalInbox:
         """Close the handlers' connections."""
         if self._sync_engine is not None:
             self._sync_engine.dispose()
-        for database in *self._pools.values(), *self._accounts.values():
+        for database in *self._pools.values(), *filter(None, self._accounts.values()):
             await database.close()
 
     async def _handle_async(
@@ -205,17 +207,15 @@ class TransactionalInbox:
 
     def _connect(self, session: Session) -> sa.Connection:
         connection = borrow_connection(session)
-        database = self._database
+        database: Database | None = self._database
         url = connection.engine.url
-        if url.username not in (None, database.url.username):  # users see only their own sessions
+        # Users see only their own sessions.
+        if url.username not in (None, self._database.url.username):
             if url not in self._accounts:
-                try:
-                    refuse_hidden_settings(connection.engine)
-                except ConfigError:  # the watchdog's login might be unencrypted
-                    return connection
-                self._accounts[url] = Database(build_engine_url(connection.engine))
+                self._accounts[url] = _describe_account(connection.engine)
             database = self._accounts[url]
-        database.watch(connection)
+        if database is not None:
+            database.watch(connection)
         return connection
 
     def _is_new(self, connection: sa.Connection, group: str, bare_id: str) -> bool:
@@ -387,3 +387,18 @@ def _forbid_commit_and_rollback(session: Session) -> Iterator[None]:
     finally:
         sa.event.remove(session, "before_commit", before_commit)
         sa.event.remove(session, "after_soft_rollback", after_rollback)
+
+
+def _describe_account(engine: sa.Engine) -> Database | None:
+    """Return the watchdog's login as the engine's user, unless it might be unencrypted."""
+    try:
+        refuse_hidden_settings(engine)
+    except ConfigError:
+        _LOG.warning(
+            "Tidegate cannot see the TLS settings of the session_factory's engine %s, so it does "
+            "not detect when a handler's connection goes silent. Give that engine Tidegate's "
+            "database user, or use connect_args instead of a creator, pool or do_connect listener.",
+            engine.url,
+        )
+        return None
+    return Database(build_engine_url(engine))
