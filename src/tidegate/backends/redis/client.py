@@ -435,7 +435,8 @@ def _check_info(url: RedisUrl, info: dict[str, Any]) -> None:
 
 def describe_failure(url: RedisUrl, error: BaseException | None) -> str:
     """Return the server's reason, without passwords and the arguments that it echoes."""
-    text = re.split(r" script: |, with args beginning", str(error))[0].rstrip(".")
+    # A script's error ends with its digest and line. "ACL failure in script: " precedes a reason.
+    text = re.split(r" script: [0-9a-f]{40}|, with args beginning", str(error))[0].rstrip(".")
     code = "".join(f"{code} " for code, kind in _ERROR_TYPES.items() if kind is type(error))
     text = code + (text or type(error).__name__)
     for credentials in (url.credentials, url.sentinel_credentials):

@@ -167,10 +167,11 @@ async def test_a_stopped_group_is_added_to_exactly_the_types_that_it_matches(red
         assert await list_streams_of(redis, f"g{number}") == expected, pattern
 
 
-async def test_a_destroyed_group_stays_away_and_returns_as_a_new_one(redis):
+async def test_a_retired_group_stays_away_and_returns_as_a_new_one(redis):
     await publish(redis, "order.paid")
     await run_worker(redis, "order.*")
     redis.server.command("XGROUP", "DESTROY", f"{PREFIX}order.paid", GROUP)
+    redis.server.command("HDEL", STOPPED, f":patterns {GROUP}")
     await publish(redis, "order.paid", "order.refunded")
     assert await list_streams_of(redis) == []
     assert await run_worker(redis, "order.*") == []
@@ -205,16 +206,33 @@ async def test_a_wide_pattern_stays_beside_a_narrow_one_of_its_bus(redis):
     assert await list_streams_of(redis) == ["order.paid", "order.viewed"]
 
 
-async def test_a_group_that_is_destroyed_after_a_crash_stays_away(redis):
+async def test_a_group_that_is_destroyed_on_one_stream_keeps_its_pattern(redis):
     await publish(redis, "order.paid")
-    bus = make_bus(redis)
-    record(bus, GROUP, "order.*")
-    async with bus:
-        before_stop = redis.server.command("DUMP", STOPPED)
-    redis.server.command("RESTORE", STOPPED, 0, before_stop, "REPLACE")
+    await run_worker(redis, "order.*")
     redis.server.command("XGROUP", "DESTROY", f"{PREFIX}order.paid", GROUP)
-    await publish(redis, "order.viewed")
-    assert await list_streams_of(redis) == []
+    await publish(redis, "order.paid", "order.viewed")
+    assert await list_streams_of(redis) == ["order.viewed"]
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+async def test_a_type_that_appears_while_a_group_registers_is_handled(redis, monkeypatch, has_run):
+    if has_run:
+        await run_worker(redis, "user.joined")
+    await publish(redis, "order.old")
+    run = RedisStreamStore.run
+    published = []
+
+    async def publish_after_each_call(store, script, *args):
+        result = await run(store, script, *args)
+        if script == "register":
+            published.append(f"order.type{len(published)}")
+            await publish(redis, published[-1])
+        return result
+
+    with monkeypatch.context() as patch:
+        patch.setattr(RedisStreamStore, "run", publish_after_each_call)
+        seen = await run_worker(redis, "order.*")
+    assert seen == ["order.old"] * has_run + published
 
 
 async def test_a_purged_stream_keeps_all_its_stopped_groups(redis):
@@ -259,17 +277,16 @@ async def test_a_running_worker_restores_a_withdrawn_pattern(redis):
         await until(lambda: redis.server.command("HEXISTS", STOPPED, f":patterns {GROUP}"))
 
 
-async def test_a_first_publish_does_not_list_the_groups_for_each_group(redis):
-    await publish(redis, "order.paid")
+async def test_a_new_type_lists_no_groups_of_other_streams(redis):
+    await publish(redis, *(f"order.type{number}" for number in range(10)))
     bus = make_bus(redis)
-    for number in range(30):
+    for number in range(5):
         record(bus, f"g{number}", "order.*")
     async with bus:
         pass
     redis.server.command("CONFIG", "RESETSTAT")
     await publish(redis, "order.sent")
-    stats = redis.server.command("INFO", "commandstats")
-    assert int(re.search(rb"xinfo\|groups:calls=(\d+)", stats)[1]) < 5
+    assert b"xinfo|groups" not in redis.server.command("INFO", "commandstats")
 
 
 async def test_memory_is_checked_after_a_publish_and_not_in_each_idle_round(redis, monkeypatch):

@@ -19,7 +19,7 @@ from tidegate.events.codec import decode, encode
 from tidegate.events.consume.consumer import Message
 from tidegate.events.dlq import describe_error
 from tidegate.events.transports.redis_stream.dead_letters import LetterMetadata
-from tidegate.events.transports.redis_stream.store import MAX_SEQUENCE
+from tidegate.events.transports.redis_stream.store import MAX_SEQUENCE, RedisDenied
 
 if TYPE_CHECKING:
     from tidegate.config.events import RedisStreamTransportConfig
@@ -179,11 +179,21 @@ class GroupReader:
         metadata = LetterMetadata(self.stream, self._group, error, attempts, event_id, key)
         keys = [self.stream, store.dead_letters, store.registry]
         args: list[str | bytes | int] = [self._group, message_id, msgspec.json.encode(metadata)]
-        if notification is not None:
-            keys += [store.stream_for(notification.envelope), store.stopped]
+        if notification is None:
+            await store.run("dead_letter", keys, *args)
+        else:
+            more_keys = store.stream_for(notification.envelope), store.stopped
             frame = encode(notification.envelope, notification.body)
-            args += [key or "", frame, store.config.max_len_approx]
-        await store.run("dead_letter", keys, *args)
+            more_args = key or "", frame, store.config.max_len_approx
+            try:
+                await store.run("dead_letter", [*keys, *more_keys], *args, *more_args)
+            except RedisDenied as refusal:  # waiting would not help, and would block the key
+                await store.run("dead_letter", keys, *args)
+                _LOG.error(
+                    "Stored a dead letter without its notification. %s. Let the user write to %s.",
+                    refusal,
+                    more_keys[0],
+                )
         self._dead.append(message_id)
 
     async def _run(self, script: str, *args: bytes | int) -> Any:

@@ -7,7 +7,7 @@ import contextlib
 import heapq
 import math
 import secrets
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 from zlib import crc32
 
 from tidegate._internal.clock import monotonic
@@ -70,18 +70,35 @@ class RedisStreamSubscription(GroupSubscription):
         store = self._store
         pattern = self._pattern.text
         start_id = store.config.start_id
-        keys = [store.registry, store.stopped]
+        streams: list[str] = []
         if not is_pattern(pattern):
-            keys += [store.stream_key(pattern, n) for n in range(store.config.partitions)]
-        self._first_start, streams = await store.run(
-            "register", keys, *self._record, start_id, *self._group_patterns
-        )
+            streams = [store.stream_key(pattern, n) for n in range(store.config.partitions)]
+        # The script may touch only the streams that it is given, so it first names any others.
+        first_start, further = await self._register(streams, must_proceed=False)
+        if first_start is None:
+            streams += further
+            first_start, further = await self._register(streams, must_proceed=True)
+        self._first_start = cast("int", first_start)
         self._restore_at = monotonic() + store.config.claim_interval
-        self.discover(sorted(stream.decode() for stream in streams))
-        steps = [reader.join(start_id) for reader in self.readers.values()]
+        self.discover(sorted(streams + further))
+        late = set(further)  # these appeared between the two calls, and are read from their start
+        steps = [
+            reader.join(None if stream in late else start_id)
+            for stream, reader in self.readers.items()
+        ]
         for error in await asyncio.gather(*steps, return_exceptions=True):
             if error is not None:
                 raise error
+
+    async def _register(
+        self, streams: list[str], *, must_proceed: bool
+    ) -> tuple[int | None, list[str]]:
+        """Run ``register.lua``, and return the group's first start and the further streams."""
+        store = self._store
+        keys = [store.registry, store.stopped, *streams]
+        args = *self._record, store.config.start_id, int(must_proceed), *self._group_patterns
+        first_start, further = await store.run("register", keys, *args)
+        return first_start, [stream.decode() for stream in further]
 
     def discover(self, streams: Iterable[str]) -> None:
         """Add the matching streams. Those that appear after `join` are read from their start."""

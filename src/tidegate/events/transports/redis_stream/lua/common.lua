@@ -1,4 +1,7 @@
 -- Prepended to every script.
+--
+-- A script touches only its KEYS. An ACL may deny any other key, and during a slot's migration
+-- Redis Cluster postpones a script only if one of its KEYS has moved.
 
 local ALL = 1000000000
 local MAX_TRIM = 100000

@@ -46,14 +46,6 @@ local function read_groups(stream)
   return names
 end
 
--- Removes a group's patterns that match a stream, because the group was removed from that stream.
-local function withdraw(stopped, name, patterns, stream)
-  for glob, expression in pairs(patterns) do
-    if matches(expression, parse_type(stopped, stream)) then patterns[glob] = nil end
-  end
-  write_patterns(stopped, name, patterns)
-end
-
 local function wants(patterns, event_type)
   for _, expression in pairs(patterns) do
     if matches(expression, event_type) then return true end
@@ -61,33 +53,15 @@ local function wants(patterns, event_type)
   return false
 end
 
--- Returns {group: patterns}, and {group: the streams that it has joined}.
-local function read_records(stopped)
-  local patterns, joined, prefix = {}, {}, get_prefix(stopped)
-  for field, value in pairs(to_map(redis.call('HGETALL', stopped))) do
-    if string.sub(field, 1, #PATTERNS) == PATTERNS then
-      patterns[string.sub(field, #PATTERNS + 1)] = cjson.decode(value)
-    elseif parse_type(stopped, field) then
-      local stream, name = string.match(field, '^(%S+) (.+)', #prefix + 1)
-      if name then
-        joined[name] = joined[name] or {}
-        table.insert(joined[name], prefix .. stream)
-      end
+-- Returns {group: patterns}.
+local function read_all_patterns(stopped)
+  local patterns, fields = {}, redis.call('HGETALL', stopped)
+  for i = 1, #fields, 2 do
+    if string.sub(fields[i], 1, #PATTERNS) == PATTERNS then
+      patterns[string.sub(fields[i], #PATTERNS + 1)] = cjson.decode(fields[i + 1])
     end
   end
-  return patterns, joined
-end
-
--- XGROUP DESTROY leaves the record of the join behind, which shows that the group was retired.
--- A deleted stream shows nothing: it may have been purged or evicted while the workers were stopped.
-local groups_of = {}
-local function withdraw_if_destroyed(stopped, name, patterns, streams)
-  for _, stream in ipairs(streams) do
-    if wants(patterns, parse_type(stopped, stream)) then
-      if groups_of[stream] == nil then groups_of[stream] = read_groups(stream) end
-      if groups_of[stream] and not groups_of[stream][name] then withdraw(stopped, name, patterns, stream) end
-    end
-  end
+  return patterns
 end
 
 local function is_unused(stream)
@@ -96,17 +70,12 @@ local function is_unused(stream)
 end
 
 -- Adds the matching groups to a stream that is about to get its first entry.
-local known_patterns, unchecked_streams
+local known_patterns
 local function add_groups(stopped, stream)
   if not is_unused(stream) then return end
-  if not known_patterns then known_patterns, unchecked_streams = read_records(stopped) end
+  known_patterns = known_patterns or read_all_patterns(stopped)
   local event_type, present = parse_type(stopped, stream), read_groups(stream)
-  groups_of[stream] = present -- as it was before any group was added
   for name, patterns in pairs(known_patterns) do
-    if unchecked_streams[name] and wants(patterns, event_type) then
-      withdraw_if_destroyed(stopped, name, patterns, unchecked_streams[name])
-      unchecked_streams[name] = nil
-    end
     if wants(patterns, event_type) and not (present and present[name]) then
       redis.call('XGROUP', 'CREATE', stream, name, '0-0', 'MKSTREAM')
       -- The group counts as stopped here until a worker joins, so that sweep.lua can remove it.

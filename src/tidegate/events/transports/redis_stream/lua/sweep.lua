@@ -23,7 +23,10 @@ for _, group in ipairs(xinfo('GROUPS', stream)) do
   if not keep[group.name] and is_retired(group, field) then
     redis.call('XGROUP', 'DESTROY', stream, group.name)
     local patterns = read_patterns(KEYS[2], group.name)
-    withdraw(KEYS[2], group.name, patterns, stream)
+    for glob, expression in pairs(patterns) do
+      if matches(expression, parse_type(KEYS[2], stream)) then patterns[glob] = nil end
+    end
+    write_patterns(KEYS[2], group.name, patterns)
     -- A group with other patterns may still run, and needs its first start.
     if not next(patterns) then redis.call('HDEL', KEYS[2], field, ':started ' .. group.name) end
     -- Redis cannot always compute the lag.
