@@ -94,6 +94,9 @@ _ERROR_TYPES: Final[dict[str, type[Exception]]] = {
 _MIN_VERSION: Final = 7
 _CLIENT_LIMIT: Final = "max number of clients"  # Cluster words the rest of this reply differently
 _REFUSAL_WAIT: Final = 0.5
+# A script's error ends with its line and, except in Valkey, its digest. "script: " alone does not
+# mark that end, because a reason can start with "ACL failure in script: ".
+_ERROR_TRAILER: Final = re.compile(r" script: (?:\w+, )?on @|, with args beginning")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -435,8 +438,7 @@ def _check_info(url: RedisUrl, info: dict[str, Any]) -> None:
 
 def describe_failure(url: RedisUrl, error: BaseException | None) -> str:
     """Return the server's reason, without passwords and the arguments that it echoes."""
-    # A script's error ends with its digest and line. "ACL failure in script: " precedes a reason.
-    text = re.split(r" script: [0-9a-f]{40}|, with args beginning", str(error))[0].rstrip(".")
+    text = _ERROR_TRAILER.split(str(error))[0].rstrip(".")
     code = "".join(f"{code} " for code, kind in _ERROR_TYPES.items() if kind is type(error))
     text = code + (text or type(error).__name__)
     for credentials in (url.credentials, url.sentinel_credentials):
