@@ -77,7 +77,7 @@ SELF_EXPLANATORY = {
     "backends/sql/sqlite_watcher.py": ["Tidegate cannot run its Python child process"],
     "capture/django/recording.py": ["no longer marks the transactions of TestCase"],
     "capture/misses.py": ["without an event on every affected channel"],
-    "capture/models.py": ["carries only its primary key"],
+    "capture/models.py": ["carries only its primary key", "which may be another owner's"],
     "capture/raw_sql.py": ["Raw SQL wrote the watched table"],
     "capture/sqlalchemy/warnings.py": ["makes the database write"],
     "capture/unwatched.py": [

@@ -130,6 +130,89 @@ def test_ambiguous_project_is_refused(run, arguments, field, settings, message):
     assert "allow_shared_channels=True" in error
 
 
+KINDS = """
+from django.core.validators import validate_slug
+from django.db import models
+from tidegate.django import broadcasts
+from tidegate.errors import ConfigError
+
+def is_accepted(number, templates, fields):
+    try:
+        for position, template in enumerate(templates):
+            meta = type("Meta", (), {"app_label": "shop"})
+            field = eval("models." + fields[position % len(fields)])
+            attributes = {"__module__": "shop.models", "Meta": meta, "x": field}
+            model = type(f"Model{number}x{position}", (models.Model,), attributes)
+            broadcasts(f"case{number}{template}")(model)
+    except ConfigError as error:
+        assert "the same name" in str(error), error
+        return False
+    return True
+
+print(json.dumps([is_accepted(number, *case) for number, case in enumerate(CASES)]))
+"""
+MEMBERS = ":{x}", ":{x}:members"
+GENERATED = (
+    'GeneratedField(expression=models.F("id"), output_field=models.SlugField(), db_persist=True)'
+)
+ACCEPTED = [
+    (MEMBERS, ["SlugField()"]),
+    (MEMBERS, ["SlugField(allow_unicode=True)"]),
+    (MEMBERS, ["CharField(validators=[validate_slug])"]),
+    (MEMBERS, ["SlugField()", "TextField()"]),
+    (MEMBERS, ["GenericIPAddressField()"]),
+    (MEMBERS, ["TimeField()"]),
+    (MEMBERS, ["DateTimeField()"]),
+    (MEMBERS, ["DurationField()"]),
+    ((".{x}", ".{x}.members"), ["SlugField()"]),
+    ((":{x}.{x}",), ["SlugField()"]),
+    ((":{x}", ":{x}:feed"), ['GenericIPAddressField(protocol="IPv4")']),
+]
+REFUSED = [
+    (MEMBERS, ["EmailField()"]),
+    (MEMBERS, ["URLField()"]),
+    (MEMBERS, ["TextField()", "SlugField()"]),
+    (MEMBERS, [GENERATED]),
+    ((":{x}", ":{x}", ":{x}:members"), ["TextField()", "SlugField()", "SlugField()"]),
+    ((":{x}", ":{x}", ":{x}:members"), ["SlugField()", "TextField()", "SlugField()"]),
+    ((":{x}", ":{x}-members"), ["SlugField()"]),
+    ((":{x}", ":all"), ["SlugField()"]),
+    ((":{x}_{x}",), ["SlugField()"]),
+    ((":{x}", ":{x}:feed"), ["GenericIPAddressField()"]),
+    ((":{x}", ":{x}:30"), ["TimeField()"]),
+]
+
+
+def test_a_field_is_accepted_only_if_its_kind_rules_out_the_collision(run):
+    cases = ACCEPTED + REFUSED
+    done = run(program=f"CASES = {cases!r}\n{KINDS}")
+    assert done.returncode == 0, done.stderr
+    results = zip(cases, json.loads(done.stdout), strict=True)
+    assert [case for case, is_accepted in results if is_accepted] == ACCEPTED
+
+
+INVALID_SLUGS = """
+call_command("migrate", run_syncdb=True, verbosity=0)
+with capture_published() as events:
+    Note.objects.create(owner="v1.2")
+    Note.objects.create(owner="a:billing")
+    Note.objects.filter(owner="v1.2").update(owner="b:billing")
+assert Note.objects.filter(owner__endswith=":billing").count() == 2
+print(json.dumps([[event.channel, event.type] for event in events]))
+"""
+
+
+@pytest.mark.parametrize("has_pair", [True, False])
+def test_an_unvalidated_slug_sends_no_values_to_another_owners_channel(run, has_pair):
+    done = run(PAIR if has_pair else '"user:{owner}"', "SlugField()", program=INVALID_SLUGS)
+    assert done.returncode == 0, done.stderr
+    events = json.loads(done.stdout)
+    assert ["user:v1.2", "note.created"] in events
+    foreign = [kind for channel, kind in events if channel in ("user:a:billing", "user:b:billing")]
+    assert foreign == (["note.changed"] * 2 if has_pair else ["note.created", "note.updated"])
+    assert done.stderr.count("may be another owner's") == has_pair
+
+
 def test_later_declaration_is_refused(run):
     program = 'from tidegate.django import broadcasts; broadcasts("user:all")(Note)'
     done = run(field="TextField()", program=program)

@@ -102,6 +102,8 @@ class ChannelTemplate:
         fields: the names in braces.
         literals: the text before, between and after them.
         paths: the fields that lead to a column, which `SCHEMA` and `DATABASE` do not.
+        reserved: by field, the characters with which a value could get another owner's channel.
+            Only validation keeps them out of the field. `refuse_collisions` adds them.
 
     Raises:
         ConfigError: the template is malformed.
@@ -119,6 +121,14 @@ class ChannelTemplate:
         self.literals: tuple[str, ...] = tuple(pieces[::2])
         self.fields: tuple[str, ...] = tuple(pieces[1::2])
         self.paths = tuple(field for field in self.fields if field not in (SCHEMA, DATABASE))
+        self.reserved: dict[str, frozenset[str]] = {}
+
+    def find_unsafe_field(self, values: Mapping[str, Any]) -> str | None:
+        """Return a field whose value puts one of its `reserved` characters into the name."""
+        for field, characters in self.reserved.items():
+            if not characters.isdisjoint(self._format(values[field])):
+                return field
+        return None
 
     def fill(self, values: Mapping[str, Any]) -> str | None:
         """Return the name before `encode_channel`, or ``None`` if a field is null or empty."""
@@ -127,11 +137,15 @@ class ChannelTemplate:
     def join(self, values: Sequence[Any]) -> str | None:
         """Like `fill`, with the values in the order of `fields`."""
         name = self.literals[0]
-        for given, literal in zip(values, self.literals[1:], strict=True):
-            value = given.value if isinstance(given, Enum) else given
-            if value is None or not (text := format(value)):
+        for value, literal in zip(values, self.literals[1:], strict=True):
+            if not (text := self._format(value)):
                 return None
-            if len(values) > 1:  # otherwise ("a:b", "c") and ("a", "b:c") would share a channel
-                text = escape_value(text)
             name += text + literal
         return name
+
+    def _format(self, given: Any) -> str:
+        value = given.value if isinstance(given, Enum) else given
+        text = "" if value is None else format(value)
+        if len(self.fields) > 1:  # otherwise ("a:b", "c") and ("a", "b:c") would share a channel
+            return escape_value(text)
+        return text

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from datetime import date
+import string
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
@@ -10,7 +11,10 @@ from uuid import UUID
 
 from django.apps import apps
 from django.conf import settings
+from django.core import validators
 from django.db import models
+
+from tidegate.capture.collisions import Validated
 
 if TYPE_CHECKING:
     from tidegate.capture.collisions import Domain
@@ -22,9 +26,21 @@ _TYPES: Final = {
     models.BooleanField: bool,
     models.FloatField: float,
     models.DecimalField: Decimal,
-    models.DateTimeField: str,  # before its base class
+    models.DateTimeField: datetime,  # before its base class
     models.DateField: date,
+    models.TimeField: time,
+    models.DurationField: timedelta,
 }
+_SLUG: Final = Validated(string.ascii_letters + string.digits + "-_")
+_IP_ADDRESS: Final = Validated(string.hexdigits + ".:")
+# Email addresses and URLs are missing, because valid ones can contain every separator.
+_VALIDATORS: Final = (
+    (validators.validate_slug, _SLUG),
+    (validators.validate_unicode_slug, _SLUG),
+    (validators.validate_ipv4_address, Validated(string.digits + ".")),
+    (validators.validate_ipv6_address, _IP_ADDRESS),
+    (validators.validate_ipv46_address, _IP_ADDRESS),
+)
 
 
 def find_domain(field: Any) -> Domain:
@@ -32,7 +48,8 @@ def find_domain(field: Any) -> Domain:
     field = _find_target(field)
     if field.is_relation:  # its model is not defined yet, and most keys are integers
         return int
-    if field.generated:
+    is_generated = field.generated
+    if is_generated:
         field = field.output_field
     for field_class, kind in _TYPES.items():
         if isinstance(field, field_class):
@@ -40,6 +57,11 @@ def find_domain(field: Any) -> Domain:
     if field.choices and isinstance(field.choices, list):  # a callable may need the database
         values = (value for value, _ in field.flatchoices)
         return frozenset(str(value.value if isinstance(value, Enum) else value) for value in values)
+    if is_generated:  # nothing validates its values
+        return None
+    for validator, domain in _VALIDATORS:
+        if validator in field.validators:
+            return domain
     return None
 
 
