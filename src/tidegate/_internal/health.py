@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from tidegate._internal.clock import monotonic
+from tidegate._internal.results import encodable
 
 Problems = Mapping[str, str | None]
 """Why each part is failing, by its name. ``None`` for a part that works."""
@@ -38,6 +39,7 @@ class Stall(str):
     __slots__ = ()
 
 
+@encodable
 class Fault(msgspec.Struct, frozen=True):
     """A failing part.
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 
+from tidegate._internal.results import encodable
 from tidegate.config.namespace import SNAPSHOT_TTL, HistoryPolicy
 from tidegate.gateway.wire.position import number_of
 
@@ -144,6 +145,7 @@ def build_error(
     return PublishError(channel=request.channel, code=code, error=problem, certain=certain)
 
 
+@encodable
 class Publication(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A stored event, as read from history or delivered to nodes.
 
@@ -167,6 +169,7 @@ class Publication(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return len(self.payload) + ENVELOPE_BYTES
 
 
+@encodable
 class Head(msgspec.Struct, frozen=True):
     """A channel's latest position.
 
@@ -179,6 +182,7 @@ class Head(msgspec.Struct, frozen=True):
     position: str
 
 
+@encodable
 class HistoryPage(msgspec.Struct, frozen=True, kw_only=True):
     """A page of history and the head, from one atomic read of the primary.
 
@@ -197,6 +201,7 @@ class HistoryPage(msgspec.Struct, frozen=True, kw_only=True):
         return self.head.epoch
 
 
+@encodable
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The full state of a channel at a position.
 

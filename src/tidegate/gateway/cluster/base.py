@@ -11,6 +11,8 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
+from tidegate._internal.results import encodable
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -55,6 +57,7 @@ class Revocation(NamedTuple):
         return Revocation(self.kind, self.name, until, revoked_at, lifted_before)
 
 
+@encodable
 class NodeInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A node at its last heartbeat. The id changes on every start; the name need not be unique.
 
@@ -70,6 +73,7 @@ class NodeInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     relay: bool = False
 
 
+@encodable
 class Member(msgspec.Struct, frozen=True, gc=False):
     """A stream's id and its user, who is null for an anonymous stream."""
 
@@ -95,6 +99,7 @@ class Membership(NamedTuple):
     member: Member
 
 
+@encodable
 class PresencePage(msgspec.Struct):
     """A page of members, the total streams and distinct users, and the next page's cursor."""
 

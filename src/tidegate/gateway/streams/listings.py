@@ -7,12 +7,15 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
+from tidegate._internal.results import encodable
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from tidegate.gateway.streams.registry import OpenStream
 
 
+@encodable
 class ChannelState(msgspec.Struct):
     """A channel's head and subscriber count."""
 
@@ -25,6 +28,7 @@ class ChannelState(msgspec.Struct):
     """The channel's streams on this node, or on all nodes in a `ChannelList`."""
 
 
+@encodable
 class ChannelList(msgspec.Struct, omit_defaults=True):
     """The channels that have subscribers on any node, and the nodes that did not reply."""
 
@@ -32,6 +36,7 @@ class ChannelList(msgspec.Struct, omit_defaults=True):
     unreachable: list[str] = []
 
 
+@encodable
 class StreamState(msgspec.Struct, omit_defaults=True):
     """An open stream.
 
@@ -47,6 +52,7 @@ class StreamState(msgspec.Struct, omit_defaults=True):
     node: str | None = None
 
 
+@encodable
 class StreamList(msgspec.Struct, omit_defaults=True):
     """A page of streams, their total, the next page's cursor, and nodes that did not reply."""
 

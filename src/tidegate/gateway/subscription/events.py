@@ -7,10 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from tidegate._internal.results import encodable
+
 if TYPE_CHECKING:
     from tidegate.gateway.wire.frames import ControlFrame, EventFrame
 
 
+@encodable
 class GatewayEvent(msgspec.Struct, frozen=True, kw_only=True):
     """A channel event or a control frame.
 

@@ -1,0 +1,19 @@
+"""Lets web frameworks encode the structs that applications get as results."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from msgspec import Struct
+
+
+def encodable[T: Struct](cls: type[T]) -> type[T]:
+    """Declare a struct's fields as those of a dataclass too.
+
+    FastAPI, pydantic and Flask encode dataclasses, but no structs. The class keeps the struct's
+    methods, speed and encoding in msgspec. Pydantic evaluates its annotations, so import their
+    names at run time.
+    """
+    return dataclass(cls, init=False, repr=False, eq=False, match_args=False)
