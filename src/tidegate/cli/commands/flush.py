@@ -51,7 +51,10 @@ def flush(
     try:
         run_command(asyncio.wait_for(service.flush(), timeout))
     except TimeoutError:
-        problem = f"Rows still wait after {timeout:g} s. See `tidegate outbox list` for the cause."
+        problem = (
+            f"Rows still wait after {timeout:g} s. "
+            "See `tidegate outbox list --url URL` for the cause."
+        )
         raise CommandFailed(problem, 1) from None
 
 

@@ -73,11 +73,10 @@ class Expiry:
         if types and (count := await self._bury(old.id, old.seen_at, is_old & ~is_inherited)):
             _LOG.error(
                 "No process has run handler %s for twice unclaimed_ttl, so %d of its jobs are now "
-                "dead letters. Start it and requeue them. If it was removed, run `tidegate outbox "
-                "forget %s`.",
+                "dead letters. Start it and requeue them. If it was removed, run %s.",
                 old.name,
                 count,
-                old.id,
+                self._registry.format_forget(old.id),
             )
 
     async def _expire_unclaimed(self, handlers: Handlers, limit: datetime) -> None:

@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from tidegate.events.model.patterns import Pattern
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from tidegate.events.outbox.handlers.statements import HandlerRow
     from tidegate.events.outbox.row import Row
     from tidegate.events.transports.base import Frame
 
     type Handlers = Mapping[str, HandlerRow]
+    type _FormatForget = Callable[[str], str]
 
 
 NAME_MARK: Final = ":named"
@@ -86,7 +87,10 @@ def is_ahead(first: HandlerRow, second: HandlerRow, handlers: Handlers) -> bool:
 
 
 def explain_refusals(
-    wanted: Collection[Identity], local: Mapping[Identity, str], handlers: Handlers
+    wanted: Collection[Identity],
+    local: Mapping[Identity, str],
+    handlers: Handlers,
+    format_forget: _FormatForget,
 ) -> dict[Identity, str]:
     """Return the subscriptions that must not be registered, each with the reason.
 
@@ -96,12 +100,13 @@ def explain_refusals(
         wanted: the subscriptions to register.
         local: all subscriptions of their bus; see `Registry.local`.
         handlers: the stored subscriptions, by id.
+        format_forget: returns the command that ends the subscription with an id.
     """
     reasons = {}
     for new in wanted:
         if new.id not in handlers:
             explain = _explain_added_name if local.get(new) else _explain_refusal
-            reasons[new] = explain(new, local, handlers)
+            reasons[new] = explain(new, local, handlers, format_forget)
     return {new: reason for new, reason in reasons.items() if reason}
 
 
@@ -193,7 +198,9 @@ def list_successors(old: HandlerRow, handlers: Handlers) -> list[HandlerRow]:
     return [handlers[heir_id] for heir_id in old.successors.split() if heir_id in handlers]
 
 
-def _explain_added_name(new: Identity, local: Mapping[Identity, str], handlers: Handlers) -> str:
+def _explain_added_name(
+    new: Identity, local: Mapping[Identity, str], handlers: Handlers, format_forget: _FormatForget
+) -> str:
     unnamed = new._replace(name=local[new])
     old = handlers.get(unnamed.id)
     if old is None or old.state != "active" or unnamed in local or old.id + NAME_MARK in handlers:
@@ -202,11 +209,13 @@ def _explain_added_name(new: Identity, local: Mapping[Identity, str], handlers: 
         f"The handler {new.name} on {new.pattern} is new, and the database has its function "
         f"without a name=, as {old.name} ({old.id}). If that is the same handler, its events could "
         f'run twice: pass name="{old.name}" to keep its jobs. If it is another one, give this one '
-        "its own group=. If it will not return, end it with `tidegate outbox forget ID`."
+        f"its own group=. If it will not return, end it with {format_forget(old.id)}."
     )
 
 
-def _explain_refusal(new: Identity, local: Mapping[Identity, str], handlers: Handlers) -> str:
+def _explain_refusal(
+    new: Identity, local: Mapping[Identity, str], handlers: Handlers, format_forget: _FormatForget
+) -> str:
     local_ids = {identity.id for identity in local}
     named = [identity for identity, default_name in local.items() if default_name]
     missing = []
@@ -225,11 +234,12 @@ def _explain_refusal(new: Identity, local: Mapping[Identity, str], handlers: Han
     missing.sort(key=lambda row: row.name)
     stored = " and ".join(f"{row.name} on {row.pattern} ({row.id})" for row in missing)
     names = " or ".join(f'name="{row.name}"' for row in missing)
+    commands = " or ".join(format_forget(row.id) for row in missing)
     return (
         f"The handler {new.name} on {new.pattern} is new and has no name=, and the database has "
         f"{stored}, which this bus lacks. If you renamed, moved or edited that handler, its events "
         f"could run twice: pass {names} to keep its jobs. A new handler needs any other name=. If "
-        "the old handler will not return, end it with `tidegate outbox forget ID`."
+        f"the old handler will not return, end it with {commands}."
     )
 
 

@@ -17,6 +17,7 @@ import sqlalchemy as sa
 
 from tidegate._internal.tasks import is_periodic
 from tidegate.backends.postgres.session import INDEX_SCANS
+from tidegate.events.outbox.commands import format_command
 from tidegate.events.outbox.database import OutboxDatabase, bind_fetch
 from tidegate.events.outbox.handlers.missed import match_inherited, match_lacking, match_missed
 from tidegate.events.outbox.handlers.owners import (
@@ -144,12 +145,16 @@ class Registry:
                 await self._update(connection, list(handlers), revision=uuid4().hex)
         return count
 
+    def format_forget(self, *arguments: str) -> str:
+        """Return the command ``tidegate outbox forget`` for a message."""
+        return format_command(self._database, "forget", *arguments)
+
     @read_only_work
     async def find_refusals(self, local: Collection[Identity]) -> dict[Identity, str]:
         """Return what `register` would refuse, and store nothing."""
         async with self._database.connect() as connection:
             handlers = self._index_handlers(await bind_fetch(connection)(self.statements.handlers))
-        return explain_refusals(local, self.local.copy(), handlers)
+        return explain_refusals(local, self.local.copy(), handlers, self.format_forget)
 
     @unit_of_work
     async def register(self, local: Collection[Identity]) -> dict[Identity, str]:
@@ -167,7 +172,7 @@ class Registry:
         now = self._database.now()
         subscribed = self.local.copy()  # it may change meanwhile, also in another thread
         local = [identity for identity in local if identity in subscribed]
-        refusals = explain_refusals(local, subscribed, known)
+        refusals = explain_refusals(local, subscribed, known, self.format_forget)
         accepted = [identity for identity in local if identity not in refusals]
         new = [identity for identity in accepted if identity.id not in known]
         for identity in new:
@@ -244,12 +249,12 @@ class Registry:
         if kept:
             _LOG.warning(
                 "%d of the jobs of %s stay unclaimed, because it is unknown whether %s has had "
-                "their events. Check them with `tidegate outbox list --status unclaimed`. To "
-                "delete them, run `tidegate outbox forget %s`.",
+                "their events. Check them with %s. To delete them, run %s.",
                 kept,
                 old.name,
                 heir.name,
-                old_id,
+                format_command(self._database, "list", "--status", "unclaimed"),
+                self.format_forget(old_id),
             )
         return True
 
@@ -420,11 +425,10 @@ class Registry:
                 if is_alike and (keeps_name or keeps_group):
                     _LOG.warning(
                         "Handler %s is not running, so its jobs wait. If the new handler %s "
-                        "replaces it, run `tidegate outbox forget %s --successor %s`.",
+                        "replaces it, run %s.",
                         old.name,
                         identity.name,
-                        old.id,
-                        identity.id,
+                        self.format_forget(old.id, "--successor", identity.id),
                     )
 
     def _report_unrelated(
@@ -446,11 +450,11 @@ class Registry:
                 self._reported.add(old.id)
                 _LOG.warning(
                     "Handler %s on %s has stopped, but still collects jobs. If %s replaces "
-                    "that pattern, run `tidegate outbox forget %s`.",
+                    "that pattern, run %s.",
                     old.name,
                     old.pattern,
                     row.pattern,
-                    old.id,
+                    self.format_forget(old.id),
                 )
                 return
 
