@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import cProfile
 import threading
 from contextlib import asynccontextmanager
 from typing import Annotated
@@ -10,8 +11,6 @@ import httpx
 import pytest
 import sqlalchemy as sa
 from fastapi import Depends, FastAPI
-from flask import Flask
-from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.ext.declarative import ConcreteBase
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, query_expression
@@ -244,6 +243,7 @@ def name_steps(value):
         ([update, add_in_savepoint], []),
         ([change], []),
         ([change_unreferenced], []),
+        ([commit], [change]),
         ([], [change]),
         ([], [change, change_copy]),
         ([delete], [add]),
@@ -258,19 +258,9 @@ async def test_work_that_loses_a_write_fails(engine, caplog, before, after):
     assert "new" not in read(engine)
 
 
-@pytest.mark.parametrize(
-    ("before", "after"),
-    [
-        ([], [change]),
-        ([], [change, commit_elsewhere]),
-        ([], [change, commit_in_executor]),
-        ([update], []),
-        ([update], [commit_in_executor]),
-    ],
-    ids=name_steps,
-)
-async def test_work_that_ends_with_a_lost_write_fails(engine, caplog, before, after):
-    assert not await play(engine, before, after)
+@pytest.mark.parametrize("after", [[], [commit_in_executor]], ids=name_steps)
+async def test_work_that_ends_with_a_lost_write_fails(engine, caplog, after):
+    assert not await play(engine, [update], after)
     assert REFUSAL in caplog.text
 
 
@@ -280,12 +270,14 @@ async def test_work_that_ends_with_a_lost_write_fails(engine, caplog, before, af
         ([change, commit_elsewhere, add_elsewhere], "changed"),
         ([change, copy_elsewhere], "changed"),
         ([change, merge_in_executor], "changed"),
+        ([change], "old"),
+        ([change, commit_elsewhere], "old"),
         ([assign_same], "old"),
         ([change_row_from_executor], "old"),
     ],
     ids=lambda value: value if isinstance(value, str) else name_steps(value),
 )
-async def test_work_may_save_a_detached_row_in_its_own_session(engine, after, saved):
+async def test_work_may_change_a_detached_row(engine, after, saved):
     assert await play(engine, [], after)
     assert read(engine) == [saved]
 
@@ -320,6 +312,7 @@ async def test_a_flush_after_the_commit_of_the_request_fails_the_work(engine, ca
         ([add, flush, change, close], [add], ["old", "new"]),
         ([update, add], [query, roll_back, add], ["old", "new"]),
         ([change], [add_again], ["changed"]),
+        ([commit, close], [change, add], ["old", "new"]),
         ([], [change, merge], ["changed"]),
         ([], [change, merge, flush, commit, add], ["changed", "new"]),
         ([], [assign_same], ["old"]),
@@ -380,13 +373,14 @@ async def test_a_discriminator_that_is_no_attribute(engine, caplog):
 
     async def work():
         note.text = "changed"
+        db.commit()
 
     async with open_starter("task") as start:
         with Session(engine) as db:
             note = db.get(Note, 1)
             succeeds = await start(work)
         assert not await succeeds()
-    assert "nothing has saved the changes to a Note" in caplog.text
+    assert "would miss the changes to a Note" in caplog.text
 
 
 async def test_a_concrete_subclass_without_a_column_of_its_parent(engine):
@@ -405,8 +399,8 @@ async def test_a_concrete_subclass_without_a_column_of_its_parent(engine):
 
     async def work():
         note.text = "changed"
-        with Session(engine) as own, own.begin():
-            own.merge(note)
+        db.merge(note)
+        db.commit()
 
     async with open_starter("task") as start:
         with Session(engine) as db:
@@ -426,6 +420,7 @@ async def test_an_attribute_that_is_never_stored_may_change(engine):
 
     async def work():
         note.score = 1
+        db.commit()
 
     async with open_starter("task") as start:
         with Session(engine) as db:
@@ -484,23 +479,70 @@ def test_the_thread_of_a_synchronous_view_is_checked(engine):
     assert REFUSAL in str(errors)
 
 
-def test_a_flask_generator_that_changes_the_row_of_its_view_fails(engine, caplog):
-    app = Flask(__name__)
-    app.config["SQLALCHEMY_DATABASE_URI"] = engine.url
-    db = SQLAlchemy(app)
-    runs = StandaloneRuns("memory:", framework="flask")
-    has_ended = threading.Event()
-
-    def answer(line):
-        has_ended.wait(30)
-        yield "item"
+async def test_a_close_between_transactions_is_noticed(engine, caplog):
+    async def work():
         line.text = "changed"
-        db.session.commit()  # not the view's session
+        db.commit()
 
-    with app.test_request_context():
-        runs.sync.start("job", answer(db.session.get(Line, 1)), user=7)
-    has_ended.set()
-    runs._runtime.stop()  # waits for the run
-    with app.app_context():
-        db.engine.dispose()
-    assert "nothing has saved the changes to a Line" in caplog.text
+    async with open_starter("task") as start:
+        with Session(engine) as db:
+            line = db.get(Line, 1)
+            db.commit()
+            succeeds = await start(work)
+        assert not await succeeds()
+    assert REFUSAL in caplog.text
+
+
+async def test_a_discarded_row_may_be_added_again(engine):
+    new = Line(text="new")
+
+    def add_new(db, _):
+        db.add(new)
+
+    assert await play(engine, [add_new], [add_new, commit, close, commit])
+    assert read(engine) == ["old", "new"]
+
+
+def count_calls(function, *arguments):
+    function(*arguments)  # fills SQLAlchemy's caches
+    with cProfile.Profile() as profile:
+        function(*arguments)
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+@pytest.fixture
+def many_lines(engine):
+    with engine.begin() as connection:
+        connection.execute(sa.insert(Line), [{"text": "old"}] * 300)
+
+
+@pytest.mark.usefixtures("many_lines")
+async def test_a_request_runs_no_listener_for_its_rows(engine):
+    def edit_lines():
+        with Session(engine) as db:
+            for line in (lines := db.scalars(sa.select(Line)).all()):
+                line.text = "shown"
+        return lines
+
+    assert await play(engine, [commit], [])
+    with cProfile.Profile() as profile:
+        edit_lines()
+    ours = [entry for entry in profile.getstats() if "lost_writes.py" in str(entry.code)]
+    assert max(entry.callcount for entry in ours if "test_" not in str(entry.code)) < 10
+
+
+@pytest.mark.usefixtures("many_lines")
+async def test_a_commit_does_not_visit_the_detached_rows(engine):
+    calls = []
+
+    async def work():
+        calls.append(count_calls(db.commit))
+
+    async with open_starter("task") as start:
+        for limit in 1, 300:
+            with Session(engine) as db:
+                lines = db.scalars(sa.select(Line).limit(limit)).all()
+                succeeds = await start(work)
+            assert await succeeds()
+    assert len(lines) == 300
+    assert calls[1] < calls[0] + 100

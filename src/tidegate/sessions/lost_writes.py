@@ -5,16 +5,18 @@ session can go on using it, and its commit would succeed without those writes. H
 not a fault, so the listeners here note only what a close has really discarded.
 
 A context variable tells the work's own calls from those of its request.
+
+Every session in the process calls these listeners, so none runs for each loaded row. A close gives
+the session a new identity map, and the old map still lists the rows that the close has detached.
 """
 
 from __future__ import annotations
 
 import re
 import sys
-from collections import deque
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, cached_property
 from importlib import import_module
 from itertools import count
 from typing import Any, Final, NamedTuple
@@ -28,7 +30,8 @@ _WRITE: Final = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 _HISTORY: Final = "tidegate.history"
-_MAX_HELD_ROWS: Final = 100
+_MAX_UNSAVED_ROWS: Final = 100  # a few suffice to prove a loss
+_MAX_CLOSES: Final = 20
 
 _ticks: Final = count()
 
@@ -43,16 +46,11 @@ class Work:
         self.rolled_back: WeakSet[Any] = WeakSet()
         # The sessions that it has used after someone else had closed them.
         self.reopened: WeakSet[Any] = WeakSet()
-        # Keeps the rows alive that it has added to `_unsaved`, by their states.
-        self.assigned: dict[Any, object] = {}
 
     def check_committed(self) -> None:
         """Raise if the work ends with writes that are lost, or that no request will commit."""
         if self.rolled_back:
             raise _build_error("the work's earlier writes are lost")
-        for state in list(self.assigned):
-            if state in _unsaved and state.detached and _list_changed(state):
-                raise _build_error(f"nothing has saved the changes to a {state.class_.__name__}")
         for session in self.reopened:
             has_flushed = any(
                 self in _writers.get(connection, ())
@@ -73,38 +71,85 @@ class _Moment(NamedTuple):
         return self.work is not work and self.tick > work.started
 
 
+class _Close(NamedTuple):
+    """A close of a session that had rows."""
+
+    moment: _Moment
+    rows: Any  # the identity map that it has replaced
+    settled: set[Any]  # the states whose changes the work has merged or given up
+
+
+class _Unsaved(NamedTuple):
+    """A row that has left its session while it waited for its INSERT or DELETE."""
+
+    moment: _Moment
+    row: object  # only the session may have referred to it
+    is_delete: bool
+
+
 class _History:
     """What has happened to one session. It is stored in the session's ``info``."""
 
-    def __init__(self) -> None:
-        self.opened = -1  # the tick of its first transaction since it was created or closed
-        self.ended: _Moment | None = None  # the end of its last transaction
-        self.expired: _Moment | None = None  # the last rollback that undid unflushed changes
-        # Both are keyed by the states of rows that have left the session, and the second says
-        # which of them were waiting for their DELETE.
-        self.detached: WeakKeyDictionary[Any, _Moment] = WeakKeyDictionary()
-        self.undeleted: WeakSet[Any] = WeakSet()
-        # Only the session may have referred to a changed row. A few suffice to prove the loss.
-        self.held: deque[object] = deque(maxlen=_MAX_HELD_ROWS)
+    def __init__(self, session: Any) -> None:
+        self.rows = session.identity_map
         # The session's own dict of pending deletes. No event reports those, and a close replaces
         # that dict before its first event.
-        self.deletes: dict[Any, object] | None = None
-        self.connections: WeakSet[Any] = WeakSet()
+        self.deletes = _find_deletes(session)
+        self.was_closed = False  # since its last transaction began
+        self.ended: _Moment | None = None  # the end of its last transaction
+        self.expired: _Moment | None = None  # the last loss of changes whose rows cannot show it
+        self.closes: list[_Close] = []
+        self.unsaved: dict[Any, _Unsaved] = {}  # by the row's state
+        self.reports_closes = False  # whether the session has `_note_detached` as a listener
+
+    @cached_property
+    def connections(self) -> WeakSet[Any]:
+        """The connections that the session has opened for some work."""
+        return WeakSet()
+
+    def add_unsaved(self, state: Any, moment: _Moment, *, is_delete: bool) -> None:
+        """Remember a row, and forget the oldest if there are too many."""
+        self.unsaved[state] = _Unsaved(moment, state.obj(), is_delete)
+        if len(self.unsaved) > _MAX_UNSAVED_ROWS:
+            del self.unsaved[next(iter(self.unsaved))]
+
+    def note_close(self, session: Any, work: Work | None) -> None:
+        """Record that the session's identity map has been replaced, and by whom."""
+        moment = _Moment(next(_ticks), work)
+        for state in self.deletes:
+            self.add_unsaved(state, moment, is_delete=True)
+        if self.rows:
+            self.closes = [close for close in self.closes[-_MAX_CLOSES:] if close.rows]
+            self.closes.append(_Close(moment, self.rows, set()))
+        self.rows = session.identity_map
+        self.deletes = _find_deletes(session)
+        self.was_closed = True
+
+    def list_lost_rows(self, work: Work) -> list[Any]:
+        """Return the states of changed rows that someone else has removed, and nobody has added."""
+        states = [
+            state
+            for state, unsaved in list(self.unsaved.items())
+            if unsaved.moment.surprises(work) and (unsaved.is_delete or state.transient)
+        ]
+        for close in self.closes:
+            if close.moment.surprises(work):
+                changed = set(_list_modified(close.rows)) - close.settled
+                states.extend(filter(_list_changed, changed))
+        return [state for state in states if state.session is None and not state.was_deleted]
+
+    def settle(self, state: Any) -> None:
+        """Stop counting a row as lost."""
+        self.unsaved.pop(state, None)
+        for close in self.closes:
+            if close.rows.contains_state(state):
+                close.settled.add(state)
 
 
 current_work: Final[ContextVar[Work | None]] = ContextVar("tidegate work", default=None)
 
 _writers: Final[WeakKeyDictionary[Any, set[Work]]] = WeakKeyDictionary()
 """For each connection, the work that has written in its open transaction."""
-
-_detached: Final[WeakKeyDictionary[Any, tuple[int, _Moment]]] = WeakKeyDictionary()
-"""For a row's state, when its session was opened and when it left. That session may be gone."""
-
-_unsaved: Final[WeakSet[Any]] = WeakSet()
-"""The states of the rows that work has changed after its starter's session had detached them."""
-
-_heard: Final[WeakSet[Any]] = WeakSet()
-"""The mappers whose columns have our listener."""
 
 _losers: Final[ContextVar[frozenset[Work]]] = ContextVar("tidegate losers", default=frozenset())
 """Carries a connection's writers from its rollback to the end of its session's transaction."""
@@ -128,8 +173,7 @@ def _add_listeners() -> None:
     add_listener(session_class, "after_begin", _note_connection)
     add_listener(session_class, "after_rollback", _note_rollback)
     add_listener(session_class, "after_transaction_end", _note_end)
-    add_listener(session_class, "persistent_to_detached", _note_detached, raw=True)
-    add_listener(session_class, "pending_to_transient", _note_detached, raw=True)
+    add_listener(session_class, "pending_to_transient", _note_unsaved, raw=True)
     add_listener(session_class, "before_flush", _forget_merged)
     add_listener(session_class, "before_commit", _check_commit)
 
@@ -141,7 +185,7 @@ def _now() -> _Moment:
 def _get_history(session: Any) -> _History:
     history: _History | None = session.info.get(_HISTORY)
     if history is None:
-        history = session.info[_HISTORY] = _History()
+        history = session.info[_HISTORY] = _History(session)
     return history
 
 
@@ -151,9 +195,6 @@ def _note_statement(connection: Any, _cursor: object, sql: object, *execution: A
     context = execution[1]
     if getattr(context, "is_crud", False) or (isinstance(sql, str) and _WRITE.match(sql)):
         _writers.setdefault(connection, set()).add(work)
-        for state in list(work.assigned):  # the work may save their values without those objects
-            if any(table.name.lower() in str(sql).lower() for table in state.mapper.tables):
-                work.assigned.pop(state, None)
 
 
 def _note_connection_commit(connection: Any) -> None:
@@ -172,21 +213,26 @@ def _commits_at_once(connection: Any) -> bool:
     return False
 
 
+def _find_deletes(session: Any) -> dict[Any, object]:
+    deletes: dict[Any, object] | None = getattr(session, "_deleted", None)
+    if deletes is None:
+        effect = "a task or a run can lose writes in its request's session without an error"
+        warn_about_private_name("SQLAlchemy", "Session._deleted", effect)
+        return {}
+    return deletes
+
+
 def _note_begin(session: Any, transaction: Any) -> None:
     if transaction.parent is not None:
         return
     history = _get_history(session)
-    deletes = getattr(session, "_deleted", None)
-    if deletes is None:
-        effect = "a task or a run can lose writes in its request's session without an error"
-        warn_about_private_name("SQLAlchemy", "Session._deleted", effect)
-    was_closed = deletes is not history.deletes
-    history.deletes = deletes
-    if was_closed:
-        history.opened = next(_ticks)
+    if history.rows is not session.identity_map:
+        # It was closed outside a transaction, and no work had ended one, so blame the request.
+        history.note_close(session, None)
     work = current_work.get()
-    if work and was_closed and history.ended and history.ended.surprises(work):
+    if work and history.was_closed and history.ended and history.ended.surprises(work):
         work.reopened.add(session)
+    history.was_closed = False
 
 
 def _note_connection(session: Any, _transaction: object, connection: Any) -> None:
@@ -202,8 +248,8 @@ def _note_rollback(session: Any) -> None:
         # The work gives up its writes so far, and may now repeat them or record its failure.
         work.rolled_back.discard(session)
         history.expired = None
-        for state in _list_lost_rows(history, work):
-            del history.detached[state]
+        for state in history.list_lost_rows(work):
+            history.settle(state)
     if _has_changed_rows(session):
         history.expired = _now()
 
@@ -215,31 +261,42 @@ def _has_changed_rows(session: Any) -> bool:
 def _note_end(session: Any, transaction: Any) -> None:
     if transaction.parent is not None:
         return
-    _get_history(session).ended = _now()
+    history = _get_history(session)
+    history.ended = _now()
+    if history.rows is not session.identity_map:
+        _note_close(session, history)
+    elif history.ended.work and history.rows and not history.reports_closes:
+        # A close without a transaction has no event, except for each row. The work or its request
+        # may close this session next, so only this session gets that listener.
+        history.reports_closes = True
+        add_listener = import_module("sqlalchemy.event").listen
+        add_listener(session, "persistent_to_detached", _note_detached, raw=True)
     if losers := _losers.get():
         _losers.set(frozenset())
         for work in losers:
             work.rolled_back.add(session)
 
 
-def _note_detached(session: Any, state: Any) -> None:
+def _note_close(session: Any, history: _History) -> None:
+    if history.rows.check_modified() and not _list_modified(history.rows):
+        history.expired = _now()  # only the session referred to the changed rows, so they are gone
+    history.note_close(session, current_work.get())
+
+
+def _note_detached(session: Any, _state: object) -> None:
     history = _get_history(session)
-    history.detached[state] = moment = _now()
-    _detached[state] = history.opened, moment
-    _listen_to_columns(state.mapper)
-    is_undeleted = state in (history.deletes or ())
-    if is_undeleted:
-        history.undeleted.add(state)
-    if is_undeleted or state.modified:
-        history.held.append(state.obj())
+    if history.rows is not session.identity_map and not session.in_transaction():
+        history.note_close(session, current_work.get())
 
 
-def _listen_to_columns(mapper: Any) -> None:
-    if mapper not in _heard:
-        _heard.add(mapper)
-        for key in _list_columns(mapper):
-            attribute = mapper.class_manager[key]
-            import_module("sqlalchemy.event").listen(attribute, "set", _note_assignment, raw=True)
+def _note_unsaved(session: Any, state: Any) -> None:
+    _get_history(session).add_unsaved(state, _now(), is_delete=False)
+
+
+def _list_modified(identity_map: Any) -> list[Any]:
+    if not identity_map.check_modified():
+        return []
+    return [state for state in identity_map.all_states() if state.modified]
 
 
 def _list_columns(mapper: Any) -> list[str]:
@@ -252,28 +309,8 @@ def _list_columns(mapper: Any) -> list[str]:
     ]
 
 
-def _note_assignment(state: Any, *_: object) -> None:
-    if (work := current_work.get()) is None or not (state.detached and state in _detached):
-        return
-    opened, moment = _detached[state]
-    # A later session may be the work's own, in a thread that lacks its context.
-    if opened < work.started and moment.surprises(work) and len(work.assigned) < _MAX_HELD_ROWS:
-        work.assigned[state] = state.obj()
-        _unsaved.add(state)
-
-
-def _list_lost_rows(history: _History, work: Work) -> list[Any]:
-    """Return the states of the changed rows that someone else has detached, and nobody added."""
-    return [
-        state
-        for state, moment in list(history.detached.items())
-        if moment.surprises(work) and state.session is None and not state.was_deleted
-        if state.transient or state in history.undeleted or _list_changed(state)
-    ]
-
-
 def _list_changed(state: Any) -> list[str]:
-    if not state.modified:
+    if state.object is None:  # another session has taken it, and it has since been collected
         return []
     stored = (*_list_columns(state.mapper), *state.mapper.relationships.keys())
     # A concrete subclass lists its parent's attributes too, and asking for their history raises.
@@ -283,23 +320,19 @@ def _list_changed(state: Any) -> list[str]:
 
 def _forget_merged(session: Any, *_: object) -> None:
     """``merge`` saves a detached row's changes through a copy, and leaves the row modified."""
-    for state in list(_unsaved):  # in any session and thread
-        if _is_merged(state, session.identity_map.get(state.key)):
-            _unsaved.discard(state)
     if (work := current_work.get()) is None:
         return
     history = _get_history(session)
-    for state in _list_lost_rows(history, work):
+    for state in history.list_lost_rows(work):
         copy = session.identity_map.get(state.key)
         if copy is None:
             continue
-        if copy in session.deleted or (_is_merged(state, copy) and state not in history.undeleted):
-            del history.detached[state]
+        is_delete = state in history.unsaved and history.unsaved[state].is_delete
+        if copy in session.deleted or (_is_merged(state, copy) and not is_delete):
+            history.settle(state)
 
 
 def _is_merged(state: Any, copy: object) -> bool:
-    if copy is None:
-        return False
     columns = [key for key in _list_changed(state) if key in state.mapper.column_attrs]
     return all(vars(copy).get(key) is state.dict.get(key) for key in columns)
 
@@ -309,7 +342,7 @@ def _check_commit(session: Any) -> None:
         return
     _forget_merged(session)
     history = _get_history(session)
-    if rows := _list_lost_rows(history, work):
+    if rows := history.list_lost_rows(work):
         raise _build_error(f"this commit would miss the changes to a {rows[0].class_.__name__}")
     if session in work.rolled_back or (history.expired and history.expired.surprises(work)):
         raise _build_error("this commit would miss the work's earlier writes")
